@@ -1,0 +1,114 @@
+#!/usr/bin/env python3
+"""Measures a large mökv cluster beside a small one: throughput, stalls, memory and restart time.
+
+With 10 million pairs, this needs about 16 GB of memory and 40 GB of disk space.
+"""
+
+import argparse
+import contextlib
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from network import Host
+from page import publish, table
+from stores import PORT, Server, Store, report_of, start_bench, start_mokv, wait_for
+
+CALLERS = 100
+SMALL = 500_000
+VALUE = "x" * 256
+
+
+def load(binary: Path, leader: Server, pairs: int) -> None:
+    """Imports the keys that `mokv bench` uses."""
+    command = [str(binary), "import", "--endpoints", leader.address, "-"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as importer:
+        assert importer.stdin
+        for caller in range(CALLERS):
+            keys = range(pairs // CALLERS)
+            importer.stdin.writelines(f'{{"key":"mokv-bench/{caller}/{key}","value":"{VALUE}"}}\n' for key in keys)
+    if importer.returncode:
+        raise SystemExit("the import failed")
+
+
+def throughput(binary: Path, leader: Server, pairs: int) -> float:
+    """Returns the calls per second for an even mix of reads and writes on random keys."""
+    arguments = f"--keep-keys --clients {CALLERS} --keys {pairs // CALLERS} --duration 3s"
+    report = report_of(start_bench(binary, leader.address, arguments))
+    return report["reads_per_second"] + report["writes_per_second"]
+
+
+def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -> str:
+    """Sends 200 calls per second while `action` runs, plus one second on each side, and returns their latency."""
+    probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 1 --rate 200 --duration 1h")
+    try:
+        time.sleep(1)
+        action()
+        time.sleep(1)
+    finally:
+        probe.terminate()
+    report = report_of(probe)
+    return f"{report['p99_us'] / 1000:.0f} / {report['slowest_us'] / 1000:.0f} ms"
+
+
+def start_and_catch_up(server: Server) -> float:
+    """Starts a killed node, and returns the seconds until it serves a linearizable read."""
+    began = time.monotonic()
+    server.start()
+    wait_for("the node to catch up", lambda: server.is_listening() and server.call("kv/range", {"key": "YQ=="}))
+    return time.monotonic() - began
+
+
+def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[list[str]]:
+    """Yields the rows of the table."""
+    leader, follower = large.leader(), large.followers()[0]
+
+    def stall(name: str, action: Callable[[], object]) -> list[str]:
+        return [f"p99 / slowest call {name}", latency_during(binary, leader, action)]
+
+    # The follower misses the import, so that it needs a snapshot to catch up.
+    throughput(binary, leader, CALLERS)
+    follower.kill()
+    yield stall("during the import and its snapshots", lambda: load(binary, leader, pairs))
+    yield stall("while a follower catches up", lambda: start_and_catch_up(follower))
+    yield ["peak memory of the leader", f"{leader.peak_megabytes():,.0f} MB"]
+
+    load(binary, small.leader(), SMALL)
+    rounds = [(throughput(binary, small.leader(), SMALL), throughput(binary, leader, pairs)) for _ in range(5)]
+    few, many = map(statistics.median, zip(*rounds, strict=True))
+    yield [f"mixed calls per second, {SMALL:,} pairs", f"{few:,.0f}"]
+    yield [f"mixed calls per second, {pairs:,} pairs", f"{many:,.0f} ({many / few:.2f})"]
+    small.close()
+
+    follower.kill()
+    yield ["restart after `kill -9`, until a linearizable read", f"{start_and_catch_up(follower):.1f} s"]
+    # This prefix matches 11 callers: 1, and 10 to 19.
+    delete = [str(binary), "delete", "--prefix", "mokv-bench/1", "--yes", "--endpoints", leader.address]
+    yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: subprocess.check_output(delete))
+
+
+def main() -> None:
+    """Parses the command line and runs the measurements."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("mokv", type=Path, help="the binary to measure")
+    parser.add_argument("--pairs", type=int, default=10_000_000, help="size of the large cluster (10 million)")
+    parser.add_argument("--write", type=Path, help="page whose table is replaced: docs/performance.md")
+    options = parser.parse_args()
+    rows = []
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as work,
+        contextlib.closing(start_mokv(options.mokv, "small", PORT, Path(work), [Host()] * 3)) as small,
+        contextlib.closing(start_mokv(options.mokv, "large", PORT + 100, Path(work), [Host()] * 3)) as large,
+    ):
+        for row in measure(options.mokv, small, large, options.pairs):
+            print(*row, sep="\t", file=sys.stderr)
+            rows.append(row)
+    publish(table([f"{options.pairs:,} pairs", ""], rows), options.write, "growth")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,159 @@
+"""Starts mökv, etcd and Redis for benchmarks. All three sync every write to disk before they respond."""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from network import Host
+
+T = TypeVar("T")
+
+# The first port used. It is below the range that the system assigns to outgoing connections.
+PORT = 23_000
+
+
+def wait_for(what: str, check: Callable[[], T | None]) -> T:
+    """Calls `check` until it returns a result, for up to five minutes."""
+    deadline = time.monotonic() + 300
+    while time.monotonic() < deadline:
+        with contextlib.suppress(OSError):
+            if result := check():
+                return result
+        time.sleep(0.05)
+    raise SystemExit(f"timed out waiting for {what}")
+
+
+class Server:
+    """One server process."""
+
+    def __init__(self, host: Host, port: int, directory: Path, command: list[str]) -> None:
+        self.host, self.port, self.directory = host, port, directory
+        self.address = f"{host.address}:{port}"
+        self.command = [*host.enter, *command]
+        self.log = directory.with_suffix(".log")
+        self.start()
+
+    def start(self) -> None:
+        """Starts the process."""
+        with self.log.open("a") as out:
+            self.process = subprocess.Popen(self.command, stdout=out, stderr=out)
+
+    def kill(self) -> None:
+        """Kills the process."""
+        self.process.kill()
+        self.process.wait()
+
+    def is_listening(self) -> bool:
+        """Returns whether the port is open. Exits with the server's log if the process has ended."""
+        if self.process.poll() is not None:
+            raise SystemExit(f"the server at {self.address} has ended:\n{self.log.read_text()[-2000:]}")
+        with socket.socket() as probe:
+            return probe.connect_ex((self.host.address, self.port)) == 0
+
+    def call(self, path: str, request: dict[str, str]) -> Any:
+        """Calls etcd's JSON API."""
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"http://{self.address}/v3/{path}", json.dumps(request).encode(), timeout=5) as response:
+            return json.load(response)
+
+    def is_leader(self) -> bool:
+        """Returns whether this server is the leader of its cluster."""
+        status = self.call("maintenance/status", {})
+        return status.get("leader") == status["header"]["member_id"]
+
+    def cpu_seconds(self) -> float:
+        """Returns the CPU time used so far."""
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def peak_megabytes(self) -> float:
+        """Returns the peak resident memory."""
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024 / 1e6
+
+
+class Store:
+    """The servers of one cluster. `apis` lists the values of `mokv bench --api` that it serves."""
+
+    def __init__(self, name: str, apis: list[str], servers: list[Server]) -> None:
+        self.name, self.apis, self.servers = name, apis, servers
+
+    def close(self) -> None:
+        """Kills all servers."""
+        for server in self.servers:
+            server.kill()
+
+    def leader(self) -> Server:
+        """Waits until all servers are up, and returns the leader."""
+        wait_for(f"{self.name} to start", lambda: all(server.is_listening() for server in self.servers))
+        if len(self.servers) == 1:
+            return self.servers[0]
+        return wait_for(f"a leader of {self.name}", lambda: next(filter(Server.is_leader, self.servers), None))
+
+    def followers(self) -> list[Server]:
+        """Returns all servers except the leader."""
+        leader = self.leader()
+        return [server for server in self.servers if server is not leader]
+
+    def cpu_seconds(self) -> float:
+        """Returns the CPU time that all servers have used so far."""
+        return sum(server.cpu_seconds() for server in self.servers)
+
+
+def start_mokv(binary: Path, name: str, port: int, work: Path, hosts: list[Host]) -> Store:
+    """Starts a mökv cluster with default settings."""
+    servers = []
+    seeds = ",".join(f"{host.address}:{port + 3 * number}" for number, host in enumerate(hosts))
+    for number, host in enumerate(hosts):
+        gossip, rpc, metrics = (port + 3 * number + offset for offset in range(3))
+        directory = work / f"mokv-{rpc}"
+        command = [str(binary), "serve", f"--node-name=n{number}", f"--data-dir={directory}"]
+        command += [f"--bind-addr={host.address}:{gossip}", f"--rpc-port={rpc}", f"--metrics-port={metrics}"]
+        command += [f"--start-join-addrs={seeds}", f"--bootstrap-expect={len(hosts)}"]
+        servers.append(Server(host, rpc, directory, command))
+    return Store(name, ["etcd", "mokv"], servers)
+
+
+def start_etcd(port: int, work: Path, hosts: list[Host]) -> Store:
+    """Starts an etcd cluster with a quota that the benchmarks do not reach."""
+    peers = [f"http://{host.address}:{port + 2 * number + 1}" for number, host in enumerate(hosts)]
+    cluster = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
+    servers = []
+    for number, (host, peer) in enumerate(zip(hosts, peers, strict=True)):
+        url, directory = f"http://{host.address}:{port + 2 * number}", work / f"etcd-{number}"
+        command = ["etcd", f"--name=e{number}", f"--data-dir={directory}", f"--initial-cluster={cluster}"]
+        command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer}"]
+        command += [f"--initial-advertise-peer-urls={peer}", f"--quota-backend-bytes={8 << 30}"]
+        servers.append(Server(host, port + 2 * number, directory, command))
+    version = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
+    return Store(f"etcd {version}", ["etcd"], servers)
+
+
+def start_redis(port: int, work: Path) -> Store:
+    """Starts one Redis server on loopback, without replication."""
+    host, directory = Host(), work / "redis"
+    directory.mkdir()
+    command = ["redis-server", "--port", str(port), "--dir", str(directory), "--save", "", "--bind", host.address]
+    command += ["--appendonly", "yes", "--appendfsync", "always"]
+    version = subprocess.check_output(["redis-server", "--version"], text=True).split()[2].removeprefix("v=")
+    return Store(f"Redis {version}", ["redis"], [Server(host, port, directory, command)])
+
+
+def start_bench(binary: Path, endpoint: str, arguments: str) -> subprocess.Popen[str]:
+    """Starts `mokv bench`."""
+    command = [str(binary), "bench", "--endpoints", endpoint, "-o", "json", *arguments.split()]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+
+
+def report_of(bench: subprocess.Popen[str]) -> dict[str, float]:
+    """Waits for `mokv bench` and returns its report."""
+    output = bench.communicate()[0]
+    if bench.returncode:
+        raise SystemExit(f"failed: {bench.args!r}")
+    return json.loads(output)
