@@ -1,43 +1,44 @@
-//! Log time: the only clock that the state machine knows.
+//! Cluster time, the only clock available to the state machine.
 //!
-//! Each batch carries the cluster time of the leader that proposed it; the state keeps the highest that it saw. So deadlines
-//! pass at the same place of the log on every node, and while there is no leader, time stands still.
+//! The leader stamps each batch with the current cluster time, and the state machine keeps the highest value it has
+//! seen. Deadlines therefore expire at the same log position on every node. Cluster time does not advance while there
+//! is no leader.
 
 use std::fmt;
 use std::ops::Add;
 use std::time::Duration;
 
-/// A point in cluster time, in milliseconds since the cluster began.
+/// A point in cluster time, measured in milliseconds since the cluster was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterTime(u64);
 
 impl ClusterTime {
-    /// So many milliseconds after the beginning.
+    /// Creates a timestamp from the number of milliseconds since the cluster was created.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
-    /// Milliseconds since the beginning.
+    /// Returns the number of milliseconds since the cluster was created.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// How long after `earlier` this is; zero if it is not.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn saturating_duration_since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// What is said as 0 where there is none, as in the protocol buffers.
+    /// Decodes an optional timestamp from its protobuf representation, where 0 means `None`.
     pub(super) fn from_wire(millis: u64) -> Option<Self> {
         (millis > 0).then_some(Self(millis))
     }
 
-    /// Inverse of [`ClusterTime::from_wire`].
+    /// Encodes an optional timestamp for protobuf, using 0 for `None`.
     pub(super) fn to_wire(at: Option<Self>) -> u64 {
         at.map_or(0, |at| at.0)
     }
 
-    /// The end of a time to live that begins now. Never zero.
+    /// Returns the deadline `ttl_ms` milliseconds after `self`. The result is never 0, because 0 means "no deadline".
     pub(super) fn after(self, ttl_ms: u64) -> Self {
         Self(self.0.saturating_add(ttl_ms).max(1))
     }
@@ -46,7 +47,7 @@ impl ClusterTime {
 impl Add<Duration> for ClusterTime {
     type Output = Self;
 
-    /// What begins a millisecond counts as all of it, so that nothing ends early.
+    /// Adds `duration`, rounded up to whole milliseconds so that deadlines never expire early.
     fn add(self, duration: Duration) -> Self {
         let millis = duration.as_nanos().div_ceil(1_000_000);
         Self(self.0.saturating_add(u64::try_from(millis).unwrap_or(u64::MAX)))
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_millisecond_counts_as_all_of_it() {
+    fn durations_round_up_to_milliseconds() {
         let at = ClusterTime::from_millis(5);
         assert_eq!(at + Duration::from_millis(2), ClusterTime::from_millis(7));
         assert_eq!(at + Duration::from_nanos(1), ClusterTime::from_millis(6));

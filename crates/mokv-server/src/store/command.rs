@@ -1,6 +1,6 @@
-//! The application data of a log entry: a [`Batch`] of commands, and the outcomes of applying it.
+//! The payload of a log entry (a [`Batch`] of commands) and the outcomes of applying it.
 //!
-//! A batch stays encoded from the proposer to the log and over the network; it is decoded once, to be applied.
+//! A batch stays encoded while it is logged and replicated. It is decoded only once, when it is applied.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,18 +17,18 @@ pub use mokv_proto::internal::command::Op;
 pub use mokv_proto::internal::outcome::Result as OutcomeResult;
 pub use mokv_proto::internal::{Command, Outcome, Rejection, RequestId};
 
-/// Commands that are proposed together, encoded as they are in a [`Batch`]. Cheap to clone.
+/// A group of commands that are proposed together, already encoded for inclusion in a [`Batch`]. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group {
     encoded: Bytes,
     len: usize,
 }
 
-/// What precedes each command in a batch: its field, of which the length comes first.
+/// Protobuf tag that precedes each command in a batch (field 1, length-delimited).
 const COMMANDS_TAG: u8 = 1 << 3 | 2;
 
 impl Group {
-    /// Encodes commands, to be applied in this order.
+    /// Encodes `commands` as a group. They will be applied in the given order.
     pub fn new<'a>(commands: impl IntoIterator<Item = &'a Command, IntoIter: Clone>) -> Self {
         let commands = commands.into_iter();
         let bytes =
@@ -36,71 +36,75 @@ impl Group {
         let (mut encoded, mut len) = (BytesMut::with_capacity(bytes.sum()), 0);
         for command in commands {
             encoded.put_u8(COMMANDS_TAG);
-            command.encode_length_delimited(&mut encoded).expect("a buffer that grows");
+            command.encode_length_delimited(&mut encoded).expect("encoding into a growable buffer cannot fail");
             len += 1;
         }
         Self { encoded: encoded.freeze(), len }
     }
 
-    /// The encoded bytes.
+    /// Returns the encoded size of the group, in bytes.
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    /// The number of commands.
+    /// Returns the number of commands in the group.
     pub fn commands(&self) -> usize {
         self.len
     }
 }
 
-/// What precedes the cluster time of a batch.
+/// Protobuf tag of a batch's cluster time (field 2, varint).
 const LOG_TIME_TAG: u8 = 2 << 3;
 
-/// What precedes the wall time of a batch, which comes next.
+/// Protobuf tag of a batch's wall-clock time (field 3, varint). The field is encoded right after the cluster time.
 const WALL_TIME_TAG: u8 = 3 << 3;
 
-/// The writes of one group commit, encoded.
+/// The encoded commands that are committed together in one log entry.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     encoded: Bytes,
 }
 
 impl Batch {
-    /// Encodes commands, to be applied in this order at this cluster time.
+    /// Encodes `commands` as a batch stamped with `cluster_time`. They will be applied in the given order.
     pub fn new(commands: &[Command], cluster_time: ClusterTime) -> Self {
         Self::of_groups(&[Group::new(commands)], cluster_time, 0)
     }
 
-    /// Groups, one after the other, with the wall time of the leader in milliseconds.
+    /// Concatenates `groups` into one batch, stamped with the cluster time and the leader's wall-clock time.
     pub fn of_groups(groups: &[Group], cluster_time: ClusterTime, wall_time_ms: u64) -> Self {
         let rest = internal::Batch { commands: Vec::new(), log_time_ms: cluster_time.as_millis(), wall_time_ms };
         let bytes = groups.iter().map(Group::bytes).sum::<usize>() + rest.encoded_len();
         let mut encoded = BytesMut::with_capacity(bytes);
-        // First, so that it can be read without the rest.
-        rest.encode(&mut encoded).expect("a buffer that grows");
+        // Encode the timestamps first, so that they can be read without decoding the commands.
+        rest.encode(&mut encoded).expect("encoding into a growable buffer cannot fail");
         for group in groups {
             encoded.put_slice(&group.encoded);
         }
         Self { encoded: encoded.freeze() }
     }
 
-    /// A batch that was encoded before. It is not looked at until [`Batch::decode`].
+    /// Wraps an already encoded batch. The bytes are not validated until [`Batch::decode`] is called.
     pub fn from_encoded(encoded: Bytes) -> Self {
         Self { encoded }
     }
 
-    /// The encoded form.
+    /// Returns the encoded bytes of the batch.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// The cluster time, where it comes first, as it does in batches that are encoded here; otherwise zero.
+    /// Returns the batch's cluster time without decoding the commands.
+    ///
+    /// This module always encodes the cluster time as the first field. Returns zero if the batch starts with any other
+    /// field.
     pub fn cluster_time(&self) -> ClusterTime {
         let mut millis = self.encoded.strip_prefix(&[LOG_TIME_TAG]).unwrap_or(&[0]);
         prost::encoding::decode_varint(&mut millis).map(ClusterTime::from_millis).unwrap_or_default()
     }
 
-    /// The wall time of the leader that proposed the batch, in milliseconds since 1970. Zero if it is unknown.
+    /// Returns the leader's wall-clock time when it proposed the batch, in milliseconds since the Unix epoch, or 0 if
+    /// unknown.
     pub fn wall_time_ms(&self) -> u64 {
         let mut rest = &self.encoded[..];
         if let Some(cluster_time) = rest.strip_prefix(&[LOG_TIME_TAG]) {
@@ -111,11 +115,13 @@ impl Batch {
         prost::encoding::decode_varint(&mut millis).unwrap_or_default()
     }
 
-    /// Decodes the cluster time and the commands. Their keys and values are slices of the batch's memory: copy what is kept.
+    /// Decodes the cluster time and the commands. Keys and values point into the batch's buffer, so copy them before
+    /// storing them.
     ///
     /// # Errors
     ///
-    /// The bytes are no batch. In a log entry that was committed this is corruption, and nothing can be applied after it.
+    /// Fails if the bytes are not a valid batch. For a committed entry, this means that the log is corrupt and no later
+    /// entry can be applied.
     pub fn decode(&self) -> Result<(ClusterTime, Vec<Command>), prost::DecodeError> {
         let internal::Batch { commands, log_time_ms, wall_time_ms: _ } = internal::Batch::decode(self.encoded.clone())?;
         Ok((ClusterTime::from_millis(log_time_ms), commands))
@@ -134,7 +140,7 @@ impl fmt::Display for Batch {
     }
 }
 
-/// What the commands of one batch brought, in their order.
+/// The outcome of each command in a batch, in command order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Outcomes(pub Vec<Outcome>);
 
@@ -144,88 +150,88 @@ impl fmt::Display for Outcomes {
     }
 }
 
-/// A command without a request id.
+/// Creates a command without a request ID.
 pub fn of(op: Op) -> Command {
     with_id(None, op)
 }
 
-/// A command that a client may send again, if it has a request id.
+/// Creates a command with an optional request ID. A command that has an ID is safe to retry.
 pub fn with_id(id: Option<RequestId>, op: Op) -> Command {
     Command { id, op: Some(op), access_version: 0 }
 }
 
-/// A write of `value` under `key`.
+/// Creates a command that sets `key` to `value`.
 pub fn set(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
     of(Op::Set(internal::Set { key: key.into(), value: value.into(), ..Default::default() }))
 }
 
-/// A deletion of `key`.
+/// Creates a command that deletes `key`.
 pub fn delete(key: impl Into<Bytes>) -> Command {
     of(Op::Delete(internal::Delete { key: key.into(), ..Default::default() }))
 }
 
-/// The opening of a session.
+/// Creates a command that opens a client session.
 pub fn open_session() -> Command {
     of(Op::OpenSession(internal::OpenSession::default()))
 }
 
-/// The granting of a lease; id 0 has the cluster choose.
+/// Creates a command that grants a lease. If `lease_id` is 0, the cluster assigns an ID.
 pub fn grant_lease(lease_id: u64, ttl: Duration) -> Command {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     of(Op::GrantLease(internal::GrantLease { lease_id, ttl_ms, owner: String::new() }))
 }
 
-/// That leases live for their whole ttl from now on.
+/// Creates a command that renews the given leases for their full TTL.
 pub fn renew_leases(lease_ids: Vec<u64>) -> Command {
     of(Op::RenewLeases(internal::RenewLeases { lease_ids, in_memory: false }))
 }
 
-/// That leaders may renew leases without an entry.
+/// Creates a command that records that leaders may renew leases in memory, without writing a log entry.
 pub fn renew_in_memory() -> Command {
     of(Op::RenewLeases(internal::RenewLeases { lease_ids: Vec::new(), in_memory: true }))
 }
 
-/// The end of a lease and of its keys.
+/// Creates a command that revokes a lease and deletes its keys.
 pub fn revoke_lease(lease_id: u64) -> Command {
     of(Op::RevokeLease(internal::RevokeLease { lease_id }))
 }
 
-/// The end of the keys whose deadline has come.
+/// Creates a command that deletes expired keys.
 pub fn expire_keys() -> Command {
     of(Op::ExpireKeys(internal::ExpireKeys {}))
 }
 
-/// The end of leases that were not kept alive, as the leader of a term has decided.
+/// Creates a command that revokes expired leases. `term` is the term of the leader that detected the expiry.
 pub fn expire_leases(term: u64, lease_ids: Vec<u64>) -> Command {
     of(Op::ExpireLeases(internal::ExpireLeases { term, lease_ids }))
 }
 
-/// That entries may say from now on what this level has.
+/// Creates a command that raises the cluster's feature level to `level`.
 pub fn raise_level(level: u32) -> Command {
     of(Op::RaiseLevel(internal::RaiseLevel { level }))
 }
 
-/// That what is older than a revision is given up.
+/// Creates a command that compacts the history before `revision`.
 pub fn compact(revision: u64) -> Command {
     of(Op::Compact(internal::Compact { revision }))
 }
 
-/// That a store without a write comes to revision 1.
+/// Creates a command that advances a new, empty store to revision 1.
 pub fn begin_revisions() -> Command {
     begin_revisions_at(0)
 }
 
-/// That a store without a write comes to a revision.
+/// Creates a command that advances a new, empty store to `revision`.
 pub fn begin_revisions_at(revision: u64) -> Command {
     of(Op::BeginRevisions(internal::BeginRevisions { revision }))
 }
 
-/// Other rules of access, if those that there are have this version.
+/// Creates a command that replaces the access rules if their current version is `expected_version`.
 pub fn set_access(expected_version: u64, access: internal::Access) -> Command {
     of(Op::SetAccess(internal::SetAccess { expected_version, access: Some(access) }))
 }
 
-/// That a member has started.
+/// Creates a command that records a member's new incarnation after the member starts.
 pub fn record_start(node_id: NodeId, incarnations: &IncarnationHistory) -> Command {
     let (incarnation, numbers) = (incarnations.start().incarnation, incarnations.numbers().to_vec());
     of(Op::RecordStart(internal::RecordStart { node_id, incarnation, numbers }))
@@ -236,16 +242,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_comes_back_as_it_was() {
+    fn batch_round_trips() {
         let commands = vec![set("k", "v"), delete("k"), open_session()];
         let batch = Batch::new(&commands, ClusterTime::from_millis(7));
         let decoded = Batch::from_encoded(batch.encoded().clone()).decode().expect("decode");
         assert_eq!(decoded, (ClusterTime::from_millis(7), commands));
     }
 
-    /// What is on disks and under way between nodes of two versions is the message, however it was put together.
+    /// A batch assembled from groups must decode as a plain protobuf `Batch`, because that format is stored on disk and
+    /// exchanged with other releases.
     #[test]
-    fn a_batch_is_the_message() {
+    fn batch_encoding_matches_protobuf() {
         let commands = vec![set("k", vec![7; 300]), delete("k"), open_session()];
         let groups = [Group::new(&commands[..1]), Group::new(&commands[1..]), Group::new(&[])];
         assert_eq!(groups.each_ref().map(Group::commands), [1, 2, 0]);

@@ -1,7 +1,8 @@
-//! Where keys were deleted, and when last. A key that is there tells its last change by itself; one that is not, only this does.
+//! Tracks the revision of the most recent deletion in each key range. A live key records its own last change, but a
+//! deleted key leaves no other trace.
 //!
-//! It is bounded: of many deletions it knows the parts of the key space that they were in, the closest ones together. So it may
-//! see a deletion where there was none, but it overlooks none.
+//! To bound memory use, nearby ranges are merged when there are too many. A lookup may therefore report a deletion that
+//! did not happen, but it never misses one.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,30 +12,32 @@ use mokv_proto::internal;
 
 use super::scan::KeyRange;
 
-/// How many parts there may be. When there are more, half of them are joined with their neighbours.
+/// Maximum number of key ranges in the deletion index. Above this limit, half of the ranges are merged with their
+/// neighbours.
 const PARTS_MAX: usize = 1024;
 
-/// A part ends at no longer key. That of a longer one has all that begins like it.
+/// Maximum number of key bytes stored in a range boundary. A longer key is truncated, and its range covers all keys
+/// with that prefix.
 const BOUND_BYTES_MAX: usize = 64;
 
-/// The last deletions of a store.
+/// An index that maps key ranges to the revision of their most recent deletion.
 ///
-/// Invariant: the parts don't overlap.
+/// Invariant: the ranges do not overlap.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Deletions {
-    /// By the key with which each begins.
+    /// The ranges that contain deletions, indexed by start key.
     parts: BTreeMap<Bytes, Part>,
-    /// The last one that was deleted as a whole, and where it begins.
+    /// The most recent bulk-deleted range, with its start key.
     whole: Option<(Bytes, Part)>,
-    /// There may have been any up to this revision.
+    /// Deletions up to this revision were not tracked, so any key may have been deleted.
     unknown_until: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Part {
-    /// The first key behind it; `None`: it has no end.
+    /// Exclusive end of the range, or `None` if the range is unbounded.
     end: Option<Bytes>,
-    /// The last revision in which one of its keys was deleted.
+    /// The most recent revision that deleted a key in this range.
     revision: u64,
 }
 
@@ -45,12 +48,13 @@ impl Part {
 }
 
 impl Deletions {
-    /// Nothing is known of what was up to this revision.
+    /// Creates an empty deletion index that has no information about deletions up to `revision`.
     pub(super) fn unknown_until(revision: u64) -> Self {
         Self { unknown_until: revision, ..Self::default() }
     }
 
-    /// Those of a snapshot at `revision`, if it has them.
+    /// Loads the deletion index from a snapshot taken at `revision`. If the snapshot has no index, earlier deletions
+    /// are treated as unknown.
     pub(super) fn load(deletions: Option<&internal::Deletions>, revision: u64) -> Self {
         let Some(deletions) = deletions else { return Self::unknown_until(revision) };
         let mut loaded = Self::unknown_until(deletions.unknown_until);
@@ -61,7 +65,7 @@ impl Deletions {
         loaded
     }
 
-    /// As a snapshot has them.
+    /// Exports the deletion index for a snapshot.
     pub(super) fn export(&self) -> internal::Deletions {
         let parts = self.parts.iter().map(|(start, part)| internal::DeletedPart {
             start: start.clone(),
@@ -71,8 +75,10 @@ impl Deletions {
         internal::Deletions { parts: parts.collect(), unknown_until: self.unknown_until }
     }
 
-    /// All keys from the first to the last one are deleted in this revision, which is not before those that are known. There can be a
-    /// million: then each is only compared with the two.
+    /// Records that `revision` deletes all keys from `first` to `last`. `revision` must be the newest one recorded so
+    /// far.
+    ///
+    /// This speeds up large range deletes. Later `note` calls for the individual keys need only a bounds check.
     pub(super) fn note_all(&mut self, first: &[u8], last: &[u8], revision: u64) {
         let start = bound(first).start().clone();
         let whole = Part { end: bound(last).end().cloned(), revision };
@@ -80,7 +86,10 @@ impl Deletions {
         self.whole = Some((start, whole));
     }
 
-    /// A key was deleted in this revision. A later one may be known already: that of a large revision is, before its turn comes.
+    /// Records that `key` was deleted at `revision`.
+    ///
+    /// Calls may arrive out of revision order, because very large revisions are recorded early. The highest revision is
+    /// kept.
     pub(super) fn note(&mut self, key: &[u8], revision: u64) {
         if self.whole.as_ref().is_some_and(|(start, whole)| {
             whole.revision == revision && start[..] <= key[..key.len().min(BOUND_BYTES_MAX)] && whole.reaches(key)
@@ -100,7 +109,7 @@ impl Deletions {
         }
     }
 
-    /// Takes in others.
+    /// Merges another deletion index into this one.
     pub(super) fn merge(&mut self, others: &Self) {
         self.unknown_until = self.unknown_until.max(others.unknown_until);
         for (start, part) in &others.parts {
@@ -111,10 +120,10 @@ impl Deletions {
         }
     }
 
-    /// The last revision in which a key of the range may have been deleted.
+    /// Returns the most recent revision that may have deleted a key in `range`.
     pub(super) fn last_in(&self, range: &KeyRange) -> u64 {
         let is_before_end = |start: &[u8]| range.end().is_none_or(|end| start < &end[..]);
-        // The one before the range may reach into it.
+        // Also check the last entry that starts before `range`, because it may overlap `range`.
         let before = self.parts.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&range.start()[..]))).next_back();
         let within = self.parts.range::<[u8], _>((Bound::Included(&range.start()[..]), Bound::Unbounded));
         let within = within.take_while(|(start, _)| is_before_end(start));
@@ -122,7 +131,7 @@ impl Deletions {
         parts.map(|(_, part)| part.revision).max().unwrap_or_default().max(self.unknown_until)
     }
 
-    /// Puts a part in the place of all that it overlaps with.
+    /// Inserts a range, merging it with all existing ranges that it overlaps.
     fn insert(&mut self, mut start: Bytes, mut part: Part) {
         loop {
             let upper = part.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
@@ -138,7 +147,8 @@ impl Deletions {
         self.parts.insert(start, part);
     }
 
-    /// Joins half of the parts with the one before, those whose keys begin most alike.
+    /// Shrinks the index by merging half of the ranges into their predecessors. Neighbours with the longest common key
+    /// prefix are preferred.
     fn join_neighbours(&mut self) {
         let starts: Vec<&Bytes> = self.parts.keys().collect();
         let mut likeness: Vec<usize> = starts.windows(2).map(|two| common_prefix(two[0], two[1])).collect();
@@ -164,7 +174,8 @@ impl Deletions {
     }
 }
 
-/// The smallest part that has a key.
+/// Returns the range used to track `key`: the key itself, or a prefix range if the key is longer than
+/// `BOUND_BYTES_MAX`.
 fn bound(key: &[u8]) -> KeyRange {
     match key.get(..BOUND_BYTES_MAX).filter(|start| start.len() < key.len()) {
         Some(start) => KeyRange::prefix(Bytes::copy_from_slice(start)),
@@ -193,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn many_deletions_of_some_keys_say_nothing_of_others() {
+    fn deletions_do_not_affect_other_prefixes() {
         let mut deletions = Deletions::default();
         for n in 0..100_000_u64 {
             deletions.note(format!("sessions/{:05}", n * 7919 % 100_000).as_bytes(), n + 1);
@@ -206,11 +217,11 @@ mod tests {
         assert_eq!(last(&deletions, "sessions/"), 100_000);
         assert_eq!(last(&deletions, ""), 100_001);
         assert_eq!(Deletions::load(Some(&deletions.export()), 7).export(), deletions.export());
-        assert_eq!(Deletions::load(None, 7).last_in(&KeyRange::key("a")), 7, "an earlier release did not say");
+        assert_eq!(Deletions::load(None, 7).last_in(&KeyRange::key("a")), 7, "older snapshots have no deletion index");
     }
 
     #[test]
-    fn a_range_is_noted_at_once() {
+    fn range_delete_is_recorded_as_one_range() {
         let mut deletions = Deletions::default();
         deletions.note(b"b", 1);
         deletions.note_all(b"a", b"c", 2);
@@ -239,7 +250,7 @@ mod tests {
             start in vec(0..3_u8, 0..4),
             end in vec(prop_oneof![0..3_u8, Just(255)], 0..4),
         ) {
-            // Longer than a bound may be.
+            // If `long` is set, add a prefix so that some keys exceed `BOUND_BYTES_MAX`.
             let shown = |key: &[u8]| if long { [&[1; BOUND_BYTES_MAX - 2][..], key].concat() } else { key.to_vec() };
             let mut deletions = Deletions::default();
             for (revision, key) in (1..).zip(&keys) {

@@ -1,35 +1,40 @@
-//! What entries of the log may say.
+//! Feature levels, which control the commands and fields that may appear in the log.
 //!
-//! A node stops at a command that it does not know, and does not see a field that it does not know: its state would be another one.
-//! So whatever a release adds to commands has a level. Members tell each other which level they understand, and when all have
-//! reached one, a log entry raises that of the cluster (`cluster/feature_level.rs`). Only then do leaders write what the level has.
+//! A node stops on an unknown command. It would silently ignore an unknown field, and its state would diverge. Every
+//! addition to the commands is therefore assigned a feature level.
+//!
+//! Members advertise the level they support. Once all members support a level, a log entry raises the cluster's level
+//! (see `cluster/feature_level.rs`). Only then do leaders use the new features.
 
-/// What this release understands. Raise it with each addition to the commands, and name the addition below.
+/// The highest feature level that this release supports. When adding a command or a field, increment this value and add
+/// a named constant for the feature.
 pub const FEATURE_LEVEL: u32 = 7;
 
-/// From this level on, the leader chooses the ids of sessions.
+/// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
 
-/// From this level on, no leader answers reads by lease, so followers need not wait for a lease to end before they vote.
+/// Minimum feature level at which lease-based reads are disabled. Followers can then vote without waiting for the
+/// leader's lease to expire.
 pub const NO_LEASES: u32 = 1;
 
-/// From this level on, renewals of leases are in the log, so a new leader knows them and need not renew every lease.
+/// Minimum feature level at which lease renewals are written to the log. A new leader then knows the current deadlines
+/// and does not have to renew every lease.
 pub const LOGGED_RENEWALS: u32 = 2;
 
-/// From this level on, the outcome of a transaction says which values were left out of it.
+/// Minimum feature level at which transaction results flag the values that were omitted because of the size limit.
 pub const OMITTED_VALUES_MARKED: u32 = 3;
 
-/// From this level on there are users and permissions, and leases and sessions have owners.
+/// Minimum feature level for users, permissions, and ownership of leases and sessions.
 pub const PERMISSIONS: u32 = 4;
 
-/// From this level on there is etcd's API: transactions that are planned, compaction, and a store that begins at revision 1.
+/// Minimum feature level for the etcd API. It adds etcd-style transactions, compaction, and an initial revision of 1.
 pub const ETCD: u32 = 5;
 
-/// From this level on, hashes of all data are shown only to users who may read all keys.
+/// Minimum feature level at which hashes of the whole store are visible only to users who may read all keys.
 pub const HIDDEN_FINGERPRINTS: u32 = 6;
 
-/// From this level on, all members answer all calls of etcd 3.7.
+/// Minimum feature level at which every member supports all etcd 3.7 RPCs.
 pub const ETCD_3_7: u32 = 6;
 
-/// From this level on, a new cluster can begin at a later revision than 1.
+/// Minimum feature level at which a new cluster can start at a revision greater than 1.
 pub const LATER_BEGINNING: u32 = 7;

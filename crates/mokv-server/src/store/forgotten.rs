@@ -1,4 +1,4 @@
-//! Whether one who was away for longer than changes are remembered has missed any of its own.
+//! Determines whether a watcher that fell behind the retained history missed any changes to the keys it watches.
 
 use std::sync::Arc;
 
@@ -9,20 +9,21 @@ use super::history::{Changes, Compacted, Cursor};
 use super::scan::{ChunkLimit, KeyRange, Order};
 use crate::environment::mutants::mutant;
 
-/// How often a search begins anew because what it had to look at was forgotten meanwhile.
+/// Maximum number of search attempts. A search restarts if the history it is reading gets evicted.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// A search for changes of a range that are forgotten. It holds nothing of the store.
+/// An incremental search that determines whether any change to a key range was evicted from the history. It holds no
+/// lock between steps.
 ///
-/// A key whose last forgotten change was a deletion is among the deletions that the history notes. Any other one was there after that
-/// change: it still is as it was then, or the change that replaced it is remembered and tells.
+/// Evicted deletions are found in the deletion index. Evicted writes are found through the `mod_revision` of the
+/// written record. That record is either still live, or is the previous value of a change that is still in the history.
 pub struct Search {
     shared: Arc<Shared>,
     after: u64,
     range: KeyRange,
-    /// All changes after this revision were remembered when the search began.
+    /// The oldest available revision when the search started. All later changes were still in the history.
     oldest: u64,
-    /// What was not looked at yet: first of the keys, then of the changes.
+    /// The key range that remains to be scanned. Once this is `None`, the search moves on to the change history.
     keys: Option<KeyRange>,
     changes: Cursor,
     attempts: u32,
@@ -50,12 +51,14 @@ impl Search {
         Ok(())
     }
 
-    /// Looks at the next keys or changes. In the end, the revision up to which there were none: from there on all changes are
-    /// remembered, unless they were forgotten during the search.
+    /// Scans the next chunk of keys or changes.
+    ///
+    /// Returns `None` if more steps are needed. If no change was missed, the final step returns the revision from which
+    /// the watcher can resume. That revision may itself have been evicted during the search.
     ///
     /// # Errors
     ///
-    /// [`Compacted`]: there were some, or too much is written to find out.
+    /// Returns [`Compacted`] if a change was missed, or if the history is evicted too quickly for the search to finish.
     pub fn step(&mut self) -> Result<Option<u64>, Compacted> {
         if self.after >= self.oldest {
             return Ok(Some(self.after));

@@ -1,28 +1,36 @@
-//! The state hash: a fingerprint of the replicated state that is kept up to date with every write.
+//! The state hash, a fingerprint of the replicated state that is updated incrementally on every write.
 //!
 //! # Definition
 //!
-//! `H(w1, w2, ...)` is XXH3-128 of the words, each as eight little-endian bytes; a 128-bit value stands for two words,
-//! the lower first. `X(bytes)` is XXH3-128 of the bytes. The hash is the sum, modulo 2^128, of
+//! `H(w1, w2, ...)` is the XXH3-128 hash of the given words, each encoded as eight little-endian bytes. A 128-bit value
+//! counts as two words, low word first. `X(bytes)` is the XXH3-128 hash of a byte string. The state hash is the sum of
+//! the following terms, modulo 2^128:
 //!
-//! - `H(1, X(key), X(value), create_revision, mod_revision, version)` of each pair,
-//! - `H(6, X(key), lease_id, deadline)` of each pair that ends by itself,
-//! - `H(2, client_id, last_used, first_unanswered)` of each session,
-//! - `H(3, client_id, sequence, kind, a, b, c)` of each answer that a session remembers, where `kind, a, b, c` are
-//!   `1, revision, create_revision, version` of a set, `2, revision, existed, 0` of a delete, `3, client_id, 0, 0` of
-//!   an opened session, `4, reason, 0, 0` of a rejection, `5, 0, 0, 0` of a recorded start, `6, X(outcome), 0` of any
-//!   other outcome, encoded, and `0, 0, 0, 0` of nothing,
-//! - `H(4, revision, next_client_id)`,
-//! - `H(5, node_id, incarnation, number)` of each member's start,
-//! - `H(7, lease_id, ttl, deadline)` of each lease,
-//! - `H(8, cluster time, next_lease_id)`, unless they are 0 and 1,
-//! - `H(9, feature level)`, unless that is 0,
-//! - `H(13, compacted revision)`, unless that is 0,
-//! - `H(10, version, enforced, X(rules))` of the rules of access, unless there are none,
-//! - `H(11, lease_id, X(owner))` and `H(12, client_id, X(owner))` of each lease and session that one user alone may use.
+//! - `H(1, X(key), X(value), create_revision, mod_revision, version)` for each key-value pair.
+//! - `H(6, X(key), lease_id, deadline)` for each pair with a lease or a deadline.
+//! - `H(2, client_id, last_used, first_unanswered)` for each session.
+//! - `H(3, client_id, sequence, kind, a, b, c)` for each outcome cached in a session.
+//! - `H(4, revision, next_client_id)`.
+//! - `H(5, node_id, incarnation, number)` for each member's latest incarnation.
+//! - `H(7, lease_id, ttl, deadline)` for each lease.
+//! - `H(8, cluster time, next_lease_id)`, unless the values are 0 and 1.
+//! - `H(9, feature level)`, unless the level is 0.
+//! - `H(13, compacted revision)`, unless the revision is 0.
+//! - `H(10, version, enforced, X(rules))` for the access rules, if any.
+//! - `H(11, lease_id, X(owner))` and `H(12, client_id, X(owner))` for each lease and session with an owner.
 //!
-//! A sum does not depend on the order of its terms, so equal states have equal hashes whatever brought them there. The
-//! log position and the membership are not part of it: they say where the state is, not what it is.
+//! For a cached outcome, `kind, a, b, c` are:
+//!
+//! - `1, revision, create_revision, version` for a set.
+//! - `2, revision, existed, 0` for a delete.
+//! - `3, client_id, 0, 0` for an opened session.
+//! - `4, reason, 0, 0` for a rejection.
+//! - `5, 0, 0, 0` for a recorded incarnation.
+//! - `6, X(encoded outcome), 0` for any other outcome.
+//! - `0, 0, 0, 0` for an empty outcome.
+//!
+//! Addition is commutative, so equal states have equal hashes no matter how they were reached. The log position and the
+//! membership are Raft metadata and are not hashed.
 
 use std::fmt;
 
@@ -34,12 +42,13 @@ use super::cluster_time::ClusterTime;
 use super::meta::{Ends, Meta};
 use crate::store::command::{Outcome, OutcomeResult};
 
-/// A fingerprint of the replicated state. Nodes that have applied the same log have equal ones, or one is broken.
+/// A fingerprint of the replicated state. Nodes that have applied the same log must have the same hash. A mismatch
+/// indicates a bug or corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash(u128);
 
 impl StateHash {
-    /// Of the sum of all that has a hash of its own, and of the counters.
+    /// Computes the state hash from `counters` and `sum`, the combined hash of all items in the store.
     pub(super) fn of(sum: u128, counters: &Counters) -> Self {
         let Counters { revision, next_client_id, cluster_time, next_lease_id, feature_level, compacted } = *counters;
         let sum = sum.wrapping_add(digest([4, revision, next_client_id]));
@@ -50,12 +59,12 @@ impl StateHash {
         Self(sum.wrapping_add(time).wrapping_add(level).wrapping_add(compacted))
     }
 
-    /// The hash as a snapshot's head has it: 16 bytes, big-endian.
+    /// Encodes the hash as 16 big-endian bytes, the format used in the snapshot header.
     pub fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 
-    /// Inverse of [`StateHash::to_bytes`].
+    /// Decodes a hash that was encoded with [`StateHash::to_bytes`].
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(u128::from_be_bytes(bytes))
     }
@@ -67,7 +76,7 @@ impl fmt::Display for StateHash {
     }
 }
 
-/// The parts of the state that are single numbers.
+/// The scalar values that are included in the state hash.
 pub(super) struct Counters {
     pub(super) revision: u64,
     pub(super) next_client_id: u64,
@@ -77,7 +86,7 @@ pub(super) struct Counters {
     pub(super) compacted: u64,
 }
 
-/// What a pair adds to the hash.
+/// Returns a key-value pair's contribution to the state hash.
 pub(super) fn pair(key: &[u8], value: &[u8], meta: &Meta) -> u128 {
     let Meta { create_revision, mod_revision, version, ends } = *meta;
     let [key_low, key_high] = halves(xxh3_128(key));
@@ -89,35 +98,35 @@ pub(super) fn pair(key: &[u8], value: &[u8], meta: &Meta) -> u128 {
     pair.wrapping_add(digest([6, key_low, key_high, ends.lease_id, ends.deadline_ms]))
 }
 
-/// What a lease adds to the hash.
+/// Returns a lease's contribution to the state hash.
 pub(super) fn lease(id: u64, ttl_ms: u64, deadline_ms: u64) -> u128 {
     digest([7, id, ttl_ms, deadline_ms])
 }
 
-/// What the rules of access add to the hash.
+/// Returns the contribution of the access rules to the state hash.
 pub(super) fn access(version: u64, enforced: bool, rules: &[u8]) -> u128 {
     let [low, high] = halves(xxh3_128(rules));
     digest([10, version, enforced.into(), low, high])
 }
 
-/// What a lease adds that one user alone may use.
+/// Returns the contribution of a lease's owner to the state hash.
 pub(super) fn owner_of_lease(id: u64, owner: &str) -> u128 {
     let [low, high] = halves(xxh3_128(owner.as_bytes()));
     digest([11, id, low, high])
 }
 
-/// And such a session.
+/// Returns the contribution of a session's owner to the state hash.
 pub(super) fn owner_of_session(client_id: u64, owner: &str) -> u128 {
     let [low, high] = halves(xxh3_128(owner.as_bytes()));
     digest([12, client_id, low, high])
 }
 
-/// What a session adds to the hash, apart from its answers.
+/// Returns a session's contribution to the state hash, excluding its cached outcomes.
 pub(super) fn session(client_id: u64, last_used: u64, first_unanswered: u64) -> u128 {
     digest([2, client_id, last_used, first_unanswered])
 }
 
-/// What a remembered answer adds to the hash.
+/// Returns a cached outcome's contribution to the state hash.
 pub(super) fn answer(client_id: u64, sequence: u64, outcome: &Outcome) -> u128 {
     let [kind, a, b, c] = match &outcome.result {
         Some(OutcomeResult::Set(SetOutcome {
@@ -147,17 +156,17 @@ pub(super) fn answer(client_id: u64, sequence: u64, outcome: &Outcome) -> u128 {
     digest([3, client_id, sequence, kind, a, b, c])
 }
 
-/// What the start of a member adds to the hash.
+/// Returns the contribution of a member's incarnation to the state hash.
 pub(super) fn start(node_id: u64, incarnation: u64, number: u64) -> u128 {
     digest([5, node_id, incarnation, number])
 }
 
-/// A 128-bit value as two words, the lower first.
+/// Splits a 128-bit value into two 64-bit words, low word first.
 pub(super) fn halves(hash: u128) -> [u64; 2] {
     [hash as u64, (hash >> 64) as u64]
 }
 
-/// Inverse of [`halves`].
+/// Joins two 64-bit words into a 128-bit value. This is the inverse of [`halves`].
 pub(super) fn whole([low, high]: [u64; 2]) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
@@ -170,9 +179,9 @@ fn digest<const N: usize>(words: [u64; N]) -> u128 {
 mod tests {
     use super::*;
 
-    /// Hashes are compared between nodes of different versions: the definition can't change silently.
+    /// Guards against accidental changes to the hash definition. Nodes running different releases compare their hashes.
     #[test]
-    fn the_definition_is_kept() {
+    fn hash_definition_is_stable() {
         let outcome = Outcome { result: None };
         let mut meta = Meta { create_revision: 1, mod_revision: 2, version: 3, ends: Ends::default() };
         let mut sum = pair(b"key", b"value", &meta).wrapping_add(session(1, 2, 3)).wrapping_add(answer(1, 2, &outcome));
@@ -194,9 +203,10 @@ mod tests {
         assert_eq!(StateHash::of(sum, &counters).to_string(), "6a4c49971a0a1c21780d5c2ffba18d41");
     }
 
-    /// Versions before conditions did not say the `mod_revision` of a set, and their snapshots have such answers.
+    /// Snapshots from releases without conditional writes contain set outcomes with no `mod_revision`. The hash of such
+    /// an outcome must not change.
     #[test]
-    fn an_answer_of_an_earlier_version_has_the_hash_that_it_had() {
+    fn outcome_from_older_release_keeps_its_hash() {
         let set = SetOutcome { revision: 9, create_revision: 3, version: 2, ..SetOutcome::default() };
         let hash = |set| answer(1, 2, &Outcome { result: Some(OutcomeResult::Set(set)) });
         assert_eq!(hash(set.clone()), digest([3, 1, 2, 1, 9, 3, 2]));
@@ -205,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_survives_its_bytes_and_its_halves() {
+    fn hash_conversions_round_trip() {
         let hash = StateHash(xxh3_128(b"state"));
         assert_eq!(StateHash::from_bytes(hash.to_bytes()), hash);
         assert_eq!(whole(halves(hash.0)), hash.0);

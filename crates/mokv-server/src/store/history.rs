@@ -1,14 +1,14 @@
-//! The recent past: every change of a pair, in the order in which it happened, with the record that it replaced.
+//! An ordered history of recent changes, each stored with the record it replaced.
 //!
-//! It is what watches read, and what the present is undone with to show an older revision. It is bounded in bytes and
-//! forgets whole revisions, the oldest first; it is not part of the replicated state. A node that restarts fills it again
-//! from the log that it replays; with a snapshot it begins anew.
+//! Watches read their events from the history, and reads at older revisions use it to undo newer changes. When the
+//! history exceeds its size limit, whole revisions are evicted, oldest first. The history is not replicated. A
+//! restarted node rebuilds it by replaying the log, and installing a snapshot resets it.
 //!
-//! The changes lie in segments that are shared once they are full. So a reader of the past takes pointers under the
-//! store's lock and reads without it, and forgetting frees a segment at a time.
+//! Changes are stored in segments, which become immutable and shared once full. A reader clones the segment pointers
+//! under the store lock and then reads without the lock. Eviction frees one segment at a time.
 //!
-//! One revision can be larger than all that may be remembered: the deletion of very many keys. Where somebody watches, it stays
-//! until they have had the time to read it, and pushes nothing else out meanwhile.
+//! A single revision, such as a big range delete, can exceed the size limit. Such a revision is kept until watchers
+//! have had time to read it, and does not count towards the limit until then.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -22,91 +22,95 @@ use super::memory::vec_entry_bytes;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
 
-/// What a store remembers if nobody says: some hundred thousand changes of small pairs.
+/// Default size limit of the change history, in bytes. This holds a few hundred thousand small changes.
 pub const HISTORY_BYTES: u64 = 64 << 20;
 
-/// A segment is full with so many changes: freeing them takes some ten microseconds.
+/// Maximum number of changes per history segment. Freeing a full segment takes tens of microseconds.
 const SEGMENT_CHANGES_MAX: usize = 512;
 
-/// A segment is full with this part of what is remembered, so that forgetting one is forgetting little.
+/// A segment is sealed when it reaches `1 / SEGMENT_PART` of the history's size limit, so that eviction happens in
+/// small steps.
 const SEGMENT_PART: usize = 32;
 
-/// A revision that takes more than this part of what is remembered is a large one.
+/// A revision counts as large if it takes up more than `1 / LARGE_PART` of the history's size limit.
 const LARGE_PART: usize = 4;
 
-/// The large revisions that are held take no more than so many times what is remembered otherwise, unless there is only one.
+/// Maximum total size of the large revisions kept for watchers, as a multiple of the history's size limit. A single
+/// revision may exceed it.
 const LARGE_TIMES_MAX: usize = 4;
 
-/// One change of one key.
+/// A change to a single key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// The key.
+    /// The key that changed.
     pub key: Bytes,
-    /// The revision of the write.
+    /// The revision at which the change was made.
     pub revision: u64,
-    /// What the key has since then; `None`: it was deleted.
+    /// The record after the change, or `None` if the key was deleted.
     pub new: Option<Record>,
-    /// What it had before; `None`: it was absent.
+    /// The record before the change, or `None` if the key did not exist.
     pub old: Option<Record>,
 }
 
-/// How far a reader of the changes has come. It holds nothing: what it points at may be forgotten.
+/// A reader's position in the change history. A cursor does not prevent unread changes from being evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cursor {
-    /// Every change up to this revision was seen.
+    /// The last revision that has been read completely.
     after: u64,
-    /// Of the next revision, the changes before this one were seen, too.
+    /// Sequence number of the next unread change, if the reader stopped in the middle of a revision.
     within: Option<u64>,
 }
 
 impl Cursor {
-    /// All changes after `revision` are still to be seen.
+    /// Creates a cursor positioned at the first change after `revision`.
     pub fn after(revision: u64) -> Self {
         Self { after: revision, within: None }
     }
 
-    /// Up to which revision everything was seen.
+    /// Returns the last revision that has been read completely.
     pub fn revision(self) -> u64 {
         self.after
     }
 
-    /// Whether a part of the next revision was seen, too.
+    /// Returns `true` if the cursor is in the middle of a partially read revision.
     pub fn is_within(self) -> bool {
         self.within.is_some()
     }
 }
 
-/// Some changes.
+/// A chunk of changes read from the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
-    /// In their order. May be empty though more follow: changes of other keys are looked at and left out.
+    /// The changes, oldest first. May be empty even if more follow, because changes outside the requested range count
+    /// towards the chunk limit.
     pub changes: Vec<Change>,
-    /// Where to go on. It is within a revision only if a single revision is larger than the limit.
+    /// The cursor for the next read. It points into the middle of a revision only if that revision alone exceeds the
+    /// chunk limit.
     pub next: Cursor,
-    /// Whether these are the last ones by now.
+    /// `true` if the reader has caught up with the store's current revision.
     pub is_end: bool,
 }
 
-/// What is asked for is no longer remembered.
+/// Error returned when the requested revision is no longer in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the revisions before {oldest} are forgotten")]
+#[error("revisions before {oldest} have been compacted")]
 pub struct Compacted {
-    /// The oldest revision that there is a view of; the changes after it are remembered.
+    /// The oldest revision that can still be read. All later changes are in the history.
     pub oldest: u64,
 }
 
-/// What is known of the past.
+/// Statistics about the change history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryStats {
-    /// Bytes of what is remembered beyond the present state: an estimate, as [`Stats::memory_bytes`](super::Stats).
+    /// Estimated memory used by the history, in bytes, not counting live records.
     pub bytes: u64,
-    /// The oldest revision that there is a view of.
+    /// The oldest revision that can still be read.
     pub oldest: u64,
-    /// The oldest of the large revisions that are held: see [`Store::hold_large`](super::Store::hold_large).
+    /// The oldest large revision that is being kept for watchers. See [`Store::hold_large`](super::Store::hold_large).
     pub large: Option<u64>,
 }
 
-/// A change as it is kept.
+/// The internal representation of a change in the history.
 #[derive(Clone)]
 pub(super) struct Entry {
     pub(super) key: Key,
@@ -116,12 +120,13 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// What is kept only for the past. The new record is the present one, or the old one of a later change.
+    /// Returns the memory charged to this history entry, in bytes. The new record is excluded, because it is counted
+    /// either as live data or by the change that replaces it.
     fn bytes(&self) -> usize {
         vec_entry_bytes(size_of::<Self>()) + self.key.heap_bytes() + self.old.as_ref().map_or(0, Stored::heap_bytes)
     }
 
-    /// Bytes of keys and values, as a limit counts them.
+    /// Returns the combined size of the key and both values, which counts towards the chunk limit.
     fn content_bytes(&self) -> usize {
         let value = |record: &Option<Stored>| record.as_ref().map_or(0, |record| record.value().len());
         self.key.as_slice().len() + value(&self.new) + value(&self.old)
@@ -139,12 +144,12 @@ impl From<Entry> for Change {
     }
 }
 
-/// A key, what it has since a change, and what it had before.
+/// A change as a `(key, new record, old record)` tuple.
 pub(super) type Changed = (Key, Option<Stored>, Option<Stored>);
 
 #[derive(Default)]
 struct Segment {
-    /// The number of the first change.
+    /// Sequence number of the first change in this segment.
     first: u64,
     entries: Vec<Entry>,
     bytes: usize,
@@ -156,12 +161,12 @@ impl Segment {
     }
 }
 
-/// What nobody can ask for any more.
+/// Evicted history segments. They are returned to the caller so that they can be freed outside the store lock.
 pub(super) struct Forgotten {
     _segments: Vec<Arc<Segment>>,
 }
 
-/// The changes after a revision, up to the newest of the store, shared with it.
+/// All changes made after a given revision. Full segments are shared with the history instead of being copied.
 pub(super) struct Past {
     segments: Vec<Arc<Segment>>,
     rest: Vec<Entry>,
@@ -169,13 +174,13 @@ pub(super) struct Past {
 }
 
 impl Past {
-    /// The changes, in their order.
+    /// Iterates over the changes, oldest first.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         let entries = self.segments.iter().flat_map(|segment| &segment.entries).chain(&self.rest);
         entries.skip_while(|entry| entry.revision <= self.after)
     }
 
-    /// Where the next revision deleted keys.
+    /// Builds an index of the keys deleted by the first revision after `self.after`.
     pub(super) fn first_deletions(&self) -> Deletions {
         let mut deletions = Deletions::default();
         let entries = self.entries().take_while(|entry| entry.revision == self.after + 1);
@@ -186,31 +191,36 @@ impl Past {
     }
 }
 
-/// The changes that are remembered.
+/// A size-limited history of recent changes.
 ///
-/// Invariants: changes are numbered without a gap, and their revisions don't descend; every change above `oldest` is
-/// here, whole; no segment but the open one is empty.
+/// Invariants:
+///
+/// - Changes are numbered consecutively, and their revisions never decrease.
+/// - Every change after revision `oldest` is present.
+/// - Only the open segment may be empty.
 pub(super) struct History {
     full: VecDeque<Arc<Segment>>,
     open: Segment,
     bytes: usize,
     bytes_max: usize,
     oldest: u64,
-    /// The newest revision, and its bytes so far.
+    /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
     holds_large: bool,
-    /// Large revisions that count for nothing in `bytes_max`, the oldest first, and their bytes.
+    /// Large revisions kept for watchers, as `(revision, bytes)`, oldest first. They do not count towards `bytes_max`.
     large: VecDeque<(u64, usize)>,
     large_bytes: usize,
-    /// Of all keys that were ever deleted, and of those whose deletion is forgotten here.
+    /// Index of all deletions. In contrast, `forgotten_deletions` covers only deletions that were evicted from the
+    /// history.
     deletions: Deletions,
     forgotten_deletions: Deletions,
-    /// The revision that is forgotten next, if its deletions are among those already.
+    /// A large revision whose deletions were already merged into `forgotten_deletions`, so eviction need not record
+    /// them again.
     released: Option<u64>,
 }
 
 impl History {
-    /// Nothing of what was before `revision`.
+    /// Creates an empty history that starts at `revision` and holds up to `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize, revision: u64) -> Self {
         let deletions = Deletions::unknown_until(revision);
         Self {
@@ -229,14 +239,16 @@ impl History {
         }
     }
 
-    /// A history like this one, of what comes after `revision`. So keys were deleted before.
+    /// Creates an empty history with the same settings, starting at `revision`. `deletions` describes the keys deleted
+    /// up to that revision.
     pub(super) fn anew(&self, revision: u64, deletions: Deletions) -> Self {
         let forgotten_deletions = deletions.clone();
         let holds_large = self.holds_large;
         Self { holds_large, deletions, forgotten_deletions, ..Self::new(self.bytes_max, revision) }
     }
 
-    /// The changes of the newest revision, if they are remembered and take no more than this.
+    /// Returns the changes made by `revision`, which must be the newest revision. Returns `None` if they were evicted
+    /// or exceed `bytes_max`.
     pub(super) fn of_revision(&self, revision: u64, bytes_max: usize) -> Option<Vec<Changed>> {
         if revision <= self.oldest || (self.newest.0 == revision && self.newest.1 > bytes_max) {
             return None;
@@ -250,7 +262,7 @@ impl History {
         Some(changes)
     }
 
-    /// A history of which nothing but its first revision is known, which has these changes.
+    /// Seeds an empty history with the changes made by its first revision.
     pub(super) fn begin_with(&mut self, revision: u64, changes: Vec<Changed>) {
         (self.oldest, self.newest) = (revision - 1, (revision - 1, 0));
         for (key, new, old) in changes {
@@ -258,17 +270,18 @@ impl History {
         }
     }
 
-    /// Where keys were deleted, ever.
+    /// Returns the index of all key deletions.
     pub(super) fn deletions(&self) -> &Deletions {
         &self.deletions
     }
 
-    /// Where keys were deleted in what is forgotten.
+    /// Returns the index of deletions that have been evicted from the history.
     pub(super) fn forgotten_deletions(&self) -> &Deletions {
         &self.forgotten_deletions
     }
 
-    /// All keys from the first to the last one are deleted in this revision, each of which is [recorded](Self::record) later.
+    /// Adds the whole range from `first` to `last` to the deletion index. The caller must still [record](Self::record)
+    /// each deleted key.
     pub(super) fn note_deletions(&mut self, revision: u64, first: &Key, last: &Key) {
         self.deletions.note_all(first.as_slice(), last.as_slice(), revision);
     }
@@ -277,8 +290,10 @@ impl History {
         self.holds_large = true;
     }
 
-    /// Forgets what is too much without a large revision, the oldest, that deleted these keys. What is forgotten is returned: freeing
-    /// it may take long.
+    /// Makes the oldest large revision evictable and shrinks the history to its size limit. `deletions` must cover the
+    /// keys that the revision deleted.
+    ///
+    /// Returns the evicted segments, because freeing them can be slow and should happen outside the lock.
     pub(super) fn release_large(&mut self, revision: u64, deletions: &Deletions) -> Forgotten {
         if revision > self.oldest {
             self.forgotten_deletions.merge(deletions);
@@ -288,7 +303,7 @@ impl History {
         self.forget_surplus()
     }
 
-    /// Large revisions up to this one count as others do.
+    /// Makes all large revisions up to and including `revision` count towards the size limit again.
     fn count_large_after(&mut self, revision: u64) {
         while let Some((_, bytes)) = self.large.front().filter(|(large, _)| *large <= revision) {
             self.large_bytes -= bytes;
@@ -296,13 +311,14 @@ impl History {
         }
     }
 
-    /// Takes in a change. Records are shared.
+    /// Appends a change to the history. The records are reference-counted, so no values are copied.
     pub(super) fn record(&mut self, revision: u64, key: &Key, new: Option<&Stored>, old: Option<&Stored>) {
         if new.is_none() {
             self.deletions.note(key.as_slice(), revision);
         }
         if revision <= self.oldest {
-            // The rest of a revision that is larger than all that may be remembered.
+            // This revision exceeded the size limit and was evicted while still being written. Track only its
+            // deletions.
             if new.is_none() {
                 self.forgotten_deletions.note(key.as_slice(), revision);
             }
@@ -345,7 +361,8 @@ impl History {
         self.full.push_back(Arc::new(full));
     }
 
-    /// Forgets the oldest segment, and with it what of its last revision is in the next one.
+    /// Evicts the oldest segment. The segment's last revision becomes unavailable as a whole, even if it continues in
+    /// the next segment.
     fn forget(&mut self) -> Option<Arc<Segment>> {
         if self.full.is_empty() {
             self.seal();
@@ -366,7 +383,7 @@ impl History {
         Some(segment)
     }
 
-    /// The next changes in a range, of a store that is at revision `now`. Looks at no more than the limit.
+    /// Returns the next chunk of changes in `range`, bounded by `limit`. `now` is the store's current revision.
     pub(super) fn changes(
         &self,
         from: Cursor,
@@ -380,7 +397,7 @@ impl History {
         for (looked_at, (number, entry)) in self.unseen(from).enumerate() {
             let revision = entry.revision;
             if last != Some(revision) {
-                // All before is whole revisions.
+                // A new revision starts here. Save the position, so that the chunk can be cut at a revision boundary.
                 whole = found.entries.len();
             }
             let is_wanted = range.contains(entry.key.as_slice());
@@ -404,7 +421,7 @@ impl History {
         Ok(found)
     }
 
-    /// The changes after `revision`, shared.
+    /// Returns all changes after `revision`. Full segments are shared instead of being copied.
     pub(super) fn past(&self, revision: u64) -> Result<Past, Compacted> {
         self.check(revision)?;
         let begin = self.full.partition_point(|segment| segment.last_revision() <= Some(revision));
@@ -424,7 +441,7 @@ impl History {
         HistoryStats { bytes: self.bytes as u64, oldest: self.oldest, large }
     }
 
-    /// What a cursor has not seen, with the changes' numbers.
+    /// Iterates over the changes after `cursor`, together with their sequence numbers.
     fn unseen(&self, cursor: Cursor) -> impl Iterator<Item = (u64, &Entry)> {
         let seen = move |number: u64, entry: &Entry| match cursor.within {
             Some(next) => number < next,
@@ -438,13 +455,13 @@ impl History {
         let segments = self.full.range(begin..).map(|segment| &**segment).chain([&self.open]);
         segments.flat_map(move |segment| {
             let number = |place: usize| segment.first + place as u64;
-            // In all segments but the first this is 0.
+            // Skip changes that were already read. Only the first segment can contain any.
             let begin = partition_point(&segment.entries, |place, entry| seen(number(place), entry));
             (begin..).map(number).zip(&segment.entries[begin..])
         })
     }
 
-    /// What [`History::stats`] says, counted anew; the invariants are checked on the way.
+    /// Recomputes [`History::stats`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> HistoryStats {
         let segments: Vec<&Segment> = self.full.iter().map(|segment| &**segment).chain([&self.open]).collect();
@@ -466,7 +483,7 @@ impl Default for History {
     }
 }
 
-/// [`slice::partition_point`] with the place.
+/// Like [`slice::partition_point`], but also passes each item's index to the predicate.
 fn partition_point<T>(items: &[T], before: impl Fn(usize, &T) -> bool) -> usize {
     let (mut low, mut high) = (0, items.len());
     while low < high {
@@ -476,7 +493,7 @@ fn partition_point<T>(items: &[T], before: impl Fn(usize, &T) -> bool) -> usize 
     low
 }
 
-/// Changes as they are collected under the lock; [`Changes`] are made of them afterwards.
+/// Changes collected while holding the store lock. They are converted to [`Changes`] after the lock is released.
 pub(super) struct Found {
     entries: Vec<Entry>,
     next: Cursor,

@@ -1,23 +1,23 @@
-//! The keys inside the store: bytes, short ones in place.
+//! The store's internal key type, which stores short keys inline.
 //!
-//! A comparison is what a lookup spends its time on. Short keys are laid out so that three integer comparisons order
-//! them, with no call and no memory beyond the map's own node.
+//! Lookups spend most of their time comparing keys. Two inline keys can be ordered with three integer comparisons,
+//! without a function call or a pointer dereference.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Keys up to so many bytes live in place: what makes a [`Key`] three machine words.
+/// Maximum length of an inline key, in bytes. Chosen so that a [`Key`] is exactly three machine words.
 const INLINE_MAX: usize = 22;
 
-/// The last byte of an inline key is its length.
+/// Size of the inline buffer: the key bytes plus one trailing length byte.
 const INLINE_SIZE: usize = INLINE_MAX + 1;
 
-/// A key. Ordered as its bytes are.
+/// A byte string key, ordered lexicographically.
 ///
-/// Invariants: a key is inline exactly if it has at most [`INLINE_MAX`] bytes, and unused inline bytes are zero. So
-/// equal bytes are equal keys, and the padding with the length after it orders inline keys as their bytes do: where
-/// one key is another and zeros, the padded bytes are equal and the length decides.
+/// Invariants: a key is inline if and only if it has at most [`INLINE_MAX`] bytes, and unused inline bytes are zero.
+/// Inline keys can therefore be ordered by comparing their whole buffers. If two keys differ only in trailing zeros,
+/// the final length byte breaks the tie.
 #[derive(Clone)]
 pub(super) enum Key {
     Inline([u8; INLINE_SIZE]),
@@ -29,7 +29,7 @@ impl Key {
         Self::inline(bytes).unwrap_or_else(|| Self::Heap(bytes.into()))
     }
 
-    /// The key, if it is short enough to need no memory.
+    /// Creates an inline key without allocating. Returns `None` if `bytes` is too long.
     pub(super) fn inline(bytes: &[u8]) -> Option<Self> {
         let mut padded = [0; INLINE_SIZE];
         padded[..INLINE_MAX].get_mut(..bytes.len())?.copy_from_slice(bytes);
@@ -44,7 +44,7 @@ impl Key {
         }
     }
 
-    /// Bytes that the key takes outside of itself.
+    /// Returns the number of bytes that the key occupies on the heap.
     pub(super) fn heap_bytes(&self) -> usize {
         match self {
             Self::Inline(_) => 0,
@@ -53,8 +53,9 @@ impl Key {
     }
 }
 
-/// An inline key as integers in the order of the bytes. The words overlap by one byte, which is equal where the last
-/// word counts.
+/// Converts an inline key to three big-endian integers that sort in the same order as its bytes.
+///
+/// The last two integers overlap by one byte, which does not affect the ordering.
 fn words(padded: &[u8; INLINE_SIZE]) -> [u64; 3] {
     let word = |at: usize| {
         let mut bytes = [0; 8];
@@ -113,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_are_ordered_as_their_bytes(
+        fn keys_sort_lexicographically(
             shared in vec(prop_oneof![Just(0), Just(255), any::<u8>()], 0..26),
             a in vec(prop_oneof![Just(0), Just(1), any::<u8>()], 0..6),
             b in vec(prop_oneof![Just(0), Just(1), any::<u8>()], 0..6),

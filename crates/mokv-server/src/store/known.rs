@@ -1,14 +1,14 @@
-//! Whether a command says only what this version knows.
+//! Checks that this release understands every part of a command.
 //!
-//! What a later version adds within a command decodes to nothing here. To take that for "no condition", or for a comparison
-//! that does not hold, would make this node's state another one than theirs.
+//! A variant added by a newer release decodes as `None`. Treating it as "no condition" or as a failed comparison would
+//! make this node's state diverge from the newer nodes.
 
 use mokv_proto::internal::{Compare, Condition, Txn, compare, txn_op};
 
 use crate::store::command::{Command, Op};
 use crate::store::features::FEATURE_LEVEL;
 
-/// The operation, if this version knows all that is in it.
+/// Returns the command's operation, or `None` if it contains anything that this release does not support.
 pub(super) fn operation(command: &Command) -> Option<&Op> {
     let op = command.op.as_ref()?;
     let is_known = match op {

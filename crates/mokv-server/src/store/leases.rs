@@ -1,7 +1,7 @@
-//! Leases: what keys can be bound to, so that they go together when nobody keeps them alive.
+//! Leases. Keys attached to a lease are deleted together when the lease is not kept alive.
 //!
-//! The state knows which leases there are, which keys each has, and until when each lives unless it is renewed. The leader has
-//! those revoked whose time is over ([`lessor`](crate::node::leases::lessor)).
+//! The state machine tracks the keys and the deadline of each lease. The leader is responsible for revoking expired
+//! leases (see [`lessor`](crate::node::leases::lessor)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,27 +15,27 @@ use super::key::Key;
 use super::memory::{ALLOCATION_BYTES, map_entry_bytes, map_node_bytes};
 use crate::store::command::Rejection;
 
-/// How many leases there may be. Part of the state machine: all nodes of a cluster must agree on it.
+/// Maximum number of leases. The limit affects the replicated state, so it must be the same on all nodes.
 pub const LEASES_MAX: usize = 100_000;
 
 const LEASE_BYTES: usize = map_entry_bytes(size_of::<(u64, Granted)>());
 const ATTACHED_BYTES: usize = map_entry_bytes(size_of::<Key>());
-/// What the set of a lease's keys costs beyond them. Most leases have one key.
+/// Fixed memory overhead of a lease's key set, in bytes. It is significant because most leases have only one key.
 const KEYS_BYTES: usize = map_node_bytes(size_of::<Key>());
 
-/// A lease, as callers see it.
+/// A read-only summary of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// Its id, never 0.
+    /// The lease ID. Never 0.
     pub id: u64,
-    /// How long it lives unless it is kept alive.
+    /// The time to live. The lease expires if it is not renewed within this time.
     pub ttl: Duration,
-    /// When it ends if it is renewed no more.
+    /// The time at which the lease expires unless it is renewed.
     pub deadline: ClusterTime,
-    /// A leader may have renewed it without a log entry, and then it lives longer: so it was before
-    /// [`LOGGED_RENEWALS`](super::features::LOGGED_RENEWALS).
+    /// Whether a leader may have extended the lease beyond `deadline` without writing a log entry. Leaders do this
+    /// below feature level [`LOGGED_RENEWALS`](super::features::LOGGED_RENEWALS).
     pub is_renewed_in_memory: bool,
-    /// How many keys end with it.
+    /// Number of keys attached to the lease.
     pub keys: usize,
 }
 
@@ -44,24 +44,24 @@ struct Granted {
     deadline: ClusterTime,
     is_renewed_in_memory: bool,
     keys: BTreeSet<Key>,
-    /// The user that may use it, if it is not everybody.
+    /// The user who owns the lease, or `None` if any user may use it.
     owner: Option<Arc<str>>,
 }
 
-/// A name as the state has it.
+/// Converts an owner name to its stored form. An empty name means that there is no owner.
 pub(super) fn owner(name: &str) -> Option<Arc<str>> {
     (!name.is_empty()).then(|| name.into())
 }
 
-/// What a name takes beside its pointer.
+/// Returns the heap memory used by an owner name, in bytes.
 pub(super) fn owner_bytes(owner: Option<&Arc<str>>) -> usize {
     owner.map_or(0, |owner| owner.len() + 2 * size_of::<usize>() + ALLOCATION_BYTES)
 }
 
-/// All leases.
+/// The table of all active leases.
 pub(super) struct Leases {
     by_id: BTreeMap<u64, Granted>,
-    /// The id that the next one gets that has no wish, unless it is taken.
+    /// The next ID to try when a client does not request a specific lease ID.
     next_id: u64,
     hash: u128,
     memory_bytes: usize,
@@ -74,12 +74,13 @@ impl Default for Leases {
 }
 
 impl Leases {
-    /// The leases of a snapshot, without their keys, which [`Leases::attach`] themselves. `Err` says what is wrong.
+    /// Loads the leases from a snapshot. Their keys are added later with [`Leases::attach`]. Fails if a lease ID is
+    /// zero or duplicated.
     pub(super) fn load(next_id: u64, leases: &[internal::Lease]) -> Result<Self, &'static str> {
         let mut loaded = Self { next_id: next_id.max(1), ..Self::default() };
         for lease in leases {
             if lease.lease_id == 0 || loaded.by_id.contains_key(&lease.lease_id) {
-                return Err("a lease without an id, or there twice");
+                return Err("missing or duplicate lease ID");
             }
             let granted = Granted {
                 ttl_ms: lease.ttl_ms,
@@ -93,7 +94,8 @@ impl Leases {
         Ok(loaded)
     }
 
-    /// Grants a lease that ends at `now` and its ttl. Id 0 takes the next one that is free.
+    /// Grants a lease that expires one TTL after `now`, and returns its ID. If the requested ID is 0, the next free ID
+    /// is used.
     pub(super) fn grant(&mut self, grant: &internal::GrantLease, now: ClusterTime) -> Result<u64, Rejection> {
         let internal::GrantLease { lease_id: id, ttl_ms, .. } = *grant;
         if self.by_id.contains_key(&id) {
@@ -109,7 +111,8 @@ impl Leases {
         Ok(id)
     }
 
-    /// A lease lives for its whole ttl from `now` on. Its ttl; `None` if there is no such lease.
+    /// Renews a lease for its full TTL, starting at `now`. Returns the TTL in milliseconds, or `None` if the lease does
+    /// not exist.
     pub(super) fn renew(&mut self, id: u64, now: ClusterTime) -> Option<u64> {
         let granted = self.by_id.get_mut(&id)?;
         self.hash = self.hash.wrapping_sub(granted.hash(id));
@@ -119,7 +122,7 @@ impl Leases {
         Some(granted.ttl_ms)
     }
 
-    /// Leaders may have renewed leases without an entry, or will do so.
+    /// Flags every lease as possibly renewed in the leader's memory, without a log entry.
     pub(super) fn note_renewals_in_memory(&mut self) {
         self.by_id.values_mut().for_each(|granted| granted.is_renewed_in_memory = true);
     }
@@ -140,7 +143,7 @@ impl Leases {
         self.by_id.insert(id, granted);
     }
 
-    /// Ends a lease, whose keys are returned in their order. `None` if there is no such lease.
+    /// Removes a lease and returns its keys, or `None` if the lease does not exist.
     pub(super) fn revoke(&mut self, id: u64) -> Option<BTreeSet<Key>> {
         let granted = self.by_id.remove(&id)?;
         self.hash = self.hash.wrapping_sub(granted.hash(id));
@@ -150,7 +153,7 @@ impl Leases {
         Some(granted.keys)
     }
 
-    /// A key ends with a lease from now on. False if there is no such lease.
+    /// Attaches `key` to a lease. Returns `false` if the lease does not exist.
     pub(super) fn attach(&mut self, id: u64, key: &Key) -> bool {
         let Some(granted) = self.by_id.get_mut(&id) else { return false };
         if granted.keys.insert(key.clone()) {
@@ -160,13 +163,13 @@ impl Leases {
         true
     }
 
-    /// A key does not end with a lease any more. The lease may be gone.
+    /// Detaches `key` from a lease. Does nothing if the lease no longer exists.
     pub(super) fn detach(&mut self, id: u64, key: &Key) {
         let Some(granted) = self.by_id.get_mut(&id) else { return };
         if granted.keys.remove(key) {
             let mut bytes = ATTACHED_BYTES + key.heap_bytes();
             if granted.keys.is_empty() {
-                // A set that was emptied would keep its first node.
+                // Replace the set to free its memory, because an emptied `BTreeSet` keeps its root node allocated.
                 granted.keys = BTreeSet::new();
                 bytes += KEYS_BYTES;
             }
@@ -182,22 +185,22 @@ impl Leases {
         self.by_id.get(&id).map(|granted| granted.describe(id))
     }
 
-    /// The user that may use a lease; `None` if it is everybody, or there is no such lease.
+    /// Returns the owner of a lease, or `None` if the lease has no owner or does not exist.
     pub(super) fn owner(&self, id: u64) -> Option<&Arc<str>> {
         self.by_id.get(&id)?.owner.as_ref()
     }
 
-    /// The keys of a lease, in order.
+    /// Returns the keys attached to a lease, or `None` if the lease does not exist.
     pub(super) fn keys(&self, id: u64) -> Option<&BTreeSet<Key>> {
         self.by_id.get(&id).map(|granted| &granted.keys)
     }
 
-    /// All leases, by ascending id.
+    /// Iterates over all leases in ascending ID order.
     pub(super) fn iter(&self) -> impl Iterator<Item = Lease> {
         self.by_id.iter().map(|(id, granted)| granted.describe(*id))
     }
 
-    /// As a snapshot has them.
+    /// Exports all leases for a snapshot.
     pub(super) fn export(&self) -> Vec<internal::Lease> {
         let leases = self.by_id.iter().map(|(id, granted)| internal::Lease {
             lease_id: *id,
@@ -225,10 +228,10 @@ impl Leases {
         self.memory_bytes
     }
 
-    /// [`Leases::hash`] and [`Leases::memory_bytes`], counted anew.
+    /// Recomputes [`Leases::hash`] and [`Leases::memory_bytes`] from scratch.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
-        let mut anew = Self::load(self.next_id, &self.export()).expect("leases that can be loaded");
+        let mut anew = Self::load(self.next_id, &self.export()).expect("exported leases should load");
         for (id, granted) in &self.by_id {
             for key in &granted.keys {
                 assert!(anew.attach(*id, key));

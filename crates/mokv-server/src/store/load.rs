@@ -1,4 +1,4 @@
-//! Building the state from a snapshot.
+//! Rebuilds the store's state from a snapshot.
 
 use std::fmt;
 
@@ -21,62 +21,65 @@ use super::sessions::Sessions;
 use super::settled::Settled;
 use super::starts::MemberStarts;
 
-/// Why a snapshot was refused. It is damaged, or was written by something else: nothing was changed, take another one.
+/// Error returned when a snapshot is corrupt or incompatible. The store is left unchanged, so the caller can try
+/// another snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// The head says nothing that could be loaded.
-    #[error("malformed snapshot head: {0}")]
+    /// The snapshot header is malformed.
+    #[error("malformed snapshot header: {0}")]
     Head(&'static str),
 
-    /// A later release wrote it, and nodes of this one can't join its cluster.
+    /// The snapshot requires a higher feature level than this release supports, so this node cannot join the cluster
+    /// that wrote it.
     #[error(
-        "the snapshot needs feature level {0}, and this release has {FEATURE_LEVEL}: use the release that wrote it, or a later one"
+        "the snapshot needs feature level {0}, but this release only supports level {FEATURE_LEVEL}: upgrade to the release that wrote the snapshot, or a later one"
     )]
     Newer(u32),
 
-    /// A session that can't have been in a state.
+    /// The snapshot contains an invalid session.
     #[error("malformed session {client_id} in a snapshot: {problem}")]
     Session {
-        /// The session's client id.
+        /// Client ID of the invalid session.
         client_id: u64,
-        /// What is wrong with it.
+        /// The reason the session is invalid.
         problem: &'static str,
     },
 
-    /// A key names a lease that is not there.
-    #[error("a key of a snapshot ends with the lease {lease_id}, which the snapshot does not have")]
+    /// A key is attached to a lease that is missing from the snapshot.
+    #[error("corrupt snapshot: a key is attached to lease {lease_id}, which does not exist")]
     UnknownLease {
-        /// The lease.
+        /// ID of the missing lease.
         lease_id: u64,
     },
 
-    /// A pair is not after the one before it.
-    #[error("pair {number} of a snapshot has a key that is not above the one before")]
+    /// The keys in the snapshot are not in strictly ascending order.
+    #[error("corrupt snapshot: key number {number} is duplicated or out of order")]
     KeyOrder {
-        /// Which pair, counted from 0.
+        /// Zero-based index of the pair that is out of order.
         number: usize,
     },
 
-    /// There are more or fewer pairs than the head says.
-    #[error("the snapshot has {found} pairs where its head says {expected}")]
+    /// The number of key-value pairs does not match the snapshot header.
+    #[error("corrupt snapshot: found {found} pairs, but the header declares {expected}")]
     KeyCount {
-        /// What the head says.
+        /// The number of pairs declared in the header.
         expected: u64,
-        /// What came.
+        /// The number of pairs actually read.
         found: u64,
     },
 
-    /// What was loaded is not what the snapshot was taken of.
-    #[error("the snapshot's content has the state hash {found} where its head says {expected}")]
+    /// The hash of the loaded state does not match the snapshot header.
+    #[error("corrupt snapshot: the data has state hash {found}, but the header declares {expected}")]
     StateHash {
-        /// What the head says.
+        /// The hash stored in the header.
         expected: StateHash,
-        /// What came.
+        /// The hash computed from the loaded data.
         found: StateHash,
     },
 }
 
-/// Takes in a snapshot: the head, then sessions and pairs as they come, then a check of the whole.
+/// Loads a snapshot incrementally. Create the loader from the header, push all sessions and pairs, then call `finish`
+/// to verify the result.
 pub struct Loader {
     applied: Position,
     membership: Bytes,
@@ -95,7 +98,7 @@ pub struct Loader {
     pairs: Vec<(Key, Stored)>,
 }
 
-/// A state that was loaded and checked, for [`Store::replace`](super::Store::replace).
+/// A verified snapshot, ready to be installed with [`Store::replace`](super::Store::replace).
 pub struct Loaded {
     pub(super) applied: Position,
     pub(super) pairs: Pairs,
@@ -108,11 +111,12 @@ pub struct Loaded {
 }
 
 impl Loader {
-    /// Begins with a snapshot's head.
+    /// Creates a loader from a snapshot header.
     ///
     /// # Errors
     ///
-    /// [`LoadError::Newer`], [`LoadError::Head`].
+    /// Returns [`LoadError::Newer`] if the snapshot needs a newer release, or [`LoadError::Head`] if the header is
+    /// malformed.
     pub fn new(head: internal::SnapshotHead) -> Result<Self, LoadError> {
         if head.feature_level > FEATURE_LEVEL {
             return Err(LoadError::Newer(head.feature_level));
@@ -138,21 +142,21 @@ impl Loader {
         })
     }
 
-    /// Takes in a session.
+    /// Adds a session from the snapshot.
     ///
     /// # Errors
     ///
-    /// [`LoadError::Session`].
+    /// Returns [`LoadError::Session`] if the session is invalid.
     pub fn push_session(&mut self, session: internal::Session) -> Result<(), LoadError> {
         let client_id = session.client_id;
         self.sessions.load(session).map_err(|problem| LoadError::Session { client_id, problem })
     }
 
-    /// Takes in a pair. Keys come in strictly ascending order. The bytes are copied.
+    /// Adds a key-value pair from the snapshot, copying its bytes.
     ///
     /// # Errors
     ///
-    /// [`LoadError::KeyOrder`].
+    /// Returns [`LoadError::KeyOrder`] if the key is not greater than the previous key.
     pub fn push_pair(&mut self, pair: internal::Pair) -> Result<(), LoadError> {
         let key = Key::new(&pair.key);
         if self.pairs.last().is_some_and(|(last, _)| *last >= key) {
@@ -165,11 +169,11 @@ impl Loader {
         Ok(())
     }
 
-    /// Checks that everything has come as it was.
+    /// Verifies the loaded data against the snapshot header and returns the complete state.
     ///
     /// # Errors
     ///
-    /// [`LoadError::KeyCount`], [`LoadError::UnknownLease`], [`LoadError::StateHash`].
+    /// Returns [`LoadError::KeyCount`], [`LoadError::UnknownLease`] or [`LoadError::StateHash`] if verification fails.
     pub fn finish(self) -> Result<Loaded, LoadError> {
         let found = self.pairs.len() as u64;
         if found != self.keys {
@@ -188,7 +192,7 @@ impl Loader {
 }
 
 impl Loaded {
-    /// The last log entry in the state.
+    /// Returns the position of the last log entry included in the snapshot.
     pub fn applied(&self) -> Position {
         self.applied
     }

@@ -1,39 +1,43 @@
-//! What things weigh. The store counts its memory as it goes; these are the parts that it can't see: the fill of
-//! B-tree nodes and what the allocator adds. Measured beside the resident set by `mokv-bench`.
+//! Estimates for the store's memory accounting.
+//!
+//! The store cannot measure allocator overhead or unused space in B-tree nodes, so it uses these estimates.
+//! `mokv-bench` compares them with the actual resident set size.
 
 use mokv_proto::internal::{Pair, TxnOutcome, TxnResult, txn_result};
 
 use crate::store::command::{Outcome, OutcomeResult};
 
-/// What an allocation costs beyond its bytes: a header of 8 and rounding up to 16, on average 8.
+/// Estimated overhead per allocation: an 8-byte header, plus 8 bytes of padding on average for 16-byte alignment.
 pub(super) const ALLOCATION_BYTES: usize = 16;
 
-/// What an entry of a `BTreeMap` costs: nodes have 11 places, of which about 7 are taken, and a head; inner nodes add
-/// their pointers.
+/// Estimates the memory used by one `BTreeMap` entry of `size` bytes.
+///
+/// On average, 7 of a node's 11 slots are in use. The added constant covers node headers and child pointers.
 pub(super) const fn map_entry_bytes(size: usize) -> usize {
     size * 11 / 7 + 6
 }
 
-/// What the first node of a `BTreeMap` costs: it has its 11 places from the first entry on.
+/// Estimates the memory used by the root node of a `BTreeMap`. The first insert allocates all 11 slots.
 pub(super) const fn map_node_bytes(size: usize) -> usize {
     size * 11 + ALLOCATION_BYTES
 }
 
-/// What an element of a growing `Vec` costs: its buffer is three quarters full on average.
+/// Estimates the memory used by one element of a growing `Vec`, whose buffer is 75% full on average.
 pub(super) const fn vec_entry_bytes(size: usize) -> usize {
     size * 4 / 3
 }
 
-/// What a pair or a result in an outcome counts for beside key and value. Bounds that are part of the state machine count
-/// with it, so it is the same everywhere.
+/// Fixed overhead charged for each pair or result in an outcome, in bytes.
+///
+/// The state machine uses this value to enforce size limits, so it must be the same on all nodes.
 const OUTCOME_PART_BYTES: usize = 128;
 
-/// What a pair in an outcome weighs.
+/// Returns the number of bytes charged for a key-value pair in an outcome.
 pub(super) fn outcome_pair_bytes(key: &[u8], value: &[u8]) -> usize {
     OUTCOME_PART_BYTES + key.len() + value.len()
 }
 
-/// What an outcome holds beyond itself: pairs that it returns, and the results of a transaction.
+/// Estimates the heap size of an outcome, including returned pairs and transaction results.
 pub(super) fn outcome_bytes(outcome: &Outcome) -> usize {
     match &outcome.result {
         Some(OutcomeResult::Set(set)) => pair_bytes(set.previous.as_ref()),

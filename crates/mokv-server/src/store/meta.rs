@@ -1,6 +1,6 @@
-//! What is known of a pair beside its key and value.
+//! Metadata stored with each key-value pair.
 
-/// What a record says beside its value.
+/// The metadata of a record: its revisions, version and expiry settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) create_revision: u64,
@@ -9,7 +9,7 @@ pub(super) struct Meta {
     pub(super) ends: Ends,
 }
 
-/// How a key ends by itself: with a lease, at a deadline, or not at all. Zeros stand for none.
+/// A key's expiry settings: its lease and its deadline. A field is 0 if it is not set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Ends {
     pub(super) lease_id: u64,

@@ -1,21 +1,22 @@
-//! The store: the replicated state machine, in memory.
+//! The store: the in-memory replicated state machine.
 //!
-//! It owns the pairs, their revisions, and the sessions that make repeated writes take effect once. It promises that
-//! the same log brings the same state on every node, and the same [`StateHash`]: there is no clock, no randomness and
-//! no I/O in here. Waiting, freshness and durability are the callers' concern.
+//! The store holds the key-value pairs, their revisions, and the sessions that deduplicate retried writes. It uses no
+//! clock, randomness or I/O, so the same log produces the same state and [`StateHash`] on every node. Callers are
+//! responsible for waiting, read consistency and durability.
 //!
 //! # Revisions
 //!
-//! As in etcd: the store begins at revision 0, and each write that changes it takes the next one. A record knows the
-//! revision at which its key came to be, that of its last write, and how many writes there were in between. A write
-//! of the same value is a write; a deletion of nothing and a refused command take no revision.
+//! Revisions work as in etcd. The store starts at revision 0, and every write that changes data increments the
+//! revision. Each record stores its create revision, its last modified revision and a version counter. Writing an
+//! identical value creates a new revision. Rejected commands and deletes of missing keys do not.
 //!
 //! # Locking
 //!
-//! The state is under one reader-writer lock that nobody holds for long: [`Store::apply`] for a few commands, a read
-//! for one lookup, a scan for one chunk. A view of many keys is a [`ReadView`]: instead of copying the state, or holding
-//! the lock, it makes writers keep what they supersede. A panic under the lock leaves a state that nobody can
-//! explain, so every later call panics too, and the process has to end.
+//! A single reader-writer lock protects the state and is only held briefly. [`Store::apply`] holds it for a few
+//! commands, a read for one lookup, and a scan for one chunk. Longer reads use a [`ReadView`], which makes writers keep
+//! the records they overwrite.
+//!
+//! A panic under the lock may leave the state inconsistent. All later calls then panic too, and the process must exit.
 
 pub mod access;
 mod cluster_time;
@@ -78,108 +79,112 @@ use access::Access;
 use record::Stored;
 use state::State;
 
-/// At most so many commands are applied under one lock: about 0.1 ms.
+/// Maximum number of commands applied per acquisition of the write lock. Applying them takes about 0.1 ms.
 const LOCKED_COMMANDS_MAX: usize = 64;
 
-/// No further command is applied under the same lock once so many bytes of values were: copying and hashing them takes
-/// about 0.1 ms.
+/// The write lock is released after this many bytes of values have been applied. Copying and hashing them takes about
+/// 0.1 ms.
 const LOCKED_BYTES_MAX: usize = 256 * 1024;
 
-const POISONED: &str = "a thread panicked in the store: its state can't be trusted";
+const POISONED: &str = "a thread panicked while holding the store lock, so the state may be inconsistent";
 
-/// A place in the log.
+/// The position of an entry in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// The term of the leader that proposed the entry.
     pub term: u64,
-    /// The entry's index.
+    /// The index of the entry in the log.
     pub index: u64,
 }
 
-/// How far the store has come.
+/// The store's last applied log position and current revision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The last log entry in the state.
+    /// Position of the last applied log entry, if any.
     pub applied: Option<Position>,
-    /// The revision of the state.
+    /// The store's revision after the last applied entry.
     pub revision: u64,
 }
 
-/// The answer to a point read.
+/// The result of reading a single key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lookup {
-    /// The revision of the store that the answer reflects.
+    /// The store's revision at the time of the read.
     pub revision: u64,
-    /// The key's record, if it has one.
+    /// The key's record, or `None` if the key does not exist.
     pub record: Option<Record>,
 }
 
-/// What is known of the store. All but memory and pins is as of the last log entry that was applied as a whole, so
-/// that nodes with equal `applied` can be compared.
+/// Statistics about the store.
+///
+/// All fields except `memory_bytes` and `pins` reflect the last fully applied log entry. They can therefore be compared
+/// between nodes with the same `applied` position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stats {
-    /// The last log entry in the state.
+    /// Position of the last applied log entry, if any.
     pub applied: Option<Position>,
-    /// The revision of the state.
+    /// The store's current revision.
     pub revision: u64,
-    /// The number of pairs.
+    /// Number of keys in the store.
     pub keys: u64,
-    /// The number of sessions.
+    /// Number of open client sessions.
     pub sessions: u64,
-    /// The number of leases.
+    /// Number of active leases.
     pub leases: u64,
-    /// The cluster time that the state has come to.
+    /// The cluster time as of the last applied log entry.
     pub cluster_time: ClusterTime,
-    /// The fingerprint of the state.
+    /// Hash of the replicated state.
     pub state_hash: StateHash,
-    /// Bytes of keys, values and what it takes to hold them, superseded records that are pinned included: an estimate
-    /// of what the allocator was asked for.
+    /// Estimated memory allocated for keys, values and bookkeeping, in bytes. Includes overwritten records that open
+    /// read views still need.
     pub memory_bytes: u64,
-    /// The number of pins, those of checkpoints included.
+    /// Number of open read views, including those held by checkpoints.
     pub pins: u64,
 }
 
 impl Stats {
-    /// Whether any user has ever written.
+    /// Returns `true` if a client has ever written to the store.
     pub fn is_taken(&self) -> bool {
-        // An empty store may begin at revision 1.
+        // Revision 1 does not imply a write, because an empty store can start at revision 1.
         self.revision > 1 || self.keys > 0 || self.sessions > 0 || self.leases > 0
     }
 }
 
-/// Why an entry was not applied.
+/// Error returned when a log entry cannot be applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// The entry holds a command that this version doesn't know. Nothing of the entry was applied; going on without it
-    /// would make this node's state another one, so it has to stop and to be upgraded.
-    #[error("command {number} of log entry {} (term {}) is none that this version knows: upgrade this node", at.index, at.term)]
+    /// The entry contains a command that this release does not support. No part of the entry was applied.
+    ///
+    /// Skipping the entry would make the state diverge, so the node must stop and be upgraded.
+    #[error("command {number} of log entry {} (term {}) is not supported by this version: upgrade this node", at.index, at.term)]
     UnknownCommand {
-        /// The entry.
+        /// Position of the log entry.
         at: Position,
-        /// Which of its commands, counted from 0.
+        /// Zero-based index of the unsupported command within the entry.
         number: usize,
     },
 }
 
-/// The store. Cheap to clone; clones are the same store.
+/// A handle to the in-memory key-value store. Cloning is cheap, and all clones share the same state.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// Held from the beginning of an entry to its end; a checkpoint is made between them.
+    /// Held while a log entry is being applied, so that checkpoints never see a partially applied entry.
     applying: Mutex<()>,
     state: RwLock<State>,
-    /// Published before the progress: who sees an entry applied sees the rules that it brought.
+    /// The current access rules. They are published before `progress`, so a task that sees an entry as applied also
+    /// sees that entry's rule changes.
     access: watch::Sender<Arc<Access>>,
-    /// Whether anybody has to look at them.
+    /// Whether requests must be checked against the access rules.
     has_permissions: AtomicBool,
     progress: watch::Sender<Progress>,
 }
 
 impl Store {
-    /// An empty store.
+    /// Creates an empty store.
     pub fn new() -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -192,21 +197,21 @@ impl Store {
         }
     }
 
-    /// An empty store that remembers so many bytes of changes. See [`Store::changes`].
+    /// Creates an empty store that keeps up to `bytes_max` bytes of change history. See [`Store::changes`].
     pub fn with_history(bytes_max: u64) -> Self {
         let store = Self::new();
         store.shared.write().pairs.remember(usize::try_from(bytes_max).unwrap_or(usize::MAX));
         store
     }
 
-    /// Applies the commands of one log entry, in their order, at its cluster time. Entries come in the order of the log, each
-    /// once. A cluster time before that of the state is taken for that.
+    /// Applies the commands of one log entry in order. Entries must be applied exactly once, in log order. The store's
+    /// clock advances to `cluster_time`, but never moves backwards.
     ///
-    /// Readers can see the first commands of an entry before the last: each command is a transaction of its own.
+    /// Each command is atomic, but the entry as a whole is not. Readers may see a partially applied entry.
     ///
     /// # Errors
     ///
-    /// [`ApplyError::UnknownCommand`]; then no command had an effect.
+    /// Returns [`ApplyError::UnknownCommand`] if any command is unsupported. In that case, no command is applied.
     pub fn apply(
         &self,
         at: Position,
@@ -232,8 +237,8 @@ impl Store {
         Ok(outcomes)
     }
 
-    /// Applies a log entry that changes the membership. `encoded` is kept as it is, for snapshots; `members` are all nodes
-    /// in it.
+    /// Applies a membership change. `members` lists all nodes in the new membership, and `encoded` is stored verbatim
+    /// for use in snapshots.
     pub fn apply_membership(&self, at: Position, encoded: Bytes, members: &[NodeId]) {
         let _applying = self.shared.applying();
         let mut state = self.shared.write();
@@ -244,18 +249,19 @@ impl Store {
         self.shared.publish();
     }
 
-    /// Applies a log entry that changes nothing.
+    /// Applies a no-op log entry, which only advances the applied position.
     pub fn apply_blank(&self, at: Position) {
         let _applying = self.shared.applying();
         self.shared.write().settle(at);
         self.shared.publish();
     }
 
-    /// Leaves out the next numbers that this state would give away: so many revisions, and so many ids of clients. For a
-    /// state whose history ends here while another one went on from an earlier point of it: what that one has given away is
-    /// not given away again. Its pairs and sessions stay as they are.
+    /// Advances the revision by `revisions` and the next client ID by `ids`. Keys and sessions are unchanged.
     ///
-    /// False, and no effect, if there are not so many numbers.
+    /// This is used when recovering from an older copy of the data. The original cluster may have issued later
+    /// revisions and IDs, and these must not be reused.
+    ///
+    /// Returns `false` and changes nothing if either counter would exceed its limit.
     pub fn skip(&self, revisions: u64, ids: u64) -> bool {
         let _applying = self.shared.applying();
         let skipped = self.shared.write().skip(revisions, ids);
@@ -263,19 +269,19 @@ impl Store {
         skipped
     }
 
-    /// Puts a snapshot in the place of the state, at once. Existing pins go on answering from what they pinned.
+    /// Atomically replaces the state with a loaded snapshot. Existing read views continue to see the old state.
     pub fn replace(&self, loaded: Loaded) {
         let _applying = self.shared.applying();
         let mut state = self.shared.write();
         let garbage = state.replace(loaded);
-        // Nobody sees these pairs by other rules than theirs.
+        // Publish the snapshot's access rules before unlocking, so that the new data is never read under the old rules.
         self.shared.publish_access(&state);
         drop(state);
         self.shared.publish();
         drop(garbage);
     }
 
-    /// Reads one key.
+    /// Reads the current record for `key`.
     pub fn get(&self, key: &[u8]) -> Lookup {
         let state = self.shared.read();
         let revision = state.pairs.revision();
@@ -284,142 +290,148 @@ impl Store {
         Lookup { revision, record: stored.map(Record::from) }
     }
 
-    /// The cluster time that the state has come to.
+    /// Returns the highest cluster time that the store has applied.
     pub fn cluster_time(&self) -> ClusterTime {
         self.shared.read().cluster_time
     }
 
-    /// What entries of the log may say: see [`features`].
+    /// Returns the cluster's feature level, which determines the commands that may be written to the log. See
+    /// [`features`].
     pub fn feature_level(&self) -> u32 {
         self.shared.read().feature_level
     }
 
-    /// Whether permissions are on, or it is noted what they would refuse.
+    /// Returns `true` if permissions are checked, whether violations are rejected or only logged.
     pub fn has_permissions(&self) -> bool {
         self.shared.has_permissions.load(Ordering::Acquire)
     }
 
-    /// Who may do what now.
+    /// Returns the current access rules.
     pub fn access(&self) -> Arc<Access> {
         self.shared.access.borrow().clone()
     }
 
-    /// Who may do what, now and after each change.
+    /// Subscribes to changes in the access rules.
     pub fn watch_access(&self) -> watch::Receiver<Arc<Access>> {
         self.shared.access.subscribe()
     }
 
-    /// The user that may use a lease; `None` if it is everybody, or there is no such lease.
+    /// Returns the owner of a lease, or `None` if the lease has no owner or does not exist.
     pub fn lease_owner(&self, id: u64) -> Option<Arc<str>> {
         self.shared.read().pairs.leases.owner(id).cloned()
     }
 
-    /// As [`Store::lease_owner`], of a session.
+    /// Returns the owner of a session, or `None` if the session has no owner or does not exist.
     pub fn session_owner(&self, client_id: u64) -> Option<Arc<str>> {
         self.shared.read().sessions.owner(client_id).cloned()
     }
 
-    /// When the first key ends by a deadline of its own.
+    /// Returns the earliest expiry time of any key with a TTL. Lease deadlines are not included.
     pub fn next_deadline(&self) -> Option<ClusterTime> {
         self.shared.read().pairs.next_deadline()
     }
 
-    /// A lease.
+    /// Looks up a lease by ID.
     pub fn lease(&self, id: u64) -> Option<Lease> {
         self.shared.read().pairs.leases.get(id)
     }
 
-    /// The keys that end with a lease, in order; `None` if there is no such lease.
+    /// Returns the keys attached to a lease in ascending order, or `None` if the lease does not exist.
     pub fn lease_keys(&self, id: u64) -> Option<Vec<Bytes>> {
         let state = self.shared.read();
         let keys = state.pairs.leases.keys(id)?;
         Some(keys.iter().map(|key| Bytes::copy_from_slice(key.as_slice())).collect())
     }
 
-    /// All leases, by ascending id.
+    /// Returns all leases in ascending ID order.
     pub fn leases(&self) -> Vec<Lease> {
         self.shared.read().pairs.leases.iter().collect()
     }
 
-    /// The outcome of a transaction that writes nothing, by etcd's rules.
+    /// Executes a read-only transaction with etcd semantics.
     ///
     /// # Errors
     ///
-    /// [`Rejection::AnswerTooLarge`].
+    /// Returns [`Rejection::AnswerTooLarge`] if the results would exceed the size limit.
     pub fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         self.shared.read().pairs.read_txn(txn)
     }
 
-    /// What is older than this revision was given up by those who use etcd's API.
+    /// Returns the revision of the last compaction requested through the etcd API, or 0 if there was none.
     pub fn compacted(&self) -> u64 {
         self.shared.read().pairs.compacted()
     }
 
-    /// The revision of the state.
+    /// Returns the store's current revision.
     pub fn revision(&self) -> u64 {
         self.shared.read().pairs.revision()
     }
 
-    /// The next changes of the keys in a range, whole revisions of them where they fit the limit.
+    /// Returns the next chunk of changes to keys in `range`. A revision is split across chunks only if it exceeds
+    /// `limit` on its own.
     ///
     /// # Errors
     ///
-    /// [`Compacted`]: some of them are forgotten.
+    /// Returns [`Compacted`] if changes after `from` have been evicted from the history.
     pub fn changes(&self, from: Cursor, range: &KeyRange, limit: ChunkLimit) -> Result<Changes, Compacted> {
         let found = self.shared.read().pairs.changes(from, range, limit);
         found.map(Changes::from)
     }
 
-    /// Looks whether what is forgotten has changes of a range after a revision.
+    /// Starts a search for changes to `range` that happened after revision `after` but were evicted from the history.
     ///
     /// # Errors
     ///
-    /// [`Compacted`]: there may be some.
+    /// Returns [`Compacted`] if an evicted deletion may have affected the range.
     pub fn search_forgotten(&self, after: u64, range: &KeyRange) -> Result<Search, Compacted> {
         Search::new(&self.shared, after, range)
     }
 
-    /// From now on, revisions that are larger than what is remembered otherwise stay until [`Store::release_large`].
+    /// Exempts future large revisions from the history's size limit until [`Store::release_large`] is called. This
+    /// gives watchers time to read them.
     pub fn hold_large(&self) {
         self.shared.write().pairs.hold_large();
     }
 
-    /// The oldest large revision may be forgotten, as others are.
+    /// Allows a large revision that was kept for watchers to be evicted from the history. `revision` must be the oldest
+    /// such revision.
     pub fn release_large(&self, revision: u64) {
         let past = self.shared.read().pairs.past(revision - 1);
-        // Nobody waits for this.
+        // Build the deletion index without holding the lock, so that writers are not blocked.
         let Ok(deletions) = past.map(|past| past.first_deletions()) else { return };
         let garbage = self.shared.write().pairs.release_large(revision, &deletions);
         drop(garbage);
     }
 
-    /// All pairs as they were at a revision; 0 is the present one.
+    /// Returns a read-only view of the store at `revision`, or at the current revision if `revision` is 0.
     ///
     /// # Errors
     ///
-    /// See [`ViewError`].
+    /// Returns [`ViewError`] if the revision has been compacted or does not exist yet.
     pub fn view(&self, revision: u64) -> Result<View, ViewError> {
         View::new(&self.shared, revision)
     }
 
-    /// What is known of the past.
+    /// Returns statistics about the change history.
     pub fn history(&self) -> HistoryStats {
         self.shared.read().pairs.history_stats()
     }
 
-    /// The newest start of a member that is recorded.
+    /// Returns the latest recorded incarnation of a member.
     pub fn start_of(&self, node_id: NodeId) -> Option<Start> {
         self.shared.read().starts.get(node_id)
     }
 
-    /// Pins the present revision: a view of all pairs that stays as it is. Takes well under a microsecond.
+    /// Pins the current revision and returns a view that is unaffected by later writes. Takes well under a microsecond.
     pub fn pin(&self) -> ReadView {
         ReadView::new(&self.shared)
     }
 
-    /// Pins the whole state between two log entries, waiting for the end of the one that is being applied. As cheap as
-    /// [`Store::pin`], but the next use of a session copies the map of sessions, and each session is copied before
-    /// it changes. `None` while nothing was applied: there is nothing to take a snapshot of.
+    /// Captures the entire state for a snapshot, first waiting for any entry that is being applied. Returns `None` if
+    /// no entry has been applied yet.
+    ///
+    /// The call is as cheap as [`Store::pin`]. Sessions are copy-on-write, so later writes pay for copying the session
+    /// map and each session they modify.
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         let _between_entries = self.shared.applying();
         let applied = self.shared.read().settled.progress.applied?;
@@ -445,7 +457,7 @@ impl Store {
         })
     }
 
-    /// What is known of the store.
+    /// Returns statistics about the store.
     pub fn stats(&self) -> Stats {
         let state = self.shared.read();
         let settled = state.settled;
@@ -462,13 +474,14 @@ impl Store {
         }
     }
 
-    /// Bytes of the data at present, as [`Stats::memory_bytes`] counts them, without superseded records that are pinned.
+    /// Returns the estimated size of the live data, in bytes. Unlike [`Stats::memory_bytes`], this excludes old records
+    /// kept for read views.
     pub fn data_bytes(&self) -> u64 {
         self.shared.read().data_bytes() as u64
     }
 
-    /// How far the store has come, published with the end of each entry: for those who wait until something is
-    /// applied.
+    /// Subscribes to the applied position and revision, which are updated after each log entry. Use this to wait until
+    /// an entry is applied.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.shared.progress.subscribe()
     }
@@ -499,7 +512,7 @@ impl Shared {
         self.state.write().expect(POISONED)
     }
 
-    /// See [`superseded::Superseded::collect`].
+    /// Removes a batch of old records that no read view needs any more. See [`superseded::Superseded::collect`].
     fn collect(&self, handles_max: usize) -> Option<Vec<Stored>> {
         self.write().pairs.collect(handles_max)
     }
@@ -521,7 +534,7 @@ impl Shared {
     }
 }
 
-/// A command, and what it does.
+/// A command that this release supports, paired with its operation.
 type Known<'a> = (&'a Command, &'a Op);
 
 fn known_commands(at: Position, commands: &[Command]) -> Result<Vec<Known<'_>>, ApplyError> {
@@ -532,14 +545,14 @@ fn known_commands(at: Position, commands: &[Command]) -> Result<Vec<Known<'_>>, 
     known.collect()
 }
 
-/// How many of the commands to apply under one lock.
+/// Returns how many of the leading `commands` to apply before releasing the write lock.
 fn locked_together(commands: &[Known<'_>]) -> usize {
     let mut bytes = 0;
     let fits = |(_, op): &&Known<'_>| {
         let room = bytes < LOCKED_BYTES_MAX;
         bytes += match op {
             Op::Set(set) => set.value.len(),
-            // May touch many keys: nothing else after it.
+            // These commands can touch many keys, so release the lock after each one.
             Op::DeleteRange(_) | Op::Txn(_) | Op::RevokeLease(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) => {
                 LOCKED_BYTES_MAX
             }

@@ -1,7 +1,8 @@
-//! The pairs: one ordered map of the present, with what pins need of the past beside it.
+//! The ordered map of live key-value pairs, plus the old records that read views still need.
 //!
-//! Every write that changes something takes the next revision, however many pairs it changes. An overwrite or a removal hands the record that it supersedes to
-//! [`Superseded`], which keeps it only if a pin looks at it: without pins a write costs one place in one map.
+//! Each write that changes data creates one revision, no matter how many keys it touches. Overwritten and deleted
+//! records are passed to [`Superseded`], which keeps them only if a read view needs them. When no view is open, a write
+//! updates just one map entry.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,19 +25,23 @@ use super::scan::{ChunkLimit, Found, KeyRange, Order};
 use super::superseded::{Superseded, Version};
 use crate::environment::mutants::mutant;
 
-/// Of more deletions in one range, only the range is noted for watches that were away.
+/// Maximum number of keys from one range delete that are added to the deletion index individually. Larger deletes are
+/// recorded as a single range.
 const NOTED_ONE_BY_ONE_MAX: usize = 256;
 
-/// A snapshot says what its last revision has changed if that takes no more than this.
+/// Size limit for including the latest revision's changes in a snapshot, in bytes. Larger change sets are omitted.
 const LAST_CHANGES_BYTES_MAX: usize = 1 << 20;
 
 const ENTRY_BYTES: usize = map_entry_bytes(size_of::<Key>() + size_of::<Stored>());
 const DEADLINE_BYTES: usize = map_entry_bytes(size_of::<(u64, Key)>());
 
-/// Keys and their records, what ends them, and the revision that they are at.
+/// The key-value data, together with its leases, deadlines, history and current revision.
 ///
-/// Invariants: a key is in `deadlines` exactly if its record has a deadline, under that; it is among the keys of a lease
-/// exactly if its record names that lease, and there is that lease.
+/// Invariants:
+///
+/// - `deadlines` contains `(deadline, key)` if and only if the key's record has that deadline.
+/// - A key is attached to a lease if and only if its record refers to that lease.
+/// - Every lease that a record refers to exists.
 #[derive(Default)]
 pub(super) struct Pairs {
     live: BTreeMap<Key, Stored>,
@@ -45,19 +50,20 @@ pub(super) struct Pairs {
     superseded: Superseded,
     history: History,
     revision: u64,
-    /// See [`Store::compacted`](super::Store::compacted).
+    /// The revision of the last compaction requested through the etcd API.
     compacted: u64,
-    /// Whether the write that is under way has changed anything.
+    /// Whether the write in progress has changed any key.
     is_changed: bool,
-    /// The sum of the live records' hashes.
+    /// Sum of the hashes of all live records.
     hash: u128,
-    /// What the live pairs weigh, and their places in `deadlines`.
+    /// Estimated memory used by the live pairs and their entries in `deadlines`, in bytes.
     memory_bytes: usize,
 }
 
 impl Pairs {
-    /// The pairs of a snapshot at `revision`, in strictly ascending order of their keys. `Err` is a lease that a key names and
-    /// that is not there.
+    /// Builds the map from a snapshot taken at `revision`. `pairs` must be in strictly ascending key order.
+    ///
+    /// If a key refers to a missing lease, returns that lease's ID as the error.
     pub(super) fn from_sorted(
         pairs: Vec<(Key, Stored)>,
         revision: u64,
@@ -79,7 +85,7 @@ impl Pairs {
         Ok(loaded)
     }
 
-    /// What a snapshot says of the time before it: what was given up, and what the last revision has changed.
+    /// Restores the compacted revision and the latest revision's changes from a snapshot.
     pub(super) fn load_past(&mut self, compacted: u64, last_changes: Option<&internal::LastChanges>) {
         self.compacted = compacted;
         let Some(last) = last_changes.filter(|_| self.revision > 0) else { return };
@@ -96,7 +102,7 @@ impl Pairs {
         self.history.begin_with(self.revision, changes);
     }
 
-    /// What the newest revision has changed, if that is remembered and not much.
+    /// Returns the changes made by the latest revision, or `None` if they were evicted or are too large for a snapshot.
     pub(super) fn last_changes(&self) -> Option<internal::LastChanges> {
         let changes = self.history.of_revision(self.revision, LAST_CHANGES_BYTES_MAX)?;
         let changes = changes.into_iter().map(|(key, _, old)| internal::LastChange {
@@ -110,7 +116,8 @@ impl Pairs {
         self.compacted
     }
 
-    /// Gives up what is older than a revision, if there is that and it was not given up before.
+    /// Marks all revisions before `revision` as compacted. The outcome is `unmet` if `revision` is already compacted or
+    /// does not exist yet.
     pub(super) fn compact(&mut self, revision: u64) -> CompactOutcome {
         let unmet = revision <= self.compacted || revision > self.revision;
         if !unmet {
@@ -119,18 +126,19 @@ impl Pairs {
         CompactOutcome { unmet, revision: self.revision }
     }
 
-    /// Sets the first revision of a store that has no writes yet. It is at least 1.
+    /// Sets the initial revision of a store that has no writes yet. A `revision` of 0 is treated as 1.
     pub(super) fn begin_revisions(&mut self, revision: u64) {
         if self.revision <= 1 {
             self.revision = revision.max(1);
         }
     }
 
-    /// The revision goes on from a later one. Nobody has pinned one.
+    /// Advances the current revision by `revisions`. Must not be called while a read view is open.
     pub(super) fn skip_revisions(&mut self, revisions: u64) {
-        debug_assert_eq!(self.pins(), 0, "what is pinned is told by its revision");
+        debug_assert_eq!(self.pins(), 0, "cannot skip revisions while a read view is open");
         self.revision += revisions;
-        // What was written in those that are lost, nobody knows. A watch that has seen it has to list anew.
+        // Reset the history, because the changes in the skipped revisions are unknown. Watchers that saw those
+        // revisions must list their keys again.
         self.history = self.history.anew(self.revision, Deletions::unknown_until(self.revision));
     }
 
@@ -141,7 +149,7 @@ impl Pairs {
         }
     }
 
-    /// Writes a pair. The change belongs to the revision that the next `commit` ends.
+    /// Inserts or overwrites a key. The change becomes part of the revision created by the next `commit`.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], ends: Ends) -> Meta {
         let mod_revision = self.revision + 1;
         let place = Key::new(key);
@@ -162,7 +170,7 @@ impl Pairs {
         new.meta()
     }
 
-    /// Removes a pair, in the revision that the next `commit` ends. False if there is none.
+    /// Removes a key as part of the revision created by the next `commit`. Returns `false` if the key does not exist.
     pub(super) fn remove(&mut self, key: &[u8]) -> bool {
         let removed = match Key::inline(key) {
             Some(key) => self.live.remove_entry(&key),
@@ -173,7 +181,8 @@ impl Pairs {
         true
     }
 
-    /// Removes pairs that are all that there is from the first to the last key, as part of the write that comes next.
+    /// Removes `keys` as part of the current write. They must be sorted and include every live key between the first
+    /// and the last.
     pub(super) fn remove_all(&mut self, keys: &[Key]) {
         if let [first, _, .., last] = keys
             && keys.len() > NOTED_ONE_BY_ONE_MAX
@@ -185,7 +194,8 @@ impl Pairs {
         }
     }
 
-    /// Ends a write: it has the next revision, if it changed anything. Returns the revision that the pairs have now.
+    /// Finishes the current write and returns the resulting revision. The revision is incremented only if a key
+    /// changed.
     pub(super) fn commit(&mut self) -> u64 {
         if mem::take(&mut self.is_changed) || mutant!(NothingTakesRevision) {
             self.revision += 1;
@@ -193,7 +203,7 @@ impl Pairs {
         self.revision
     }
 
-    /// A pair has changed: every change comes by here.
+    /// Updates the history, state hash, memory usage and expiry indexes after a key changes. Called for every change.
     fn changed(&mut self, key: &Key, new: Option<&Stored>, old: Option<Stored>) {
         self.is_changed = true;
         self.history.record(self.revision + 1, key, new, old.as_ref());
@@ -210,7 +220,7 @@ impl Pairs {
         }
     }
 
-    /// The key ends so from now on.
+    /// Attaches `key` to its lease and adds it to the deadline index, as specified by `ends`.
     fn bind(&mut self, key: &Key, ends: Ends) {
         if ends.lease_id != 0 {
             self.leases.attach(ends.lease_id, key);
@@ -220,7 +230,8 @@ impl Pairs {
         }
     }
 
-    /// The key does not end as it did, unless it ends `now` in the same way.
+    /// Removes the key's old lease and deadline (`ends`) from the indexes, unless the new record (`now`) still uses
+    /// them.
     fn unbind(&mut self, key: &Key, ends: Ends, now: Ends) {
         if ends.lease_id != 0 && ends.lease_id != now.lease_id {
             self.leases.detach(ends.lease_id, key);
@@ -233,32 +244,32 @@ impl Pairs {
         }
     }
 
-    /// The key that ends first by its own deadline, if that has come by `now`.
+    /// Returns the key with the earliest deadline, if that deadline is at or before `now`.
     pub(super) fn due(&self, now: ClusterTime) -> Option<Key> {
         let (deadline_ms, key) = self.deadlines.first()?;
         (*deadline_ms <= now.as_millis() || mutant!(ExpireEarly)).then(|| key.clone())
     }
 
-    /// The first deadline of a key's own.
+    /// Returns the earliest expiry time of any key with a TTL.
     pub(super) fn next_deadline(&self) -> Option<ClusterTime> {
         self.deadlines.first().map(|(deadline_ms, _)| ClusterTime::from_millis(*deadline_ms))
     }
 
-    /// The pairs of a range as they are, in order.
+    /// Iterates over the live pairs in `range`, in key order.
     pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Key, &Stored)> {
         let bounds = bounds(range);
-        // A map refuses to be asked for a range that ends before it begins.
+        // Skip empty ranges, because `BTreeMap::range` panics if the start is greater than the end.
         let present = (!range.is_empty()).then(|| self.live.range::<[u8], _>(bounds));
         present.into_iter().flatten()
     }
 
-    /// What a key had at a pinned revision.
+    /// Returns the record for `key` as of `revision`, which must be pinned.
     pub(super) fn get_at(&self, revision: u64, key: &[u8]) -> Option<&Stored> {
         let present = self.get(key).filter(|record| record.mod_revision() <= revision);
         present.or_else(|| Version::at(self.superseded.of(key), revision))
     }
 
-    /// Looks at the next keys of a range as they were at a pinned revision.
+    /// Returns the next chunk of pairs in `range` as of `revision`, which must be pinned.
     pub(super) fn scan(&self, revision: u64, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
         let mut found = Found { pairs: Vec::new(), next: None };
         if range.is_empty() {
@@ -283,7 +294,8 @@ impl Pairs {
         found
     }
 
-    /// How many of the next keys of a range there were at a pinned revision, and the first key that was not looked at.
+    /// Counts the keys in `range` as of the pinned `revision`, visiting at most `keys_max` keys. Returns the count and
+    /// the key to resume from.
     pub(super) fn count(&self, revision: u64, range: &KeyRange, keys_max: usize) -> (u64, Option<&Key>) {
         let mut count = 0;
         if range.is_empty() {
@@ -299,7 +311,8 @@ impl Pairs {
         (count, None)
     }
 
-    /// The keys of a range that isn't empty, present and past, in order.
+    /// Iterates over the keys in `range`, yielding each key's live record and its older versions. `range` must not be
+    /// empty.
     fn merged(&self, range: &KeyRange, order: Order) -> impl Iterator<Item = (&Key, Option<&Stored>, &[Version])> {
         let bounds = bounds(range);
         let mut live = order.apply(self.live.range::<[u8], _>(bounds)).peekable();
@@ -314,12 +327,12 @@ impl Pairs {
         })
     }
 
-    /// See [`History::changes`].
+    /// Returns the next chunk of changes in `range`. See [`History::changes`].
     pub(super) fn changes(&self, from: Cursor, range: &KeyRange, limit: ChunkLimit) -> Result<FoundChanges, Compacted> {
         self.history.changes(from, range, limit, self.revision)
     }
 
-    /// What has happened after `revision`.
+    /// Returns all changes made after `revision`.
     pub(super) fn past(&self, revision: u64) -> Result<Past, Compacted> {
         self.history.past(revision)
     }
@@ -328,52 +341,56 @@ impl Pairs {
         self.history.stats()
     }
 
-    /// These come in the place of `before`, and remember as much.
+    /// Copies the history settings from `before`, the state that this newly loaded snapshot replaces.
     pub(super) fn succeed(&mut self, before: &Self) {
         let last_changes = self.history.of_revision(self.revision, usize::MAX);
         self.history = before.history.anew(self.revision, self.history.deletions().clone());
         last_changes.into_iter().for_each(|changes| self.history.begin_with(self.revision, changes));
     }
 
-    /// Remembers so much of what comes from now on.
+    /// Clears the change history and sets its size limit to `bytes_max`.
     pub(super) fn remember(&mut self, bytes_max: usize) {
         self.history = History::new(bytes_max, self.revision);
     }
 
-    /// Where keys were deleted, ever.
+    /// Returns the index of all key deletions.
     pub(super) fn deletions(&self) -> &Deletions {
         self.history.deletions()
     }
 
-    /// The same of what the history has forgotten.
+    /// Returns the index of deletions that have been evicted from the history.
     pub(super) fn forgotten_deletions(&self) -> &Deletions {
         self.history.forgotten_deletions()
     }
 
-    /// See [`Store::hold_large`](super::Store::hold_large).
+    /// Keeps large revisions in the history until they are released. See
+    /// [`Store::hold_large`](super::Store::hold_large).
     pub(super) fn hold_large(&mut self) {
         self.history.hold_large();
     }
 
-    /// What is forgotten is returned, for the caller to drop where nobody waits for it.
+    /// Allows a large revision to be evicted from the history. Returns the evicted segments, which the caller should
+    /// drop outside the lock.
     pub(super) fn release_large(&mut self, revision: u64, deletions: &Deletions) -> Forgotten {
         self.history.release_large(revision, deletions)
     }
 
-    /// Keeps the present until [`Pairs::release`] of its revision, which is returned.
+    /// Pins the current revision and returns it. The revision stays readable until [`Pairs::release`] is called.
     pub(super) fn pin(&mut self) -> u64 {
         self.superseded.pin(self.revision);
         self.revision
     }
 
-    /// Ends one [`Pairs::pin`]. If it was the last, what was kept is returned as a whole, for the caller to drop where
-    /// nobody waits for it; otherwise see [`Pairs::collect`].
+    /// Releases a pin taken with [`Pairs::pin`].
+    ///
+    /// If no pins remain, returns all retained old records so that the caller can drop them outside the lock.
+    /// Otherwise, call [`Pairs::collect`] to free the unneeded ones.
     pub(super) fn release(&mut self, revision: u64) -> Option<Superseded> {
         self.superseded.release(revision);
         (!self.superseded.is_pinned()).then(|| mem::take(&mut self.superseded))
     }
 
-    /// See [`Superseded::collect`].
+    /// Removes a batch of old records that no read view needs any more. See [`Superseded::collect`].
     pub(super) fn collect(&mut self, handles_max: usize) -> Option<Vec<Stored>> {
         self.superseded.collect(handles_max)
     }
@@ -398,18 +415,18 @@ impl Pairs {
         self.data_bytes() + self.superseded.memory_bytes()
     }
 
-    /// The same without what only pins hold.
+    /// Returns the memory used by live pairs and leases, excluding old records kept for read views.
     pub(super) fn data_bytes(&self) -> usize {
         self.memory_bytes + self.leases.memory_bytes()
     }
 
-    /// [`Pairs::hash`] and [`Pairs::memory_bytes`], counted anew; the invariants are checked on the way.
+    /// Recomputes [`Pairs::hash`] and [`Pairs::memory_bytes`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
         let leases = Leases::load(self.leases.next_id(), &self.leases.export()).expect("leases");
         let copies = self.live.iter().map(|(key, r)| (key.clone(), Stored::new(key.as_slice(), r.value(), r.meta())));
         let anew = Self::from_sorted(copies.collect(), self.revision, leases, self.deletions().clone());
-        let anew = anew.expect("keys of leases that are there");
+        let anew = anew.expect("every referenced lease should exist");
         assert_eq!(self.leases.recount(), (self.leases.hash(), self.leases.memory_bytes()));
         assert_eq!(anew.deadlines, self.deadlines);
         assert!(anew.leases.iter().eq(self.leases.iter()));
@@ -424,7 +441,7 @@ fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Included(range.start().as_ref()), end)
 }
 
-/// Takes the next item if it is of this key.
+/// Consumes the next item and returns its value if the item's key equals `key`.
 fn take<'a, V>(items: &mut Peekable<impl Iterator<Item = (&'a Key, &'a V)>>, key: &Key) -> Option<&'a V> {
     items.next_if(|(next, _)| *next == key).map(|(_, item)| item)
 }

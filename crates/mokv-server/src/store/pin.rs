@@ -1,4 +1,4 @@
-//! Views of the store that stay as they are while it changes.
+//! Consistent views of the store that are unaffected by concurrent writes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,15 +15,17 @@ use super::sessions::ByClient;
 use super::state::State;
 use super::{Position, Shared};
 
-/// How many superseded records are looked at under one lock when a pin is released: some ten microseconds.
+/// Maximum number of old records to clean up per lock acquisition when a read view is dropped. One batch takes tens of
+/// microseconds.
 const COLLECTED_MAX: usize = 64;
 
-/// The pairs as they were at one revision.
+/// A read-only view of all key-value pairs, pinned at one revision.
 ///
-/// Making one costs no copy. While it lives, records that it needs are kept when they are superseded; dropping it
-/// frees those that only it needed, about half a microsecond for each. Other callers wait for small parts of that at
-/// most, but the dropping thread for all of it. After a snapshot was installed, what was pinned before is freed as a
-/// whole with the last of its pins.
+/// Creating a view copies nothing. While the view exists, the store keeps any overwritten records that the view needs.
+///
+/// Dropping the view frees these records on the calling thread, at about 0.5 µs each. The work is done in small
+/// batches, so other threads are blocked only briefly. If a snapshot has replaced the state, the old state is freed
+/// when its last view is dropped.
 pub struct ReadView {
     shared: Arc<Shared>,
     generation: u64,
@@ -35,28 +37,28 @@ impl ReadView {
         Self::locked(shared, &mut shared.write())
     }
 
-    /// A pin by one who holds the lock.
+    /// Creates a view of the current revision for a caller that already holds the write lock.
     pub(super) fn locked(shared: &Arc<Shared>, state: &mut State) -> Self {
         Self { shared: Arc::clone(shared), generation: state.generation, revision: state.pairs.pin() }
     }
 
-    /// The revision that is pinned.
+    /// Returns the revision that this view is pinned to.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The next pairs of a range in the order of their keys, as of the pin. Writers wait for one chunk at most; the
-    /// caller goes on with [`Chunk::next`].
+    /// Returns the next chunk of pairs in `range`, in ascending key order. Use [`Chunk::next`] to continue the scan.
+    /// Writers are blocked for at most one chunk.
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.find(range, limit, Order::Ascending).into()
     }
 
-    /// The same from the last key of the range to the first.
+    /// Returns the next chunk of pairs in `range`, in descending key order.
     pub fn scan_back(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.find(range, limit, Order::Descending).into()
     }
 
-    /// What a key had.
+    /// Returns the record for `key` as of the pinned revision.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
         let state = self.shared.read();
         let stored = state.pairs_of(self.generation).get_at(self.revision, key).cloned();
@@ -64,8 +66,9 @@ impl ReadView {
         stored.map(Record::from)
     }
 
-    /// How many keys the next part of a range has, and where to go on: [`KeyRange::starting_at`] that key. `None`: the range
-    /// is done. Bytes are not counted.
+    /// Counts the keys in the next chunk of `range`. The byte limit in `limit` is ignored.
+    ///
+    /// Also returns the key to resume from with [`KeyRange::starting_at`], or `None` at the end of the range.
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
         let state = self.shared.read();
         let (count, next) = state.pairs_of(self.generation).count(self.revision, range, limit.entries_max);
@@ -85,7 +88,7 @@ impl fmt::Debug for ReadView {
 
 impl Drop for ReadView {
     fn drop(&mut self) {
-        // Each statement ends the lock before it drops what was freed.
+        // Each lock guard is released before the records are dropped, so freeing memory does not block other threads.
         let garbage = self.shared.write().release(self.generation, self.revision);
         drop(garbage);
         while let Some(records) = self.shared.collect(COLLECTED_MAX) {
@@ -94,7 +97,7 @@ impl Drop for ReadView {
     }
 }
 
-/// The whole state between two log entries: what a snapshot is made of.
+/// A consistent view of the entire state between two log entries, used to write a snapshot.
 pub struct Checkpoint {
     pub(super) pin: ReadView,
     pub(super) applied: Position,
@@ -115,33 +118,33 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The last log entry in the state.
+    /// Returns the position of the last log entry included in the checkpoint.
     pub fn applied(&self) -> Position {
         self.applied
     }
 
-    /// The membership at that point, as it was given to [`Store::apply_membership`](super::Store::apply_membership);
-    /// empty if none was.
+    /// Returns the encoded membership last passed to [`Store::apply_membership`](super::Store::apply_membership), or
+    /// empty bytes if there is none.
     pub fn membership(&self) -> &Bytes {
         &self.membership
     }
 
-    /// The store's revision.
+    /// Returns the store's revision at the time of the checkpoint.
     pub fn revision(&self) -> u64 {
         self.pin.revision()
     }
 
-    /// The number of pairs.
+    /// Returns the number of keys in the checkpoint.
     pub fn keys(&self) -> u64 {
         self.keys as u64
     }
 
-    /// The state hash.
+    /// Returns the state hash at the time of the checkpoint.
     pub fn state_hash(&self) -> StateHash {
         self.state_hash
     }
 
-    /// The head of the snapshot.
+    /// Builds the snapshot header for this checkpoint.
     pub fn head(&self, cluster_id: impl Into<String>) -> internal::SnapshotHead {
         let last_log_id = internal::LogId { term: self.applied.term, index: self.applied.index };
         internal::SnapshotHead {
@@ -164,12 +167,12 @@ impl Checkpoint {
         }
     }
 
-    /// The sessions, in the order of their client ids.
+    /// Iterates over the sessions in ascending client ID order.
     pub fn sessions(&self) -> impl Iterator<Item = internal::Session> {
         self.sessions.iter().map(|(client_id, session)| session.export(*client_id))
     }
 
-    /// The next pairs of a range. See [`ReadView::scan`].
+    /// Returns the next chunk of pairs in `range`. See [`ReadView::scan`].
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.pin.scan(range, limit)
     }

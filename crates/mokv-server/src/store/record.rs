@@ -1,4 +1,4 @@
-//! What the store keeps of a pair beside its key: the value and what is known of it, in one allocation.
+//! Records, which store a value and its metadata in a single allocation.
 
 use bytes::Bytes;
 use mokv_proto::internal;
@@ -9,48 +9,48 @@ use super::hash;
 use super::memory::ALLOCATION_BYTES;
 use super::meta::{Ends, Meta};
 
-/// A value with its revisions, as readers get it. It stays as it is whatever is written afterwards.
+/// A value and its metadata, as returned to readers. Later writes to the key do not affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record {
-    /// The value.
+    /// The value stored under the key.
     pub value: Bytes,
-    /// The revision at which the key came to be, since it was last absent.
+    /// The revision at which the key was most recently created.
     pub create_revision: u64,
     /// The revision of the last write to the key.
     pub mod_revision: u64,
-    /// How many times the key was written since it came to be; 1 after the first.
+    /// Number of writes to the key since it was created, starting at 1.
     pub version: u64,
-    /// The lease that the key ends with; 0 if none.
+    /// ID of the lease that the key is attached to, or 0 if there is none.
     pub lease_id: u64,
-    /// When the key ends by itself.
+    /// The time at which the key expires, if it has a TTL.
     pub deadline: Option<ClusterTime>,
 }
 
-/// A record in the store. A pointer: cloning shares it.
+/// A reference-counted record in the store. Cloning copies only the pointer.
 ///
-/// Most keys don't end by themselves; so how one does is not in the head but behind the value, where there is anything to
-/// say.
+/// Most keys never expire. To save memory, the lease ID and deadline are appended to the value only if one of them is
+/// set.
 #[derive(Clone)]
 pub(super) struct Stored(ThinArc<Head, u8>);
 
 struct Head {
     create_revision: u64,
     mod_revision: u64,
-    /// In its highest bit: whether an [`Ends`] follows the value.
+    /// The key's version. The highest bit is set if expiry settings ([`Ends`]) are stored after the value.
     version: u64,
-    /// What the pair adds to the state hash; kept so that an overwrite need not read the old value. In halves, because
-    /// a `u128` would align the whole allocation to 16 bytes.
+    /// The record's contribution to the state hash, cached so that an overwrite need not rehash the old value. Stored
+    /// as two `u64`s, because a `u128` would force 16-byte alignment.
     hash: [u64; 2],
 }
 
-/// No key is ever written so often.
+/// Flag bit in the version field that marks a record with a lease or deadline. Real versions never reach this bit.
 const HAS_ENDS: u64 = 1 << 63;
 
-/// An [`Ends`] behind a value: lease id and deadline.
+/// Size in bytes of the lease ID and deadline stored after a value.
 const ENDS_BYTES: usize = 16;
 
 impl Stored {
-    /// Copies a value.
+    /// Creates a record that holds a copy of `value`.
     pub(super) fn new(key: &[u8], value: &[u8], meta: Meta) -> Self {
         let hash = hash::halves(hash::pair(key, value, &meta));
         let Meta { create_revision, mod_revision, version, ends } = meta;
@@ -106,12 +106,13 @@ impl Stored {
         self.head().version & HAS_ENDS != 0
     }
 
-    /// Bytes of the allocation. The head is followed by the slice's length and preceded by the reference count.
+    /// Returns the size of the record's allocation, including the reference count and the length field.
     pub(super) fn heap_bytes(&self) -> usize {
         size_of::<Head>() + 2 * size_of::<usize>() + self.0.slice.len() + ALLOCATION_BYTES
     }
 
-    /// The pair as outcomes have it; its value is shared, or left out.
+    /// Converts the record to a protobuf pair without copying the value. The value is left empty unless `with_value` is
+    /// set.
     pub(super) fn export(&self, key: &[u8], with_value: bool) -> internal::Pair {
         let Meta { create_revision, mod_revision, version, ends } = self.meta();
         internal::Pair {
@@ -134,7 +135,7 @@ impl AsRef<[u8]> for Stored {
 }
 
 impl From<Stored> for Record {
-    /// Shares the value; nothing is copied.
+    /// Converts a stored record without copying its value.
     fn from(stored: Stored) -> Self {
         let Meta { create_revision, mod_revision, version, ends } = stored.meta();
         Self {
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_a_key_ends_is_kept_and_costs_nothing_where_it_does_not() {
+    fn expiry_is_stored_only_when_set() {
         let stored = |ends| {
             let meta = Meta { create_revision: 1, mod_revision: 2, version: 3, ends };
             (Stored::new(b"key", b"value", meta), meta)

@@ -1,4 +1,4 @@
-//! What a scan is asked for and what it answers.
+//! Key ranges, limits and result types for range scans.
 
 use std::iter;
 
@@ -9,10 +9,10 @@ use super::cluster_time::ClusterTime;
 use super::key::Key;
 use super::record::{Record, Stored};
 
-/// Characters of a key that a message shows.
+/// Maximum number of characters of a key to show in a message.
 const SHOWN_CHARS_MAX: usize = 128;
 
-/// A range of keys: at or after a start, before an end. Narrowed step by step; a range that holds nothing is fine.
+/// A range of keys with an inclusive start and an optional exclusive end. The range may be empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyRange {
     start: Bytes,
@@ -20,15 +20,16 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Every key.
+    /// Returns the range that contains every key.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The keys that begin with `prefix`.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
-        // The first key after them: without the trailing 0xff bytes, and one higher. All 0xff has no such key.
+        // To get the exclusive end, strip trailing 0xff bytes and increment the last remaining byte. If no byte
+        // remains, the range is unbounded.
         let end = start.iter().rposition(|byte| *byte != u8::MAX).map(|last| {
             let mut end = start[..=last].to_vec();
             end[last] += 1;
@@ -37,31 +38,32 @@ impl KeyRange {
         Self { start, end }
     }
 
-    /// One key.
+    /// Returns the range that contains only `key`.
     pub fn key(key: impl Into<Bytes>) -> Self {
         let start = key.into();
         let end = Some([&start[..], &[0]].concat().into());
         Self { start, end }
     }
 
-    /// From `start` on, and before `end` unless that is empty: as commands and snapshots have ranges.
+    /// Creates a range from the bounds stored in commands and snapshots. An empty `end` means that there is no upper
+    /// bound.
     pub fn of_bounds(start: &Bytes, end: &Bytes) -> Self {
         Self { start: start.clone(), end: (!end.is_empty()).then(|| end.clone()) }
     }
 
-    /// Inverse of [`KeyRange::of_bounds`].
+    /// Returns the start and end of the range. The end is empty if the range is unbounded.
     pub fn to_bounds(&self) -> (Bytes, Bytes) {
         (self.start.clone(), self.end.clone().unwrap_or_default())
     }
 
-    /// Those of these keys that are at or after `key`.
+    /// Narrows the range to keys greater than or equal to `key`.
     #[must_use]
     pub fn starting_at(mut self, key: impl Into<Bytes>) -> Self {
         self.start = self.start.max(key.into());
         self
     }
 
-    /// Those of these keys that are before `key`.
+    /// Narrows the range to keys less than `key`.
     #[must_use]
     pub fn ending_before(mut self, key: impl Into<Bytes>) -> Self {
         let key = key.into();
@@ -72,28 +74,28 @@ impl KeyRange {
         self
     }
 
-    /// The first key that may be in the range.
+    /// Returns the inclusive start of the range.
     pub fn start(&self) -> &Bytes {
         &self.start
     }
 
-    /// The first key after the range; `None` if it has no bound.
+    /// Returns the exclusive end of the range, or `None` if the range is unbounded.
     pub fn end(&self) -> Option<&Bytes> {
         self.end.as_ref()
     }
 
-    /// The only key that can be in the range, if it was made as [`KeyRange::key`] makes it.
+    /// Returns the key if this is a single-key range, such as one created by [`KeyRange::key`].
     pub fn only_key(&self) -> Option<&Bytes> {
         let end = self.end.as_ref()?.strip_suffix(&[0])?;
         (end == self.start).then_some(&self.start)
     }
 
-    /// Whether a key is in the range.
+    /// Returns `true` if the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
-    /// The range as messages for people have it.
+    /// Returns a human-readable description of the range for use in messages.
     pub fn in_words(&self) -> String {
         let shown = |key: &Bytes| {
             let text = String::from_utf8_lossy(key);
@@ -114,13 +116,13 @@ impl KeyRange {
         }
     }
 
-    /// Whether no key can be in the range.
+    /// Returns `true` if the range cannot contain any key.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 }
 
-/// In which order a scan goes through its range.
+/// The direction of a range scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
     Ascending,
@@ -128,7 +130,7 @@ pub(super) enum Order {
 }
 
 impl Order {
-    /// The items, which are in ascending order, in this one.
+    /// Iterates over `items` in this direction. `items` must be sorted in ascending order.
     pub(super) fn apply<I: DoubleEndedIterator>(self, mut items: I) -> impl Iterator<Item = I::Item> {
         iter::from_fn(move || match self {
             Self::Ascending => items.next(),
@@ -136,7 +138,7 @@ impl Order {
         })
     }
 
-    /// Which of two comes first.
+    /// Returns whichever of `a` and `b` comes first in this scan direction.
     pub(super) fn first<T: Ord>(self, a: T, b: T) -> T {
         match self {
             Self::Ascending => a.min(b),
@@ -145,24 +147,24 @@ impl Order {
     }
 }
 
-/// How much one chunk of a scan may hold, and so for how long writers wait for it.
+/// Size limits for one chunk of a scan. They bound how long the scan can block writers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkLimit {
-    /// At most so many keys are looked at; at least one is.
+    /// Maximum number of keys to visit per chunk. A value of 0 is treated as 1.
     pub entries_max: usize,
-    /// Bytes of its keys and values, unless a single pair has more: that one comes alone.
+    /// Maximum total size of the keys and values in a chunk, in bytes. A larger pair is returned in a chunk of its own.
     pub bytes_max: usize,
 }
 
 impl ChunkLimit {
-    /// Whether a chunk that has `held` bytes takes `more`.
+    /// Returns `true` if `more` bytes fit into a chunk that already has `held` bytes. An empty chunk accepts any size.
     pub(super) fn has_room(&self, held: usize, more: usize) -> bool {
         held == 0 || held + more <= self.bytes_max
     }
 }
 
 impl Default for ChunkLimit {
-    /// About 0.1 ms.
+    /// Returns limits at which reading one chunk takes about 0.1 ms.
     fn default() -> Self {
         Self { entries_max: 1000, bytes_max: 256 * 1024 }
     }
@@ -171,9 +173,9 @@ impl Default for ChunkLimit {
 /// A key and its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pair {
-    /// The key.
+    /// The key that the record is stored under.
     pub key: Bytes,
-    /// Its record.
+    /// The key's value and metadata.
     pub record: Record,
 }
 
@@ -192,27 +194,27 @@ impl From<Pair> for internal::Pair {
     }
 }
 
-/// A part of a scan.
+/// One chunk of results from a range scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// The pairs in the order of the scan. May be empty though more follow: keys that are younger than the pin are
-    /// looked at and left out.
+    /// The pairs, in scan order. May be empty even if more follow, because keys created after the pinned revision are
+    /// skipped but count towards the chunk limit.
     pub pairs: Vec<Pair>,
-    /// Where to go on: [`KeyRange::starting_at`] this key, or [`KeyRange::ending_before`] it if the scan goes back. `None`: the
-    /// range is done.
+    /// The key to resume from, or `None` if the scan is complete. Pass it to [`KeyRange::starting_at`] for a forward
+    /// scan, or to [`KeyRange::ending_before`] for a reverse scan.
     pub next: Option<Bytes>,
 }
 
-/// A chunk as it is collected under the lock; [`Chunk`] is made of it afterwards.
+/// Scan results collected while holding the store lock. They are converted to a [`Chunk`] after the lock is released.
 pub(super) struct Found {
     pub(super) pairs: Vec<(Key, Stored)>,
-    /// As [`Chunk::next`].
+    /// The key to resume from, or `None` if the scan is complete. See [`Chunk::next`].
     pub(super) next: Option<Key>,
 }
 
 impl From<Found> for Chunk {
     fn from(found: Found) -> Self {
-        // One allocation for all keys of the chunk.
+        // Copy all keys into one shared buffer to avoid an allocation per key.
         let mut keys = BytesMut::with_capacity(found.pairs.iter().map(|(key, _)| key.as_slice().len()).sum());
         let pairs = found.pairs.into_iter().map(|(key, stored)| {
             keys.extend_from_slice(key.as_slice());
@@ -227,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_next_one() {
+    fn prefix_range_ends_at_next_prefix() {
         assert_eq!(KeyRange::prefix("ab").end(), Some(&Bytes::from("ac")));
         assert_eq!(KeyRange::prefix(&b"a\xff\xff"[..]).end(), Some(&Bytes::from("b")));
         assert_eq!(KeyRange::prefix(&b"\xff"[..]).end(), None);
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_is_a_range() {
+    fn single_key_range_contains_only_that_key() {
         let range = KeyRange::key("a");
         assert_eq!(range.only_key(), Some(&Bytes::from("a")));
         assert!(range.contains(b"a") && !range.contains(b"a\0") && !range.contains(b""));
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_told_in_words() {
+    fn ranges_have_readable_descriptions() {
         let words = [
             (KeyRange::all(), "all keys"),
             (KeyRange::key("a"), "the key \"a\""),

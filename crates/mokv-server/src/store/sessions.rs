@@ -1,7 +1,8 @@
-//! Sessions: what makes a write that is sent again take effect once (RIFL; Raft thesis, 6.3).
+//! Client sessions, which ensure that a retried write is applied only once (see RIFL and section 6.3 of the Raft
+//! thesis).
 //!
-//! A session is granted by the cluster and remembers the outcomes of its writes until its client has them. Which
-//! session is the least recently used follows from the order of commands alone, so all nodes evict the same one.
+//! A session caches the outcome of each write until the client acknowledges it. The LRU order of sessions depends only
+//! on the order of commands in the log, so all nodes evict the same session.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,82 +15,85 @@ use super::leases::{owner, owner_bytes};
 use super::memory::{map_entry_bytes, outcome_bytes, vec_entry_bytes};
 use crate::store::command::{Outcome, Rejection, RequestId};
 
-/// How many sessions there may be; opening one more evicts the least recently used. Part of the state machine: all
-/// nodes of a cluster must agree on it.
+/// Maximum number of sessions. Opening another session evicts the least recently used one. The limit must be the same
+/// on all nodes.
 pub const SESSIONS_MAX: usize = 10_000;
 
-/// How many outcomes a session remembers at most; further writes are refused until its client acknowledges some. Part
-/// of the state machine: all nodes of a cluster must agree on it.
+/// Maximum number of outcomes cached per session. At the limit, new writes are rejected until the client acknowledges
+/// earlier ones. The limit must be the same on all nodes.
 pub const ANSWERS_MAX: usize = 4096;
 
-/// How many bytes of pairs and results the outcomes of a session may hold before further writes are refused, until its
-/// client acknowledges some; the last one may go beyond. A session is one item of a snapshot, so it is far below what such
-/// an item may be. Part of the state machine.
+/// Size limit for the outcomes cached in one session, in bytes. Once it is reached or exceeded, new writes are rejected
+/// until the client acknowledges earlier ones.
+///
+/// A session is stored as a single snapshot item, so this must stay well below the item size limit. It must also be the
+/// same on all nodes.
 pub const ANSWERS_BYTES_MAX: usize = 4 << 20;
 
-/// What a session weighs: a place in the map of clients, one in the order of use, and its own allocation.
+/// Estimated memory used by an empty session, including its entries in the client map and the LRU index.
 const SESSION_BYTES: usize = map_entry_bytes(size_of::<(u64, Arc<Session>)>())
     + map_entry_bytes(size_of::<(u64, u64)>())
     + size_of::<Session>()
-    + ANSWERS_ROOM * size_of::<StoredOutcome>();
+    + ANSWERS_SPARE_SLOTS * size_of::<StoredOutcome>();
 
 const ANSWER_BYTES: usize = vec_entry_bytes(size_of::<StoredOutcome>());
 
-/// Room for so many answers stays with a session that has none.
-const ANSWERS_ROOM: usize = 4;
+/// Number of spare slots that a session keeps when it shrinks its outcome cache.
+const ANSWERS_SPARE_SLOTS: usize = 4;
 
-/// The outcome of a write.
+/// The cached outcome of a write, returned if the client retries the write.
 #[derive(Clone)]
 struct StoredOutcome {
     sequence: u64,
     outcome: Outcome,
-    /// What it adds to the state hash.
+    /// This outcome's contribution to the state hash.
     hash: u128,
 }
 
-/// One session.
+/// The deduplication state of one client session.
 #[derive(Clone)]
 pub(super) struct Session {
     last_used: u64,
     first_unanswered: u64,
-    /// By ascending sequence; none below `first_unanswered`. They come almost in this order, and go in it.
+    /// Cached outcomes, sorted by sequence number and all at or above `first_unanswered`. They are usually added at the
+    /// back and always removed from the front.
     answers: VecDeque<StoredOutcome>,
-    /// The sum of the answers' hashes.
+    /// Sum of the hashes of the cached outcomes.
     answers_hash: u128,
-    /// What the answers hold beyond themselves, and the owner's name.
+    /// Heap memory used by the cached outcomes and the owner name, in bytes.
     answers_bytes: usize,
-    /// The user that may use it, if it is not everybody.
+    /// The user who owns the session, or `None` if any user may use it.
     owner: Option<Arc<str>>,
 }
 
-/// Sessions by client id. Shared with pins: what changes while a pin holds it is copied first.
+/// Sessions indexed by client ID. The map and its sessions are shared with checkpoints and copied on write.
 pub(super) type ByClient = BTreeMap<u64, Arc<Session>>;
 
-/// What to do with a command of a session.
+/// The result of checking a command's request ID against its session.
 pub(super) enum Admission {
-    /// Apply it and [`Sessions::remember`] its outcome.
+    /// The command is new. Apply it and cache its outcome with [`Sessions::remember`].
     New,
-    /// It was applied before, with this outcome.
+    /// The command is a retry. Contains the outcome of the original attempt.
     Repeated(Outcome),
-    /// Refuse it.
+    /// The command must be rejected for the given reason.
     Refused(Rejection),
 }
 
-/// All sessions.
+/// The table of all client sessions.
 ///
-/// Invariant: `by_use` holds each session once, under its `last_used`.
+/// Invariant: `by_use` has exactly one entry per session, keyed by the session's `last_used`.
 pub(super) struct Sessions {
     by_client: Arc<ByClient>,
     by_use: BTreeMap<u64, u64>,
     next_client_id: u64,
-    /// Over all sessions.
+    /// Total number of cached outcomes across all sessions.
     answers: usize,
     answers_bytes: usize,
     hash: u128,
 }
 
 impl Sessions {
-    /// No sessions, with the client id that the next one gets.
+    /// Creates an empty session table that assigns IDs starting at `next_client_id`.
     pub(super) fn new(next_client_id: u64) -> Self {
         Self {
             by_client: Arc::default(),
@@ -101,13 +105,15 @@ impl Sessions {
         }
     }
 
-    /// Client ids go on from a later one.
+    /// Skips the next `ids` client IDs.
     pub(super) fn skip_ids(&mut self, ids: u64) {
         self.next_client_id += ids;
     }
 
-    /// Opens a session and returns its client id: the one that the leader chose, or the next that is free if it chose none. If there
-    /// are too many sessions, the least recently used one ends.
+    /// Opens a session and returns its client ID. Uses the ID chosen by the leader if there is one and it is free, or
+    /// else the next free ID.
+    ///
+    /// If the table is full, the least recently used session is evicted.
     pub(super) fn open(&mut self, open: &internal::OpenSession) -> u64 {
         let chosen = open.client_id;
         if self.by_client.len() >= SESSIONS_MAX {
@@ -115,7 +121,9 @@ impl Sessions {
         }
         let is_free = |id: &u64| !self.by_client.contains_key(id);
         let client_id = Some(chosen).filter(|id| *id != 0 && is_free(id)).unwrap_or_else(|| {
-            let next = (self.next_client_id..).find(is_free).expect("there are few sessions");
+            let next = (self.next_client_id..)
+                .find(is_free)
+                .expect("a free client ID should exist, because the number of sessions is limited");
             self.next_client_id = next + 1;
             next
         });
@@ -124,8 +132,10 @@ impl Sessions {
         client_id
     }
 
-    /// Decides about a command of a session. Whatever the answer, it uses the session, and moves the mark below which
-    /// answers are forgotten: up to the command's, which counts for at most its own sequence.
+    /// Determines whether a command is new, is a retry, or must be rejected.
+    ///
+    /// Also marks the session as recently used and discards the outcomes that the client has acknowledged. A request
+    /// can only acknowledge sequence numbers lower than its own.
     pub(super) fn admit(&mut self, id: &RequestId) -> Admission {
         let use_number = self.next_use();
         let sessions = Arc::make_mut(&mut self.by_client);
@@ -154,9 +164,10 @@ impl Sessions {
         }
     }
 
-    /// Remembers the outcome of a command that was admitted as new.
+    /// Caches the outcome of a newly applied command, so that retries get the same outcome.
     pub(super) fn remember(&mut self, id: &RequestId, outcome: Outcome) {
-        // Gone, if the command itself opened a session and there is room for one only.
+        // The session may no longer exist. If `SESSIONS_MAX` were 1, a command that opens a new session would evict its
+        // own.
         if let Some(session) = Arc::make_mut(&mut self.by_client).get_mut(&id.client_id) {
             let (hash, bytes) = Arc::make_mut(session).answer(id.client_id, id.sequence, outcome);
             self.answers += 1;
@@ -165,20 +176,20 @@ impl Sessions {
         }
     }
 
-    /// Takes in a session of a snapshot. `Err` says what is wrong with it.
+    /// Adds a session from a snapshot. Returns a description of the problem if the session is invalid.
     pub(super) fn load(&mut self, loaded: internal::Session) -> Result<(), &'static str> {
         let client_id = loaded.client_id;
         if client_id == 0 {
-            return Err("it has no client id");
+            return Err("the client ID is missing");
         }
         if self.by_client.contains_key(&client_id) || self.by_use.contains_key(&loaded.last_used) {
-            return Err("it shares its client id or its place in the order of use with another");
+            return Err("another session has the same client ID or LRU position");
         }
         let mut session = Session::new(loaded.last_used, loaded.first_unanswered, &loaded.owner);
         for answer in loaded.answers {
-            let outcome = owned(answer.outcome.ok_or("an answer without an outcome")?);
+            let outcome = owned(answer.outcome.ok_or("a cached response has no outcome")?);
             if answer.sequence < session.first_unanswered || session.place_of(answer.sequence).is_ok() {
-                return Err("an answer that is forgotten or there twice");
+                return Err("a cached response is duplicated or was already acknowledged");
             }
             session.answer(client_id, answer.sequence, outcome);
         }
@@ -186,12 +197,12 @@ impl Sessions {
         Ok(())
     }
 
-    /// The user that may use a session; `None` if it is everybody, or there is no such session.
+    /// Returns the owner of a session, or `None` if the session has no owner or does not exist.
     pub(super) fn owner(&self, client_id: u64) -> Option<&Arc<str>> {
         self.by_client.get(&client_id)?.owner.as_ref()
     }
 
-    /// The sessions as they are now, whatever comes afterwards.
+    /// Returns a copy-on-write snapshot of all sessions.
     pub(super) fn share(&self) -> Arc<ByClient> {
         Arc::clone(&self.by_client)
     }
@@ -212,7 +223,8 @@ impl Sessions {
         self.by_client.len() * SESSION_BYTES + self.answers * ANSWER_BYTES + self.answers_bytes
     }
 
-    /// The number of the next command that uses a session. The newest use is never evicted, so it needs no counter.
+    /// Returns the next logical timestamp for the LRU order. No separate counter is needed, because the most recently
+    /// used session is never evicted.
     fn next_use(&self) -> u64 {
         self.by_use.last_key_value().map_or(1, |(newest, _)| newest + 1)
     }
@@ -233,12 +245,12 @@ impl Sessions {
         self.hash = self.hash.wrapping_sub(session.hash(client_id));
     }
 
-    /// [`Sessions::hash`] and [`Sessions::memory_bytes`], counted anew; the invariants are checked on the way.
+    /// Recomputes [`Sessions::hash`] and [`Sessions::memory_bytes`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
         let mut anew = Self::new(self.next_client_id);
         for (client_id, session) in &*self.by_client {
-            anew.load(session.export(*client_id)).expect("a session that can be loaded");
+            anew.load(session.export(*client_id)).expect("an exported session should load");
         }
         assert_eq!(anew.by_use, self.by_use);
         (anew.hash, anew.memory_bytes())
@@ -258,7 +270,7 @@ impl Session {
         }
     }
 
-    /// The session as a snapshot has it.
+    /// Exports the session for a snapshot.
     pub(super) fn export(&self, client_id: u64) -> internal::Session {
         let answers = self.answers.iter();
         internal::Session {
@@ -275,9 +287,10 @@ impl Session {
         }
     }
 
-    /// Where the answer to a write is, or belongs.
+    /// Searches for the cached outcome of `sequence`. Returns `Ok` with its index, or `Err` with the index at which to
+    /// insert it.
     fn place_of(&self, sequence: u64) -> Result<usize, usize> {
-        // Mostly it is the next one.
+        // Skip the binary search in the common case where `sequence` is newer than all cached outcomes.
         match self.answers.back() {
             Some(last) if last.sequence >= sequence => {
                 self.answers.binary_search_by_key(&sequence, |answer| answer.sequence)
@@ -286,7 +299,7 @@ impl Session {
         }
     }
 
-    /// Takes in the answer to a write that has none. Returns its hash, and what it holds beyond itself.
+    /// Caches the outcome of a new write. Returns the outcome's hash and its heap size in bytes.
     fn answer(&mut self, client_id: u64, sequence: u64, outcome: Outcome) -> (u128, usize) {
         let (hash, bytes) = (hash::answer(client_id, sequence, &outcome), outcome_bytes(&outcome));
         let place = self.place_of(sequence).unwrap_or_else(|place| place);
@@ -303,8 +316,9 @@ impl Session {
             self.answers_hash = self.answers_hash.wrapping_sub(answer.hash);
             self.answers_bytes -= outcome_bytes(&answer.outcome);
         }
-        // Room of which more than half is empty is given back: it is not counted, and a session may be idle from now on.
-        let needed = self.answers.len() + ANSWERS_ROOM;
+        // Shrink the buffer if it is more than half empty. Spare capacity is not counted as memory usage, and an idle
+        // session would never free it.
+        let needed = self.answers.len() + ANSWERS_SPARE_SLOTS;
         if self.answers.capacity() / 2 > needed {
             self.answers.shrink_to(needed);
         }
@@ -318,12 +332,12 @@ impl Session {
     }
 }
 
-/// The same outcome in memory of its own: what was decoded holds on to the block that it came in.
+/// Deep-copies a decoded outcome, so that it does not keep the whole snapshot block in memory.
 fn owned(outcome: Outcome) -> Outcome {
     if outcome_bytes(&outcome) == 0 {
         return outcome;
     }
-    Outcome::decode(&outcome.encode_to_vec()[..]).expect("what was encoded can be decoded")
+    Outcome::decode(&outcome.encode_to_vec()[..]).expect("a freshly encoded outcome should decode")
 }
 
 #[cfg(test)]
@@ -336,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_in_any_order_and_go_by_the_mark() {
+    fn outcomes_are_sorted_and_dropped_when_acknowledged() {
         let mut session = Session::new(1, 1, "");
         for sequence in [3, 1, 4, 2] {
             assert!(session.place_of(sequence).is_err());
@@ -350,14 +364,14 @@ mod tests {
     }
 
     #[test]
-    fn a_session_gives_back_the_room_of_answers_that_are_forgotten() {
+    fn outcome_cache_shrinks_after_acknowledgement() {
         let mut session = Session::new(1, 1, "");
         for sequence in 1..=ANSWERS_MAX as u64 {
             session.answer(7, sequence, outcome(sequence));
         }
         session.forget_below(ANSWERS_MAX as u64);
         assert_eq!(session.answers.len(), 1);
-        assert!(session.answers.capacity() <= 2 * (1 + ANSWERS_ROOM) + 1, "{}", session.answers.capacity());
+        assert!(session.answers.capacity() <= 2 * (1 + ANSWERS_SPARE_SLOTS) + 1, "{}", session.answers.capacity());
         assert_eq!(session.answers_bytes, outcome_bytes(&outcome(ANSWERS_MAX as u64)));
     }
 }

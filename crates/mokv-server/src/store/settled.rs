@@ -1,4 +1,4 @@
-//! The figures of a state.
+//! Summary statistics of the state, updated after each log entry.
 
 use super::access::AccessState;
 use super::cluster_time::ClusterTime;
@@ -8,7 +8,7 @@ use super::sessions::Sessions;
 use super::starts::MemberStarts;
 use super::{Position, Progress};
 
-/// What is said of the state: as of the last whole entry, also while the next one is applied.
+/// Statistics as of the last fully applied log entry. They do not change until the next entry is fully applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Settled {
     pub(super) progress: Progress,

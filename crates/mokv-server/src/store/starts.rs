@@ -1,4 +1,4 @@
-//! The newest start of each member that the cluster knows: see [`incarnation`](crate::identity::incarnation).
+//! Tracks the latest known incarnation of each member. See [`incarnation`](crate::identity::incarnation).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use super::hash;
 use crate::types::NodeId;
 use crate::types::{IncarnationHistory, Start};
 
-/// The starts of the members. Those of nodes that were removed are forgotten, so there are as few as there are members.
+/// The latest incarnation of each cluster member. An entry is dropped when its member is removed, which keeps the map
+/// small.
 #[derive(Clone, Default)]
 pub(super) struct MemberStarts {
     by_node: BTreeMap<NodeId, Start>,
@@ -16,7 +17,7 @@ pub(super) struct MemberStarts {
 }
 
 impl MemberStarts {
-    /// Records a start, if it comes after the one that is known.
+    /// Records a member's incarnation, unless it is older than or conflicts with the one already recorded.
     pub(super) fn record(&mut self, record: &RecordStart) {
         let Some(incarnations) = IncarnationHistory::from_parts(record.incarnation, record.numbers.clone()) else {
             return;
@@ -27,7 +28,7 @@ impl MemberStarts {
         }
     }
 
-    /// Forgets all nodes but these.
+    /// Removes the entries of all nodes that are not in `members`.
     pub(super) fn retain(&mut self, members: &[NodeId]) {
         let Self { by_node, hash } = self;
         by_node.retain(|node_id, start| {
@@ -47,7 +48,7 @@ impl MemberStarts {
         self.hash
     }
 
-    /// The starts as a snapshot has them.
+    /// Exports each member's latest incarnation for a snapshot.
     pub(super) fn export(&self) -> Vec<MemberStart> {
         let starts = self.by_node.iter();
         starts
@@ -55,7 +56,7 @@ impl MemberStarts {
             .collect()
     }
 
-    /// Takes in the starts of a snapshot.
+    /// Loads each member's latest incarnation from a snapshot.
     pub(super) fn load(starts: &[MemberStart]) -> Self {
         let mut loaded = Self::default();
         for start in starts {

@@ -1,4 +1,4 @@
-//! The state under the store's lock, and what each command does to it.
+//! The state protected by the store lock, and the dispatch of commands to it.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,28 +22,29 @@ use super::superseded::Superseded;
 use crate::environment::mutants::mutant;
 use crate::store::command::{Command, Op, Outcome, OutcomeResult, Rejection};
 
-/// No number is skipped to beyond this: more are left than will ever be used, also by programs whose integers have a sign.
+/// Upper limit for skipping revisions and client IDs ahead. It leaves ample headroom, even for clients that use signed
+/// 64-bit integers.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// The replicated state, and the pins on it.
+/// The replicated state, plus the older data that open read views still need.
 pub(super) struct State {
     pub(super) pairs: Pairs,
     pub(super) sessions: Sessions,
     pub(super) starts: MemberStarts,
     pub(super) access: AccessState,
     pub(super) membership: Bytes,
-    /// See [`features`](super::features).
+    /// The cluster's current feature level. See [`features`](super::features).
     pub(super) feature_level: u32,
-    /// The highest that a batch carried.
+    /// The highest cluster time of any applied batch.
     pub(super) cluster_time: ClusterTime,
     pub(super) settled: Settled,
-    /// Which `pairs` these are: a snapshot that is installed begins the next generation.
+    /// Generation number of `pairs`, incremented each time a snapshot is installed.
     pub(super) generation: u64,
-    /// Pairs that a snapshot replaced while they were pinned. They change no more.
+    /// Data that a snapshot replaced but open read views still use, keyed by generation. It no longer receives writes.
     retired: BTreeMap<u64, Pairs>,
 }
 
-/// What nobody needs any more. Dropping it may take long: not under the lock.
+/// Data that is no longer needed. Freeing it can be slow, so drop it after releasing the store lock.
 pub(super) type Garbage = (Option<Pairs>, Option<Superseded>);
 
 impl State {
@@ -66,10 +67,11 @@ impl State {
         }
     }
 
-    /// Executes one command of an entry of this term. Total: whatever the command says, all nodes come to the same outcome.
+    /// Executes one command from a log entry with the given `term`. Every command, even an invalid one, has the same
+    /// outcome on all nodes.
     pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64) -> Outcome {
         let refused = |reason: Rejection| Outcome { result: Some(OutcomeResult::Rejected(reason.into())) };
-        // Before the session hears of it: it is not refused for good.
+        // Check access before touching the session, so that the rejection is not cached and a retry can still succeed.
         if !self.access.admits(op, command.access_version) {
             return refused(Rejection::AccessChanged);
         }
@@ -98,7 +100,8 @@ impl State {
             Op::GrantLease(grant) => pairs.grant_lease(grant, now).map(OutcomeResult::GrantLease),
             Op::RevokeLease(revoke) => pairs.revoke_lease(revoke.lease_id).map(OutcomeResult::RevokeLease),
             Op::ExpireKeys(_) => Ok(OutcomeResult::Expire(pairs.expire_keys(now))),
-            // Decided by a leader that was deposed since, even if it leads again.
+            // Ignore an expiry that was decided in another term. The leader that decided it lost leadership in between,
+            // so the decision may be stale.
             Op::ExpireLeases(expire) if expire.term != term && !mutant!(ExpiryOfAnotherTerm) => {
                 Ok(OutcomeResult::Expire(pairs.expire_leases(&[], now)))
             }
@@ -129,13 +132,13 @@ impl State {
         Outcome { result: Some(result.unwrap_or_else(|reason| OutcomeResult::Rejected(reason.into()))) }
     }
 
-    /// Ends an entry.
+    /// Marks the log entry at `at` as fully applied and refreshes the statistics.
     pub(super) fn settle(&mut self, at: Position) {
-        debug_assert!(self.settled.progress.applied < Some(at), "entries are applied in order, each once");
+        debug_assert!(self.settled.progress.applied < Some(at), "log entries must be applied in order and only once");
         self.settled = self.figures(Some(at));
     }
 
-    /// See [`Store::skip`](super::Store::skip).
+    /// Advances the revision and the next client ID. See [`Store::skip`](super::Store::skip).
     pub(super) fn skip(&mut self, revisions: u64, ids: u64) -> bool {
         let enough = |next: u64, skipped: u64| next.checked_add(skipped).is_some_and(|next| next <= NUMBER_MAX);
         if !enough(self.pairs.revision(), revisions) || !enough(self.sessions.next_client_id(), ids) {
@@ -152,7 +155,7 @@ impl State {
         Settled::new(applied, pairs, sessions, starts, access, *cluster_time, *feature_level)
     }
 
-    /// Puts other pairs and sessions in the place of these. Pinned pairs stay for their pins.
+    /// Replaces the state with a loaded snapshot. The old data is kept as long as any read view uses it.
     pub(super) fn replace(&mut self, loaded: Loaded) -> Garbage {
         let mut pairs = loaded.pairs;
         pairs.succeed(&self.pairs);
@@ -175,18 +178,18 @@ impl State {
         (None, None)
     }
 
-    /// The pairs of a generation that is the present one or pinned.
+    /// Returns the key-value data of `generation`, which must be current or still pinned by a read view.
     pub(super) fn pairs_of(&self, generation: u64) -> &Pairs {
         if generation == self.generation { &self.pairs } else { &self.retired[&generation] }
     }
 
-    /// Ends a pin.
+    /// Releases a read view's pin and returns any data that can now be freed.
     pub(super) fn release(&mut self, generation: u64, revision: u64) -> Garbage {
         if generation == self.generation {
             return (None, self.pairs.release(revision));
         }
         let Entry::Occupied(mut retired) = self.retired.entry(generation) else {
-            unreachable!("pinned pairs stay for their pins");
+            unreachable!("the data of a pinned generation was freed too early");
         };
         let superseded = retired.get_mut().release(revision);
         let pairs = superseded.is_some().then(|| retired.remove());
@@ -197,7 +200,7 @@ impl State {
         self.pairs.pins() + self.retired.values().map(Pairs::pins).sum::<usize>()
     }
 
-    /// What there is at present: what only pins hold goes with them.
+    /// Returns the memory used by live data and sessions, excluding old records kept for read views.
     pub(super) fn data_bytes(&self) -> usize {
         self.pairs.data_bytes() + self.sessions.memory_bytes()
     }

@@ -1,10 +1,8 @@
-//! What pins need and the present no longer has: superseded records, kept beside the present as long as a pin looks
-//! at a revision at which they were the key's record.
+//! Keeps overwritten and deleted records for as long as a pin (an open read view) can still see them.
 //!
-//! A record is needed by the pins from its own revision to the one before that which superseded it. It is kept on the
-//! list of the newest of those pins; when that is released, the list is gone through, and what an older pin needs too
-//! moves on to the list of that one. So a release looks at what its pin held last and at nothing else, and a record
-//! moves at most once per pin that needs it.
+//! A record is visible from the revision that wrote it until the revision that replaced it. Each old record is assigned
+//! to the newest pin in that interval. When the pin is released, its records are either reassigned to an older pin or
+//! freed. Releasing a pin therefore visits only that pin's records, and a record moves at most once per pin.
 
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
@@ -13,14 +11,14 @@ use super::key::Key;
 use super::memory::{map_entry_bytes, vec_entry_bytes};
 use super::record::Stored;
 
-/// A record and the revision that superseded it.
+/// An old record and the revision that overwrote or deleted it.
 pub(super) struct Version {
     superseded_at: u64,
     record: Stored,
 }
 
 impl Version {
-    /// Finds the version of a key that was its record at a revision. `versions` are in the order of their revisions.
+    /// Returns the record that was current at `revision`, if any. `versions` must be sorted by revision.
     pub(super) fn at(versions: &[Self], revision: u64) -> Option<&Stored> {
         let next = versions.partition_point(|version| version.superseded_at <= revision);
         let record = &versions.get(next)?.record;
@@ -28,46 +26,50 @@ impl Version {
     }
 }
 
-/// Names one version.
+/// Identifies one old version of a key.
 struct Handle {
     key: Key,
     superseded_at: u64,
 }
 
-/// What a version weighs beside its record: it, its handle, and its share of a map from the key.
+/// Estimated bookkeeping overhead per old version, in bytes. It covers the `Version`, its `Handle` and a map entry.
 const VERSION_BYTES: usize = vec_entry_bytes(size_of::<Version>() + size_of::<Handle>())
     + map_entry_bytes(size_of::<Key>() + size_of::<Vec<Version>>());
 
 #[derive(Default)]
 struct PinnedRevision {
     pins: usize,
-    /// The versions of which this is the newest pin.
+    /// The old versions assigned to this pinned revision. No newer pin needs them.
     kept: Vec<Handle>,
 }
 
-/// Pinned revisions and the superseded records that they need.
+/// The pinned revisions and the old records that they still need.
 ///
-/// Invariants: versions of a key are in ascending order, and no key has an empty list; each version has exactly one
-/// handle, on the list of a pinned revision or among the released.
+/// Invariants:
+///
+/// - Each key's list of versions is non-empty and sorted by revision.
+/// - Each version has exactly one handle, in either `pinned` or `released`.
 #[derive(Default)]
 pub(super) struct Superseded {
     versions: BTreeMap<Key, Vec<Version>>,
     pinned: BTreeMap<u64, PinnedRevision>,
-    /// Lists of pins that are gone, to be gone through by [`Superseded::collect`].
+    /// Handles from released pins, waiting to be processed by [`Superseded::collect`].
     released: Vec<Vec<Handle>>,
     memory_bytes: usize,
 }
 
 impl Superseded {
-    /// Keeps what is the state at `revision`, the present one, until [`Superseded::release`].
+    /// Pins `revision`, which must be the current revision. Its records are kept until [`Superseded::release`] is
+    /// called.
     pub(super) fn pin(&mut self, revision: u64) {
         self.pinned.entry(revision).or_default().pins += 1;
     }
 
-    /// Ends one [`Superseded::pin`]. What only it needed goes with [`Superseded::collect`].
+    /// Releases one pin on `revision`. Call [`Superseded::collect`] afterwards to free the records that are no longer
+    /// needed.
     pub(super) fn release(&mut self, revision: u64) {
         let btree_map::Entry::Occupied(mut pinned) = self.pinned.entry(revision) else {
-            unreachable!("only a pinned revision is released");
+            unreachable!("released a revision that is not pinned");
         };
         pinned.get_mut().pins -= 1;
         if pinned.get().pins == 0 {
@@ -75,7 +77,7 @@ impl Superseded {
         }
     }
 
-    /// Takes in the record that a write at `revision` superseded, if a pin needs it.
+    /// Keeps a record that was overwritten or deleted at `revision`, if a pinned revision still needs it.
     pub(super) fn keep(&mut self, key: &Key, record: Stored, revision: u64) {
         let Some(mut newest) = self.pinned.last_entry() else { return };
         if *newest.key() < record.mod_revision() {
@@ -86,8 +88,9 @@ impl Superseded {
         self.versions.entry(key.clone()).or_default().push(Version { superseded_at: revision, record });
     }
 
-    /// Goes through at most `handles_max` handles of released pins. Returns the records that no pin needs any more,
-    /// for the caller to drop where nobody waits for it; `None` if there was nothing to go through.
+    /// Processes up to `handles_max` old versions from released pins, or returns `None` if there are none left.
+    ///
+    /// Returns the records that no pin needs any more. The caller should drop them outside the lock.
     pub(super) fn collect(&mut self, handles_max: usize) -> Option<Vec<Stored>> {
         let list = self.released.last_mut()?;
         let handles = list.split_off(list.len().saturating_sub(handles_max));
@@ -97,10 +100,11 @@ impl Superseded {
         Some(handles.into_iter().filter_map(|handle| self.settle(handle)).collect())
     }
 
-    /// Finds the newest pin that needs a version, or removes the version.
+    /// Reassigns an old version to the newest pin that needs it. If there is no such pin, removes the version and
+    /// returns its record.
     fn settle(&mut self, handle: Handle) -> Option<Stored> {
         let btree_map::Entry::Occupied(mut versions) = self.versions.entry(handle.key.clone()) else {
-            unreachable!("a handle names a version");
+            unreachable!("a handle refers to a record version that does not exist");
         };
         let place = versions.get().partition_point(|version| version.superseded_at < handle.superseded_at);
         let needed_from = versions.get()[place].record.mod_revision();
@@ -116,17 +120,17 @@ impl Superseded {
         Some(record)
     }
 
-    /// The versions of a key.
+    /// Returns the retained old versions of `key`, oldest first.
     pub(super) fn of(&self, key: &[u8]) -> &[Version] {
         self.versions.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// The keys of a range that have versions, with them.
+    /// Iterates over the retained old versions of each key within `bounds`.
     pub(super) fn range(&self, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> btree_map::Range<'_, Key, Vec<Version>> {
         self.versions.range::<[u8], _>(bounds)
     }
 
-    /// How many pins there are.
+    /// Returns the number of active pins across all revisions.
     pub(super) fn pins(&self) -> usize {
         self.pinned.values().map(|pinned| pinned.pins).sum()
     }
@@ -139,7 +143,7 @@ impl Superseded {
         self.memory_bytes
     }
 
-    /// [`Superseded::memory_bytes`], counted anew; the invariants are checked on the way.
+    /// Recomputes [`Superseded::memory_bytes`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> usize {
         let kept = self.pinned.values().map(|pinned| &pinned.kept);

@@ -1,4 +1,4 @@
-//! Tests of the store as a whole: rule by rule, against a model, and with threads.
+//! Tests for the store as a whole, including model-based and concurrency tests.
 
 mod bounds;
 mod data_model;
@@ -11,7 +11,7 @@ use super::*;
 use crate::store::command::{self, OutcomeResult, Rejection, RequestId};
 use mokv_proto::internal;
 
-/// A store with its own log.
+/// A test store that assigns consecutive log positions to the entries it applies.
 struct Log {
     store: Store,
     term: u64,
@@ -29,13 +29,13 @@ impl Log {
         Position { term: self.term, index: self.index }
     }
 
-    /// Applies an entry.
+    /// Applies `commands` as the next log entry.
     fn apply(&mut self, commands: &[Command]) -> Vec<Outcome> {
         let at = self.next();
         self.store.apply(at, self.cluster_time, commands).expect("known commands")
     }
 
-    /// Applies an entry of one command.
+    /// Applies a single command as the next log entry and returns its result.
     fn one(&mut self, command: Command) -> OutcomeResult {
         self.apply(&[command]).swap_remove(0).result.expect("a result")
     }
@@ -54,7 +54,7 @@ fn rejected(reason: Rejection) -> OutcomeResult {
     OutcomeResult::Rejected(reason.into())
 }
 
-/// All pairs of a range, chunk by chunk.
+/// Collects all pairs in `range` by calling `chunk` until the scan is complete.
 fn scan_all(mut chunk: impl FnMut(&KeyRange) -> Chunk, mut range: KeyRange) -> Vec<internal::Pair> {
     let mut pairs = Vec::new();
     loop {
@@ -67,7 +67,7 @@ fn scan_all(mut chunk: impl FnMut(&KeyRange) -> Chunk, mut range: KeyRange) -> V
     }
 }
 
-/// A store that was loaded from a checkpoint.
+/// Loads a checkpoint through the snapshot loader and returns the resulting state.
 fn reload(checkpoint: &Checkpoint) -> Result<Loaded, LoadError> {
     let mut loader = Loader::new(checkpoint.head("cluster"))?;
     checkpoint.sessions().try_for_each(|session| loader.push_session(session))?;
@@ -76,7 +76,7 @@ fn reload(checkpoint: &Checkpoint) -> Result<Loaded, LoadError> {
     loader.finish()
 }
 
-/// Counters that are kept write by write are what counting anew brings.
+/// Asserts that the incrementally maintained hashes and memory counters match a full recount.
 fn check_counters(store: &Store) {
     let state = store.shared.read();
     let (pairs_hash, pairs_bytes) = state.pairs.recount();

@@ -1,12 +1,12 @@
-//! Transactions: comparisons, then all operations of one of two lists, as one write.
+//! Transactions. A transaction evaluates its comparisons, then applies one of its two branches atomically.
 //!
-//! `api.KV` and etcd's API have different rules. `Txn::planned` says which of them hold:
+//! `api.KV` and the etcd API have different semantics. `Txn::planned` selects the etcd semantics:
 //!
 //! | | `api.KV` | etcd |
 //! |---|---|---|
-//! | a comparison of a range without keys | holds | is one of an absent key |
-//! | a transaction within another | compares with what the operations before it have done | compares with the state before the whole transaction |
-//! | results that are too large | leave out values and pairs | refuse the transaction |
+//! | comparison on a range with no keys | succeeds | evaluated as for a missing key |
+//! | comparisons in a nested transaction | see the effects of earlier operations | see the state before the outer transaction |
+//! | results exceed the size limit | values and pairs are omitted | the transaction is rejected |
 
 use mokv_proto::internal::{
     self, Compare, GetOutcome, ScanOutcome, Txn, TxnOp, TxnOutcome, TxnResult, compare, txn_op, txn_result,
@@ -20,15 +20,18 @@ use super::scan::KeyRange;
 use crate::environment::mutants::mutant;
 use crate::store::command::Rejection;
 
-/// How much the answers of one transaction hold, pairs counted with what they take beside key and value: the pair that
-/// brings them to this is the last one of a scan, and the last one that comes with its value. Part of the state machine.
+/// Size limit for the results of an `api.KV` transaction, in bytes, including per-pair overhead. It must be the same on
+/// all nodes.
+///
+/// The pair that reaches the limit is still returned in full. After that, scans stop and other results omit their
+/// values.
 pub const TXN_RESULT_BYTES_MAX: usize = 1 << 20;
 
-/// What the answers of a transaction may still hold.
+/// Tracks how many more bytes a transaction's results may use.
 pub(super) struct Budget {
     bytes_left: usize,
     is_exceeded: bool,
-    /// Whether a pair says that its value was left out.
+    /// Whether to set `value_omitted` on pairs whose value is dropped because of the size limit.
     marks_omitted: bool,
 }
 
@@ -37,7 +40,7 @@ impl Budget {
         Self { bytes_left: bytes, is_exceeded: false, marks_omitted }
     }
 
-    /// One answer by itself may be as large as a pair is.
+    /// Returns an unlimited budget, for results that must not be truncated.
     pub(super) fn of_one() -> Self {
         Self::new(usize::MAX, false)
     }
@@ -47,7 +50,8 @@ impl Budget {
         self.bytes_left > 0
     }
 
-    /// The pair as an answer has it.
+    /// Converts a record to a result pair and charges its size to the budget. Omits the value if the budget is
+    /// exhausted.
     pub(super) fn pair(&mut self, key: &[u8], stored: &Stored, wants_value: bool) -> internal::Pair {
         let with_value = wants_value && self.has_room();
         let mut pair = stored.export(key, with_value);
@@ -57,8 +61,8 @@ impl Budget {
     }
 }
 
-/// Maximum total size, in bytes, of the results of one transaction under etcd's rules. It is well below the size of a message between nodes. This
-/// limit is part of the state machine.
+/// Maximum total size of the results of an etcd transaction, in bytes. It is well below the size limit for peer
+/// messages, and must be the same on all nodes.
 pub const PLANNED_RESULT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,7 +71,7 @@ enum Rules {
     Etcd,
 }
 
-/// The operations that will be done, of one transaction.
+/// The operations that a transaction will execute, as selected by its comparisons.
 struct Plan<'a> {
     succeeded: bool,
     steps: Vec<Step<'a>>,
@@ -75,14 +79,14 @@ struct Plan<'a> {
 
 enum Step<'a> {
     Do(&'a txn_op::Op),
-    /// Its comparisons were made before anything was done.
+    /// A nested transaction whose comparisons were evaluated before any operation ran.
     Within(Plan<'a>),
-    /// An operation of a kind that only later versions know.
+    /// An unknown operation from a newer release.
     Nothing,
 }
 
 impl Pairs {
-    /// A transaction that is refused has no effect.
+    /// Executes a transaction atomically. A rejected transaction has no effect.
     pub(super) fn txn(&mut self, txn: &Txn, now: ClusterTime, marks_omitted: bool) -> Result<TxnOutcome, Rejection> {
         let rules = if txn.planned { Rules::Etcd } else { Rules::Kv };
         let plan = self.plan(txn, rules);
@@ -98,7 +102,7 @@ impl Pairs {
         Ok(outcome)
     }
 
-    /// A transaction that writes nothing, by etcd's rules. What would write has no result.
+    /// Executes a read-only transaction with etcd semantics. Any write operation is skipped and gets an empty result.
     pub(super) fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         let plan = self.plan(txn, Rules::Etcd);
         if self.check(&plan)? > PLANNED_RESULT_BYTES_MAX {
@@ -122,7 +126,8 @@ impl Pairs {
         TxnOutcome { succeeded: plan.succeeded, revision: 0, results: results.collect(), truncated: false }
     }
 
-    /// Makes the comparisons. By etcd's rules also those of the transactions within.
+    /// Evaluates the comparisons and selects the branch to execute. With etcd semantics, nested transactions are also
+    /// evaluated up front.
     fn plan<'a>(&self, txn: &'a Txn, rules: Rules) -> Plan<'a> {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare, rules));
         let steps = operations(txn, succeeded).iter().map(|op| match &op.op {
@@ -146,8 +151,8 @@ impl Pairs {
         }
     }
 
-    /// Whether all leases that its sets name are there. Those of a transaction within count in both of its lists, because nobody knows
-    /// yet which one will be done.
+    /// Returns `true` if all leases referenced by `ops` exist. Both branches of a nested transaction are checked,
+    /// because its comparisons have not been evaluated yet.
     fn has_leases_of(&self, ops: &[TxnOp]) -> bool {
         ops.iter().all(|op| match &op.op {
             Some(txn_op::Op::Set(set)) => set.lease_id == 0 || self.leases.contains(set.lease_id),
@@ -156,7 +161,7 @@ impl Pairs {
         })
     }
 
-    /// About how many bytes the answers will have.
+    /// Validates the planned operations and returns the estimated size of their results, in bytes.
     fn check(&self, plan: &Plan<'_>) -> Result<usize, Rejection> {
         let mut bytes = 0;
         for step in &plan.steps {
@@ -260,12 +265,12 @@ impl Pairs {
     }
 }
 
-/// The list that is done.
+/// Returns the `then` branch if the comparisons succeeded, and the `otherwise` branch if they failed.
 fn operations(txn: &Txn, succeeded: bool) -> &[TxnOp] {
     if succeeded { &txn.then } else { &txn.otherwise }
 }
 
-/// Whether one comparison holds for one key.
+/// Evaluates a comparison against a key's record. `current` is `None` if the key does not exist.
 fn compares(compare: &Compare, current: Option<&Stored>) -> bool {
     let meta = current.map(|current| current.meta()).unwrap_or_default();
     let ordering = match &compare.target {
@@ -287,7 +292,7 @@ fn compares(compare: &Compare, current: Option<&Stored>) -> bool {
     }
 }
 
-/// All parts of a transaction have its revision.
+/// Sets `revision` on a transaction's outcome and on all of its nested results.
 fn set_revision(outcome: &mut TxnOutcome, revision: u64) {
     outcome.revision = revision;
     for result in &mut outcome.results {
@@ -335,19 +340,19 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_within_sees_nothing_of_what_is_done() {
+    fn nested_comparison_ignores_earlier_writes() {
         let store = Store::new();
         let inner =
             TxnOp { op: Some(txn_op::Op::Txn(txn(vec![is_absent("a", None)], vec![set("b", Default::default())]))) };
         let outer = txn(vec![is_absent("a", Some("z"))], vec![set("a", Default::default()), inner]);
-        let OutcomeResult::Txn(outcome) = apply(&store, Op::Txn(outer)) else { panic!("another outcome") };
-        let Some(txn_result::Result::Txn(inner)) = &outcome.results[1].result else { panic!("another result") };
-        assert!(outcome.succeeded && inner.succeeded, "an empty range compares as an absent key, and so does a");
+        let OutcomeResult::Txn(outcome) = apply(&store, Op::Txn(outer)) else { panic!("unexpected outcome") };
+        let Some(txn_result::Result::Txn(inner)) = &outcome.results[1].result else { panic!("unexpected result") };
+        assert!(outcome.succeeded && inner.succeeded, "both the empty range and key `a` should compare as absent");
         assert_eq!((store.revision(), inner.revision), (1, 1));
     }
 
     #[test]
-    fn what_is_refused_has_no_effect() {
+    fn rejected_txn_has_no_effect() {
         let store = Store::new();
         let refused = |more, reason: Rejection| {
             let ops = vec![set("a", Default::default()), set("b", more)];
@@ -359,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_too_large_is_refused_before_anything_is_done() {
+    fn txn_with_oversized_result_is_rejected_before_writing() {
         let store = Store::new();
         let value = vec![0; PLANNED_RESULT_BYTES_MAX / 3];
         for key in ["a", "b", "c", "d"] {
@@ -372,7 +377,7 @@ mod tests {
         assert_eq!(refused, OutcomeResult::Rejected(Rejection::AnswerTooLarge.into()));
         assert!(store.get(b"e").record.is_none());
         let OutcomeResult::Txn(outcome) = apply(&store, Op::Txn(txn(vec![], vec![scan(2)]))) else { panic!("refused") };
-        let Some(txn_result::Result::Scan(found)) = &outcome.results[0].result else { panic!("another result") };
+        let Some(txn_result::Result::Scan(found)) = &outcome.results[0].result else { panic!("unexpected result") };
         assert_eq!((found.pairs.len(), found.more, found.count), (2, true, 4));
     }
 }

@@ -1,8 +1,8 @@
-//! Views of the store at a revision that may be an older one.
+//! Read-only views of the store at the current revision or an older one.
 //!
-//! An older revision is the present one with the changes since then undone. Nothing is copied for that when the view is
-//! made: it pins the present, and holds on to the changes that it has to undo. Each chunk goes through those that are in
-//! its part of the range, so it costs some ten nanoseconds for each change since the revision.
+//! A historical view pins the current revision and undoes all changes made since the requested revision. Creating the
+//! view does not copy the data. Instead, each chunk that is read iterates over those changes, at a cost of tens of
+//! nanoseconds per change.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,27 +18,28 @@ use super::pin::ReadView;
 use super::record::{Record, Stored};
 use super::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
 
-/// Why there is no view of a revision.
+/// Error returned when the requested revision cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ViewError {
-    /// It is no longer remembered.
+    /// The requested revision is no longer in the history.
     #[error(transparent)]
     Compacted(#[from] Compacted),
-    /// The store has not come so far.
-    #[error("the store is only at revision {newest}")]
+    /// The requested revision is newer than the store's current revision.
+    #[error("the requested revision does not exist yet: the current revision is {newest}")]
     Future {
-        /// The store's revision.
+        /// The store's current revision.
         newest: u64,
     },
 }
 
-/// All pairs as they were at one revision. It stays as it is, and readable, whatever is written or forgotten meanwhile;
-/// so long it costs what a [`ReadView`] costs, and the changes that it undoes are not freed.
+/// A read-only view of all key-value pairs at one revision. Later writes and history eviction do not affect it.
+///
+/// The view holds a [`ReadView`] and keeps the history it needs in memory until it is dropped.
 pub struct View {
-    /// The store when the view was made.
+    /// The state of the store at the time this view was created.
     pin: ReadView,
     revision: u64,
-    /// What has happened from `revision` to that of the pin. `None`: nothing.
+    /// The changes to undo to get from the pinned state back to `revision`, or `None` if there are none.
     past: Option<Past>,
 }
 
@@ -56,12 +57,12 @@ impl View {
         Ok(Self { pin: ReadView::locked(shared, &mut state), revision, past })
     }
 
-    /// The revision that is shown.
+    /// Returns the revision that this view reads from.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// What a key had.
+    /// Returns the record for `key` as of the view's revision.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
         let changed = self.past.as_ref().and_then(|past| past.entries().find(|entry| entry.key.as_slice() == key));
         match changed {
@@ -70,17 +71,17 @@ impl View {
         }
     }
 
-    /// The next pairs of a range in the order of their keys. See [`ReadView::scan`].
+    /// Returns the next chunk of pairs in `range`, in ascending key order. See [`ReadView::scan`].
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.find(range, limit, Order::Ascending).into()
     }
 
-    /// The next pairs of a range from its last key on. See [`ReadView::scan_back`].
+    /// Returns the next chunk of pairs in `range`, in descending key order. See [`ReadView::scan_back`].
     pub fn scan_back(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.find(range, limit, Order::Descending).into()
     }
 
-    /// How many keys the next part of a range has. See [`ReadView::count`].
+    /// Counts the keys in the next chunk of `range`. See [`ReadView::count`].
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
         if self.past.is_none() {
             return self.pin.count(range, limit);
@@ -92,7 +93,7 @@ impl View {
     fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
         let present = self.pin.find(range, limit, order);
         let Some(past) = &self.past else { return present };
-        // The part of the range of which this chunk will say everything.
+        // Narrow the range to the part that this chunk covers completely.
         let mut part = Part { range: range.clone(), next: None, order };
         if let Some(next) = present.next {
             part.end_at(next);
@@ -102,7 +103,7 @@ impl View {
             if !part.range.contains(entry.key.as_slice()) {
                 continue;
             }
-            // The first change has what was there before all of them.
+            // Use only the earliest change to each key, because its old record is the value at the view's revision.
             if let Entry::Vacant(place) = undone.entry(entry.key.clone()) {
                 place.insert(entry.old.clone());
                 if undone.len() > limit.entries_max.max(1) {
@@ -128,10 +129,10 @@ impl fmt::Debug for View {
     }
 }
 
-/// The beginning of a range, in an order.
+/// The portion of a key range that one chunk of a scan covers.
 struct Part {
     range: KeyRange,
-    /// See [`Found::next`]. `None`: the part is all of the range.
+    /// The key to resume from, or `None` if this chunk covers the rest of the range.
     next: Option<Key>,
     order: Order,
 }
@@ -147,7 +148,7 @@ impl Part {
         self.next = Some(next);
     }
 
-    /// Leaves the last key to the next part.
+    /// Removes the last key in scan order from the map and defers it to the next chunk.
     fn leave_last<V>(&mut self, of: &mut BTreeMap<Key, V>) {
         let last = match self.order {
             Order::Ascending => of.pop_last(),
@@ -165,7 +166,7 @@ impl Part {
         });
     }
 
-    /// A chunk of the part's pairs, as many as the limit allows.
+    /// Builds a chunk from as many of `pairs` as `limit` allows.
     fn fill(mut self, pairs: BTreeMap<Key, Stored>, limit: ChunkLimit) -> Found {
         let order = self.order;
         let mut chunk: Vec<(Key, Stored)> = Vec::with_capacity(pairs.len().min(limit.entries_max.max(1)));

@@ -1,7 +1,7 @@
-//! What each command does to the pairs: one write, one revision.
+//! Applies write commands to the key-value data. Each command creates at most one revision.
 //!
-//! Everything here is total and decides by the state and the cluster time alone. What a command is refused for is looked for
-//! before its first effect.
+//! Every input has a defined outcome that depends only on the state and the cluster time. Commands are validated before
+//! any change is made, so a rejected command has no effect.
 
 use mokv_proto::internal::{
     self, Condition, DeleteOutcome, DeleteRangeOutcome, ExpireOutcome, GrantLeaseOutcome, IncrementOutcome,
@@ -17,7 +17,8 @@ use super::txn::Budget;
 use crate::environment::mutants::mutant;
 use crate::store::command::Rejection;
 
-/// How many keys one command of expiry deletes at most: about a millisecond under the lock. Part of the state machine.
+/// Maximum number of keys deleted by one expiry command. Deleting them holds the lock for about 1 ms. The limit must be
+/// the same on all nodes.
 pub const EXPIRED_MAX: usize = 1000;
 
 impl Pairs {
@@ -30,10 +31,10 @@ impl Pairs {
         Ok(SetOutcome { revision, ..outcome })
     }
 
-    /// The outcome is still without its revision.
+    /// Applies a set without committing it. The caller must commit and fill in the outcome's revision.
     pub(super) fn set_uncommitted(&mut self, set: &internal::Set, now: ClusterTime, budget: &mut Budget) -> SetOutcome {
         let key = &set.key[..];
-        // Most sets don't care what is there, and are spared a lookup.
+        // Look up the current record only if an option needs it. Most sets can skip the lookup.
         let cares = set.condition.is_some() || set.return_previous || set.keep_ttl || set.keep_value;
         let current = if cares { self.get(key).cloned() } else { None };
         let previous = current.as_ref().filter(|_| set.return_previous).map(|current| budget.pair(key, current, true));
@@ -82,7 +83,7 @@ impl Pairs {
         DeleteRangeOutcome { revision: self.commit(), ..outcome }
     }
 
-    /// The outcome is still without its revision.
+    /// Deletes a key range without committing. The caller must commit and fill in the outcome's revision.
     pub(super) fn delete_range_uncommitted(&mut self, range: &internal::DeleteRange) -> DeleteRangeOutcome {
         let (keys, wants_previous) = (KeyRange::of_bounds(&range.start, &range.end), range.return_previous);
         let previous = self.range(&keys).filter(|_| wants_previous);
@@ -148,8 +149,10 @@ impl Pairs {
         RenewLeasesOutcome { ttl_ms: ttl_ms.collect() }
     }
 
-    /// Revokes, in one write, those of the leases whose time is over as far as entries tell. The others were renewed, or granted
-    /// anew, after this was decided.
+    /// Revokes the expired leases among `lease_ids` in a single revision.
+    ///
+    /// A lease whose deadline has not passed is skipped. It was renewed or granted again after the leader decided to
+    /// expire it.
     pub(super) fn expire_leases(&mut self, lease_ids: &[u64], now: ClusterTime) -> ExpireOutcome {
         let mut deleted = 0;
         for id in lease_ids {
@@ -160,7 +163,7 @@ impl Pairs {
         ExpireOutcome { revision: self.commit(), deleted }
     }
 
-    /// Deletes the keys whose deadline has come, those that were due first, in one write.
+    /// Deletes up to `EXPIRED_MAX` expired keys in a single revision, earliest deadline first.
     pub(super) fn expire_keys(&mut self, now: ClusterTime) -> ExpireOutcome {
         let mut deleted = 0;
         while deleted < EXPIRED_MAX as u64
@@ -177,7 +180,7 @@ fn deadline_ms(ttl_ms: u64, now: ClusterTime) -> u64 {
     ClusterTime::to_wire((ttl_ms > 0).then(|| now.after(ttl_ms)))
 }
 
-/// Whether a write's condition holds.
+/// Returns `true` if the write has no condition, or if the key's current record satisfies the condition.
 fn holds(condition: Option<&Condition>, current: Option<&Stored>) -> bool {
     if mutant!(ConditionIgnored) {
         return true;

@@ -1,13 +1,13 @@
-//! A set of keys, made of ranges.
+//! A set of keys, stored as a list of key ranges.
 
 use crate::store::KeyRange;
 
-/// Keys that may be read, or written: ranges in their order, of which none overlap or touch.
+/// A set of keys that a user or role may read or write. The ranges are sorted, and never overlap or touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeySet(Vec<KeyRange>);
 
 impl KeySet {
-    /// Adds a range.
+    /// Adds `range` to the set, merging it with any overlapping or adjacent ranges.
     pub fn add(&mut self, range: KeyRange) {
         self.0.push(range);
         self.0.retain(|range| !range.is_empty());
@@ -22,7 +22,7 @@ impl KeySet {
         self.0 = joined;
     }
 
-    /// Takes a range away.
+    /// Removes all keys in `range` from the set.
     pub fn remove(&mut self, range: &KeyRange) {
         if range.is_empty() {
             return;
@@ -35,18 +35,18 @@ impl KeySet {
         self.0 = left.collect();
     }
 
-    /// The ranges.
+    /// Returns the ranges of the set in ascending order.
     pub fn ranges(&self) -> &[KeyRange] {
         &self.0
     }
 
-    /// Whether a key is in the set.
+    /// Returns `true` if the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         let begun = self.0.partition_point(|range| &range.start()[..] <= key);
         begun.checked_sub(1).is_some_and(|last| self.0[last].contains(key))
     }
 
-    /// The first part of a range that is not in the set.
+    /// Returns the first subrange of `range` that the set does not cover, or `None` if `range` is fully covered.
     pub fn first_missing(&self, range: &KeyRange) -> Option<KeyRange> {
         let mut rest = range.clone();
         for held in &self.0 {
@@ -64,7 +64,7 @@ impl KeySet {
     }
 }
 
-/// From the start of the first to the later end.
+/// Returns the smallest range that covers both ranges. `first` must not start after `second`.
 fn span(first: &KeyRange, second: &KeyRange) -> KeyRange {
     let from_start = KeyRange::all().starting_at(first.start().clone());
     match (first.end(), second.end()) {
@@ -83,12 +83,12 @@ mod tests {
 
     fn range(start: u8, end: u8) -> KeyRange {
         let from_start = KeyRange::all().starting_at(vec![start]);
-        // The last one stands for no end.
+        // An `end` of 9 means that the range has no upper bound.
         if end == 9 { from_start } else { from_start.ending_before(vec![end]) }
     }
 
     #[test]
-    fn ranges_that_touch_are_one() {
+    fn adjacent_ranges_are_merged() {
         let mut set = KeySet::default();
         set.add(KeyRange::prefix("b"));
         set.add(KeyRange::prefix("d"));
@@ -101,9 +101,9 @@ mod tests {
     }
 
     proptest! {
-        /// As a set of numbers would have it.
+        /// Applies random insertions and removals to a `KeySet` and to a `BTreeSet`, and checks that both agree.
         #[test]
-        fn a_set_has_what_was_added_and_not_taken_away(
+        fn key_set_matches_model(
             steps in prop::collection::vec((any::<bool>(), 0_u8..9, 0_u8..10), 0..12),
             (start, end) in (0_u8..9, 0_u8..10),
         ) {
@@ -129,7 +129,7 @@ mod tests {
             let missing = set.first_missing(&range(start, end));
             prop_assert_eq!(missing.is_none(), (start..end).all(|key| model.contains(&key)));
             if let Some(missing) = missing {
-                let first = (start..end).find(|key| !model.contains(key)).expect("one that is missing");
+                let first = (start..end).find(|key| !model.contains(key)).expect("a key should be missing");
                 prop_assert_eq!(&missing.start()[..], &[first]);
             }
         }

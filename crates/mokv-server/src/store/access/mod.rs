@@ -1,8 +1,11 @@
-//! Who may do what: the rules that the log carries, and what follows from them.
+//! Access control: the replicated users, roles and permissions (together, the "access rules").
 //!
-//! The state machine keeps the rules and does not look into them. While permissions are on, it refuses a client's command that
-//! was let in by other rules than those that hold at the command's place in the log. So a leader that knew old rules, or a change that
-//! overtook a write, lets nothing pass; and what the rules mean is never decided where nodes of two releases could differ.
+//! The leader authorizes each client command and stamps it with the version of the rules it used. While permissions are
+//! enforced, the state machine rejects the command if the rules have a different version when it is applied. A write
+//! can therefore never succeed under outdated rules, even if the leader was stale or the rules changed in the meantime.
+//!
+//! The state machine stores the rules as opaque bytes. Two releases might interpret the rules differently, and that
+//! must not cause replicas to diverge.
 
 mod key_set;
 mod needs;
@@ -22,30 +25,31 @@ pub use self::rules::{BACKUP, ROOT, Rights, Role, Rules, RulesError, User};
 use super::hash;
 use crate::store::command::Op;
 
-/// Where the lines of the audit log go: the target of their events.
+/// The `tracing` target for audit log events.
 pub const AUDIT: &str = "mokv::audit";
 
-/// On whose behalf something is asked for.
+/// The identity of the caller that made a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Asker {
-    /// Nobody was asked who they are: the connection has no TLS.
+    /// An unauthenticated caller on a plaintext (non-TLS) connection.
     #[default]
     Plain,
-    /// Whoever has the certificate of a node. They have its disk, too, so nothing could be kept from them.
+    /// A caller with a node certificate. It gets full access, because anyone who holds a node's credentials can also
+    /// read that node's disk.
     Node,
-    /// A user.
+    /// An authenticated user.
     User {
-        /// Their name.
+        /// The user name.
         name: Arc<str>,
-        /// Stands for the password that they logged in with; 0: they were known by a certificate.
+        /// Fingerprint of the password used to log in, or 0 if the user authenticated with a certificate.
         password: u64,
     },
-    /// Nobody that is known, and why.
+    /// A caller that could not be authenticated. Contains the reason.
     Unknown(Arc<str>),
 }
 
 impl Asker {
-    /// The name of the user, if it is one.
+    /// Returns the user name, or `None` if the caller is not an authenticated user.
     pub fn user(&self) -> Option<&Arc<str>> {
         match self {
             Self::User { name, .. } => Some(name),
@@ -53,7 +57,9 @@ impl Asker {
         }
     }
 
-    /// The owner of what they make. No user has a name with a colon.
+    /// Returns the owner name to record on leases and sessions that this caller creates.
+    ///
+    /// Nodes use `:node`. This cannot collide with a user, because user names may not contain a colon.
     pub fn as_owner(&self) -> String {
         match self {
             Self::User { name, .. } => name.to_string(),
@@ -63,7 +69,7 @@ impl Asker {
     }
 }
 
-/// As logs have it.
+/// Formats the caller's identity for log output.
 impl fmt::Display for Asker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -95,21 +101,23 @@ impl From<Option<internal::Asker>> for Asker {
             Some(Some(Who::Node(true))) => Self::Node,
             Some(Some(Who::User(user))) => Self::User { name: user.name.into(), password: user.password },
             Some(Some(Who::Unknown(reason))) => Self::Unknown(reason.into()),
-            Some(Some(Who::Node(false)) | None) => Self::Unknown("the node that asks does not say for whom".into()),
+            Some(Some(Who::Node(false)) | None) => {
+                Self::Unknown("the forwarding node did not identify the caller".into())
+            }
         }
     }
 }
 
-/// Why somebody may not do something.
+/// The reason a request was denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Denied {
-    /// It is not known who they are.
+    /// The caller could not be authenticated.
     Unauthenticated(String),
-    /// They lack a permission.
+    /// The caller lacks a required permission.
     Forbidden(String),
 }
 
-/// The rules as the state has them.
+/// The encoded access rules and their version, as stored in the state machine.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AccessState(internal::Access);
 
@@ -118,22 +126,25 @@ impl AccessState {
         Self(access.unwrap_or_default())
     }
 
-    /// As a snapshot has them.
+    /// Exports the access rules for a snapshot. Returns `None` if no rules were ever set.
     pub(super) fn export(&self) -> Option<internal::Access> {
         (self.0.version > 0).then(|| self.0.clone())
     }
 
-    /// Whether a command may take effect that was let in by this version of the rules.
+    /// Returns `true` if `op` may be applied. `version` is the version of the access rules that authorized it.
+    ///
+    /// While permissions are enforced, a client command must have been authorized by the current version.
     pub(super) fn admits(&self, op: &Op, version: u64) -> bool {
         !self.0.enforced || version == self.0.version || !is_of_client(op)
     }
 
-    /// Replaces the rules if they have the version that was expected.
+    /// Replaces the access rules if their version equals `set.expected_version`. Returns `true` on success.
     pub(super) fn set(&mut self, set: &internal::SetAccess) -> bool {
         let is_met = set.expected_version == self.0.version;
         if is_met {
             let internal::Access { enforced, rules, token_key, .. } = set.access.clone().unwrap_or_default();
-            // Of their own memory: a command is a slice of its whole entry.
+            // Copy the bytes. They point into the log entry's buffer and would otherwise keep the whole entry in
+            // memory.
             let [rules, token_key] = [rules, token_key].map(|bytes| Bytes::copy_from_slice(&bytes));
             self.0 = internal::Access { version: self.0.version + 1, enforced, rules, token_key };
         }
@@ -150,7 +161,7 @@ impl AccessState {
     }
 }
 
-/// The rules as leaders and readers look at them. They don't change: others take their place.
+/// An immutable, decoded copy of the access rules, used to authorize requests. Each rule change creates a new instance.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
     version: u64,
@@ -159,7 +170,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Rules that can't be read let only nodes in.
+    /// Decodes the stored access rules. If decoding fails, access is denied to everyone except cluster nodes.
     pub(super) fn new(state: &AccessState) -> Self {
         let internal::Access { version, enforced, rules, token_key } = &state.0;
         let mut rules = Rules::decode(rules).unwrap_or_else(|_| Rules::closed());
@@ -169,31 +180,35 @@ impl Access {
         Self { version: *version, rules, token_key: token_key.clone() }
     }
 
-    /// Counts the changes; 0 if there never was one.
+    /// Returns the version of the access rules. It starts at 0 and increases with every change.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// What is allowed.
+    /// Returns the users, roles and permissions.
     pub fn rules(&self) -> &Rules {
         &self.rules
     }
 
-    /// Signs tokens; empty if there is none yet.
+    /// Returns the key used to sign auth tokens. It is empty if no key has been generated yet.
     pub fn token_key(&self) -> &Bytes {
         &self.token_key
     }
 
-    /// What somebody may do; `None`: everything.
+    /// Returns the caller's permissions, or `None` if the caller has unrestricted access.
     ///
     /// # Errors
     ///
-    /// [`Denied`] if it is not known who they are, or there is no such user.
+    /// Returns [`Denied`] if the caller is not authenticated or the user does not exist.
     pub fn rights(&self, asker: &Asker) -> Result<Option<&Rights>, Denied> {
         let unauthenticated = |reason: String| Err(Denied::Unauthenticated(reason));
         let (name, password) = match asker {
             Asker::Node => return Ok(None),
-            Asker::Plain => return unauthenticated("permissions are on: connect with TLS, and say who you are".into()),
+            Asker::Plain => {
+                return unauthenticated(
+                    "authentication is required: connect with TLS and use a client certificate or a password".into(),
+                );
+            }
             Asker::Unknown(reason) => return unauthenticated(reason.to_string()),
             Asker::User { name, password } => (name, *password),
         };
@@ -201,13 +216,15 @@ impl Access {
             Some(user) if password == 0 || user.password.as_deref().map(password_mark) == Some(password) => {
                 Ok(Some(&user.rights))
             }
-            _ if password != 0 => unauthenticated(format!("user {name:?} has another password now: log in again")),
-            _ => Err(Denied::Forbidden(format!("there is no user {name:?}: mokv user add {name}"))),
+            _ if password != 0 => unauthenticated(format!("the password of user {name:?} has changed: log in again")),
+            _ => Err(Denied::Forbidden(format!("user {name:?} does not exist: create it with `mokv user add {name}`"))),
         }
     }
 }
 
-/// What tokens say of the password that they were given for: another one, or another user of the same name, has another mark.
+/// Returns a non-zero fingerprint of a password hash, for embedding in auth tokens.
+///
+/// Changing the password or recreating the user changes the fingerprint, which invalidates existing tokens.
 pub fn password_mark(hash: &str) -> u64 {
     xxh3_64(hash.as_bytes()).max(1)
 }
@@ -223,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_replaced_by_who_has_read_them() {
+    fn replacing_rules_requires_current_version() {
         let mut state = AccessState::default();
         assert_eq!((state.hash(), state.export()), (0, None));
         assert!(state.set(&set(0, true)) && !state.set(&set(0, false)) && state.version() == 1);
@@ -233,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_command_passes_by_the_present_rules_alone() {
+    fn client_command_requires_current_rules_version() {
         let mut state = AccessState::default();
         let (write, expiry) = (command::set("k", "v").op.expect("an op"), command::expire_keys().op.expect("an op"));
         assert!(state.admits(&write, 0) && state.admits(&write, 7));
@@ -244,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_comes_back_as_it_was() {
+    fn caller_identity_round_trips() {
         let user = Asker::User { name: "app".into(), password: 7 };
         for asker in [Asker::Plain, Asker::Node, user, Asker::Unknown("why".into())] {
             assert_eq!(Asker::from(Option::<internal::Asker>::from(asker.clone())), asker);
@@ -252,9 +269,9 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_was_changed_ends_what_it_was_used_for() {
+    fn password_change_invalidates_tokens() {
         let mut rules = Rules::default();
-        rules.add_user("app", Some("hash".into()), &[]).expect("a new one");
+        rules.add_user("app", Some("hash".into()), &[]).expect("the name should be unused");
         let access = Access { rules, ..Access::default() };
         let rights = |name: &str, password| access.rights(&Asker::User { name: name.into(), password }).map(|_| ());
         assert_eq!((rights("app", 0), rights("app", password_mark("hash"))), (Ok(()), Ok(())));

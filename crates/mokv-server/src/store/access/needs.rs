@@ -1,4 +1,4 @@
-//! What each command needs: the one list of it.
+//! Defines the permissions that each command requires.
 
 use mokv_proto::internal::{Txn, txn_op};
 
@@ -6,47 +6,50 @@ use super::rules::ROOT;
 use crate::store::KeyRange;
 use crate::store::command::{Command, Op};
 
-/// What somebody has to be allowed for a call.
+/// The permissions that a request requires.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needs {
-    /// Ranges that have to be readable as a whole.
+    /// Key ranges that the caller must be allowed to read in full.
     pub read: Vec<KeyRange>,
-    /// And those that have to be writable.
+    /// Key ranges that the caller must be allowed to write in full.
     pub write: Vec<KeyRange>,
-    /// Keys of a lease that have to be readable. Errors don't name them, because the caller may not be allowed to read them.
+    /// Keys attached to a lease. The caller needs read permission on all of them. Error messages omit these keys to
+    /// avoid leaking their names.
     pub lease_keys: Vec<KeyRange>,
-    /// Leases that have to be theirs.
+    /// IDs of the leases that the caller must own.
     pub leases: Vec<u64>,
-    /// Leases that are revoked. That deletes their keys, so all of these have to be writable.
+    /// IDs of the leases that the request revokes. Revoking a lease deletes its keys, so the caller needs write
+    /// permission on all of them.
     pub ended_leases: Vec<u64>,
-    /// The session that has to be theirs: whoever repeats a request of it is told what it answered.
+    /// ID of the session that the caller must own. Without this check, a user could replay another user's request ID
+    /// and receive the cached response.
     pub session: Option<u64>,
-    /// A role that they have to have.
+    /// The role that the caller must have, if any.
     pub role: Option<&'static str>,
 }
 
 impl Needs {
-    /// To be known at all.
+    /// Requires only that the caller is authenticated.
     pub fn nothing() -> Self {
         Self::default()
     }
 
-    /// To read all of a range.
+    /// Requires read permission on every key in `range`.
     pub fn read(range: KeyRange) -> Self {
         Self { read: vec![range], ..Self::default() }
     }
 
-    /// To have a role.
+    /// Requires the caller to have `role`.
     pub fn role(role: &'static str) -> Self {
         Self { role: Some(role), ..Self::default() }
     }
 
-    /// To have been granted a lease.
+    /// Requires the caller to own the given lease.
     pub fn lease(lease_id: u64) -> Self {
         Self { leases: vec![lease_id], ..Self::default() }
     }
 
-    /// What a command needs. Whoever adds one says it here.
+    /// Returns the permissions required to run `command`. Every new command type must be added here.
     pub fn of_command(command: &Command) -> Self {
         let mut needs = Self { session: command.id.as_ref().map(|id| id.client_id), ..Self::default() };
         match &command.op {
@@ -56,7 +59,7 @@ impl Needs {
                 needs.change(&delete.key, reads);
             }
             Some(Op::DeleteRange(range)) => needs.delete_range(range),
-            // The answer is what the key had, and more.
+            // An increment also needs read permission, because the response reveals the key's value.
             Some(Op::Increment(increment)) => needs.change(&increment.key, true),
             Some(Op::Txn(txn)) => needs.txn(txn),
             Some(Op::RevokeLease(revoke)) => {
@@ -64,10 +67,10 @@ impl Needs {
                 needs.ended_leases.push(revoke.lease_id);
             }
             Some(Op::RenewLeases(renew)) => needs.leases.extend(&renew.lease_ids),
-            // Compaction removes the history of all keys.
+            // Compaction discards the history of every key, so it needs write permission on all keys.
             Some(Op::Compact(_)) => needs.write.push(KeyRange::all()),
             Some(Op::GrantLease(_) | Op::OpenSession(_) | Op::BeginRevisions(_)) => {}
-            // The cluster's own, and what only its operators change.
+            // Internal and administrative commands require the root role.
             Some(
                 Op::SetAccess(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) | Op::RaiseLevel(_) | Op::RecordStart(_),
             )
@@ -95,7 +98,9 @@ impl Needs {
         self.write.push(range);
     }
 
-    /// All comparisons and both branches: which one is done tells something, too.
+    /// Adds the permissions for all comparisons and both branches of a transaction.
+    ///
+    /// Comparisons need read permission, because the branch taken reveals information about the compared keys.
     fn txn(&mut self, txn: &Txn) {
         self.read.extend(txn.compare.iter().map(|compare| match &compare.range_end {
             None => KeyRange::key(compare.key.clone()),
@@ -115,7 +120,7 @@ impl Needs {
     }
 }
 
-/// Whether a command comes from a client, and not from the cluster itself.
+/// Returns `true` if `op` is issued by clients, and `false` if the cluster issues it internally.
 pub fn is_of_client(op: &Op) -> bool {
     match op {
         Op::Set(_)
@@ -129,7 +134,7 @@ pub fn is_of_client(op: &Op) -> bool {
         | Op::Compact(_)
         | Op::BeginRevisions(_)
         | Op::SetAccess(_) => true,
-        // Whether a lease may be kept alive is asked before its renewal is written down.
+        // Lease renewals count as internal, because each keep-alive is authorized before the renewal is logged.
         Op::RenewLeases(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) | Op::RaiseLevel(_) | Op::RecordStart(_) => false,
     }
 }

@@ -1,4 +1,4 @@
-//! Users, roles and permissions, and how they are changed. Pure: where the changes come from and go to is for others to know.
+//! Users, roles and permissions, and the operations that modify them. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,80 +11,80 @@ use super::key_set::KeySet;
 use super::needs::Needs;
 use crate::store::KeyRange;
 
-/// The role that may do everything.
+/// Name of the built-in role that has all permissions.
 pub const ROOT: &str = "root";
 
-/// The role that may save snapshots, and so see everything.
+/// Name of the built-in role that may save snapshots. A snapshot exposes all data in the store.
 pub const BACKUP: &str = "backup";
 
-/// Characters of a name. They are in every token, and in messages.
+/// Maximum length of a user or role name, in characters. The limit keeps tokens and error messages short.
 const NAME_CHARS_MAX: usize = 128;
 
-/// What all rules take, encoded. Each change carries all of them.
+/// Maximum encoded size of the access rules, in bytes. Every change writes the complete rule set to the log.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Why rules can't be changed like this.
+/// Error returned when a change to the access rules is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RulesError {
-    /// There is no such user or role.
-    #[error("there is no {kind} {name:?}")]
+    /// The user or role does not exist.
+    #[error("{kind} {name:?} does not exist")]
     Missing {
-        /// "user" or "role".
+        /// Either `"user"` or `"role"`.
         kind: &'static str,
-        /// Its name.
+        /// Name of the missing user or role.
         name: String,
     },
-    /// There is one already.
-    #[error("there is a {kind} {name:?} already")]
+    /// A user or role with this name already exists.
+    #[error("{kind} {name:?} already exists")]
     Exists {
-        /// "user" or "role".
+        /// Either `"user"` or `"role"`.
         kind: &'static str,
-        /// Its name.
+        /// Name of the existing user or role.
         name: String,
     },
-    /// What was said can't be done.
+    /// The requested change is invalid. Contains the reason.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// What a user may do, by all of its roles.
+/// A user's effective permissions, combined from all of their roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rights {
-    /// Everything.
+    /// Whether the user has the root role, which grants all permissions.
     pub is_root: bool,
-    /// Whether it may save snapshots.
+    /// Whether the user may save snapshots.
     pub may_back_up: bool,
-    /// Keys that it may read.
+    /// The keys that the user may read.
     pub read: KeySet,
-    /// Keys that it may write.
+    /// The keys that the user may write.
     pub write: KeySet,
 }
 
-/// A user.
+/// A user account with its roles and credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct User {
-    /// Their names.
+    /// Names of the roles granted to the user.
     pub roles: BTreeSet<String>,
-    /// The hash of its password, if it has one.
+    /// The password hash, or `None` if the user has no password.
     pub password: Option<String>,
-    /// What follows from the roles.
+    /// The effective permissions derived from the user's roles.
     pub rights: Rights,
 }
 
-/// What may be done with which keys.
+/// A set of read and write permissions that can be granted to users.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Role {
-    /// Keys that may be read.
+    /// The keys that users with this role may read.
     pub read: KeySet,
-    /// Keys that may be written.
+    /// The keys that users with this role may write.
     pub write: KeySet,
 }
 
-/// All rules.
+/// The cluster's access control configuration: all users and roles, and the enforcement mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
     mode: Mode,
-    /// Whether the mode was set. Otherwise it is the default.
+    /// `true` if the enforcement mode was set explicitly, `false` if it is still the default.
     is_mode_chosen: bool,
     restore: Restore,
     users: BTreeMap<String, User>,
@@ -92,12 +92,14 @@ pub struct Rules {
 }
 
 impl Rights {
-    /// Whether nothing is [missing](Self::missing) to read a key.
+    /// Returns `true` if the user may read `key`.
     pub fn may_read(&self, key: &[u8]) -> bool {
         self.is_root || self.read.contains(key)
     }
 
-    /// What is missing for a call, in words behind "may not"; `None` if nothing is. Whose leases and sessions they are is not looked at.
+    /// Describes the first permission in `needs` that the user lacks, or returns `None` if the user has them all.
+    ///
+    /// The text completes the error message "user X may not ...". Lease and session ownership is not checked here.
     pub fn missing(&self, needs: &Needs) -> Option<String> {
         if self.is_root {
             return None;
@@ -105,7 +107,7 @@ impl Rights {
         match needs.role {
             None => {}
             Some(BACKUP) if self.may_back_up => {}
-            Some(role) => return Some(format!("do that: it takes the role {role:?}")),
+            Some(role) => return Some(format!("perform this operation: it requires the role {role:?}")),
         }
         let missing = |held: &KeySet, ranges: &[KeyRange], verb: &str| {
             let (range, missing) =
@@ -122,7 +124,7 @@ impl Rights {
 }
 
 impl Role {
-    /// The parts that may be read and written, and those that may only be one of them, in their order.
+    /// Returns the role's permissions as non-overlapping `(range, can_read, can_write)` tuples, sorted by start key.
     pub fn permissions(&self) -> Vec<(KeyRange, bool, bool)> {
         let without = |set: &KeySet, other: &KeySet| {
             let mut left = set.clone();
@@ -142,12 +144,12 @@ impl Role {
 }
 
 impl Rules {
-    /// Rules by which nobody but nodes may do anything.
+    /// Returns rules that deny access to everyone except cluster nodes.
     pub(super) fn closed() -> Self {
         Self { mode: Mode::On, ..Self::default() }
     }
 
-    /// Reads what [`Rules::encode`] has written.
+    /// Decodes rules that were encoded with [`Rules::encode`].
     pub(super) fn decode(rules: &Bytes) -> Result<Self, prost::DecodeError> {
         let decoded = AccessRules::decode(rules.clone())?;
         let (mode, is_mode_chosen, restore) = (decoded.mode(), decoded.mode_is_chosen, decoded.restore());
@@ -164,15 +166,15 @@ impl Rules {
             (name, User { roles: roles.into_iter().collect(), password, rights: Rights::default() })
         });
         let mut rules = Self { mode, is_mode_chosen, restore, users: users.collect(), roles: roles.collect() };
-        rules.follow();
+        rules.recompute_rights();
         Ok(rules)
     }
 
-    /// As the log carries them.
+    /// Encodes the rules for storage in the Raft log.
     ///
     /// # Errors
     ///
-    /// [`RulesError::Invalid`] if they are too many.
+    /// Returns [`RulesError::Invalid`] if the encoded rules exceed the size limit.
     pub fn encode(&self) -> Result<Bytes, RulesError> {
         let roles = self.roles.iter().map(|(name, role)| AccessRole {
             name: name.clone(),
@@ -193,17 +195,17 @@ impl Rules {
         match rules.encoded_len() {
             ..=BYTES_MAX => Ok(rules.encode_to_vec().into()),
             bytes => Err(RulesError::Invalid(format!(
-                "users and roles would take {bytes} bytes, and may take {BYTES_MAX}: give several users one role, or remove some"
+                "users and roles would need {bytes} bytes, but the limit is {BYTES_MAX}: share roles between users, or delete unused users and roles"
             ))),
         }
     }
 
-    /// Whether permissions are asked for.
+    /// Returns the permission enforcement mode.
     pub fn mode(&self) -> Mode {
         self.mode
     }
 
-    /// Switches them on or off.
+    /// Sets the permission enforcement mode and marks it as explicitly chosen.
     pub fn set_mode(&mut self, mode: Mode) {
         (self.mode, self.is_mode_chosen) = (mode, true);
     }
@@ -213,36 +215,36 @@ impl Rules {
         self.mode == Mode::Off && !self.is_mode_chosen
     }
 
-    /// Whether the cluster has got the data of a backup.
+    /// Returns the progress of restoring this cluster from a backup.
     pub fn restore(&self) -> Restore {
         self.restore
     }
 
-    /// Notes how far the restore is.
+    /// Records the progress of restoring this cluster from a backup.
     pub fn set_restore(&mut self, restore: Restore) {
         self.restore = restore;
     }
 
-    /// All users, by name.
+    /// Returns all users, keyed by name.
     pub fn users(&self) -> &BTreeMap<String, User> {
         &self.users
     }
 
-    /// All roles that were added, by name.
+    /// Returns all custom roles, keyed by name. Built-in roles are not included.
     pub fn roles(&self) -> &BTreeMap<String, Role> {
         &self.roles
     }
 
-    /// A user.
+    /// Looks up a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
     }
 
-    /// Adds a user.
+    /// Adds a user with the given password hash and roles.
     ///
     /// # Errors
     ///
-    /// [`RulesError`], as for all changes.
+    /// Returns [`RulesError`] if the name is invalid or already taken, or if one of the roles does not exist.
     pub fn add_user(&mut self, name: &str, password: Option<String>, roles: &[String]) -> Result<(), RulesError> {
         check_name("user", name)?;
         if self.users.contains_key(name) {
@@ -251,7 +253,7 @@ impl Rules {
         roles.iter().try_for_each(|role| self.check_role(role))?;
         let roles = roles.iter().cloned().collect();
         self.users.insert(name.into(), User { roles, password, rights: Rights::default() });
-        self.follow();
+        self.recompute_rights();
         Ok(())
     }
 
@@ -259,26 +261,26 @@ impl Rules {
     ///
     /// # Errors
     ///
-    /// See [`Rules::add_user`].
+    /// Fails if the user does not exist.
     pub fn delete_user(&mut self, name: &str) -> Result<(), RulesError> {
         self.users.remove(name).map(drop).ok_or_else(|| missing("user", name))
     }
 
-    /// Gives a user another password, or none.
+    /// Sets a user's password hash. Passing `None` removes the password.
     ///
     /// # Errors
     ///
-    /// See [`Rules::add_user`].
+    /// Fails if the user does not exist.
     pub fn set_password(&mut self, name: &str, password: Option<String>) -> Result<(), RulesError> {
         self.users.get_mut(name).ok_or_else(|| missing("user", name))?.password = password;
         Ok(())
     }
 
-    /// Gives a user a role, or takes it away.
+    /// Grants `role` to a user if `has_it` is `true`, and revokes the role otherwise.
     ///
     /// # Errors
     ///
-    /// See [`Rules::add_user`].
+    /// Fails if the user or the role does not exist, or when revoking a role that the user does not have.
     pub fn set_role(&mut self, name: &str, role: &str, has_it: bool) -> Result<(), RulesError> {
         self.check_role(role)?;
         let roles = &mut self.users.get_mut(name).ok_or_else(|| missing("user", name))?.roles;
@@ -289,15 +291,15 @@ impl Rules {
             }
             false => {}
         }
-        self.follow();
+        self.recompute_rights();
         Ok(())
     }
 
-    /// Adds a role, which may do nothing yet.
+    /// Adds a role with no permissions.
     ///
     /// # Errors
     ///
-    /// See [`Rules::add_user`].
+    /// Fails if the name is invalid or already taken.
     pub fn add_role(&mut self, name: &str) -> Result<(), RulesError> {
         check_name("role", name)?;
         if self.check_role(name).is_ok() {
@@ -307,25 +309,25 @@ impl Rules {
         Ok(())
     }
 
-    /// Removes a role, also from those who have it.
+    /// Deletes a role and revokes it from all users.
     ///
     /// # Errors
     ///
-    /// See [`Rules::add_user`].
+    /// Fails if the role does not exist or is built in.
     pub fn delete_role(&mut self, name: &str) -> Result<(), RulesError> {
         self.roles.remove(name).ok_or_else(|| missing("role", name))?;
         for user in self.users.values_mut() {
             user.roles.remove(name);
         }
-        self.follow();
+        self.recompute_rights();
         Ok(())
     }
 
-    /// Lets a role do more with some keys, or less.
+    /// Grants or revokes a role's read and write permissions on a key range.
     ///
     /// # Errors
     ///
-    /// See [`Rules::add_user`].
+    /// Fails if the role does not exist, the range is empty, or neither `read` nor `write` is set.
     pub fn set_permission(
         &mut self,
         role: &str,
@@ -334,14 +336,16 @@ impl Rules {
         is_granted: bool,
     ) -> Result<(), RulesError> {
         if range.is_empty() || !(read || write) {
-            return Err(RulesError::Invalid("a permission is to read or to write at least one key".into()));
+            return Err(RulesError::Invalid(
+                "a permission must specify read or write access and a non-empty key range".into(),
+            ));
         }
         let held = self.roles.get_mut(role).ok_or_else(|| missing("role", role))?;
         match is_granted {
             true => held.grant(range, read, write),
             false => held.revoke(range, read, write),
         }
-        self.follow();
+        self.recompute_rights();
         Ok(())
     }
 
@@ -352,8 +356,8 @@ impl Rules {
         }
     }
 
-    /// Works out what each user may do.
-    fn follow(&mut self) {
+    /// Recomputes each user's effective permissions from their roles.
+    fn recompute_rights(&mut self) {
         for user in self.users.values_mut() {
             let mut rights = Rights {
                 is_root: user.roles.contains(ROOT),
@@ -400,7 +404,7 @@ fn check_name(kind: &str, name: &str) -> Result<(), RulesError> {
     let is_odd = |c: char| c.is_control() || c.is_whitespace() || c == ':';
     if name.is_empty() || name.chars().count() > NAME_CHARS_MAX || name.contains(is_odd) {
         return Err(RulesError::Invalid(format!(
-            "{name:?} can't be the name of a {kind}: up to {NAME_CHARS_MAX} characters, without blanks and colons"
+            "invalid {kind} name {name:?}: use 1 to {NAME_CHARS_MAX} characters, with no whitespace, control characters or colons"
         )));
     }
     Ok(())
@@ -411,30 +415,30 @@ mod tests {
     use super::*;
     use crate::store::command::{self, Command, Op};
 
-    /// Two users: one may read `a/` and `b/`, and write `a/`; the other may do everything.
+    /// Returns rules with two users. `app` may read `a/` and `b/`, and write `a/`. `boss` has the root role.
     fn rules() -> Rules {
         let mut rules = Rules::default();
-        rules.add_role("a").expect("a new one");
+        rules.add_role("a").expect("the name should be unused");
         rules.set_permission("a", &KeyRange::prefix("a/"), (true, true), true).expect("a role");
         rules.set_permission("a", &KeyRange::prefix("b/"), (true, false), true).expect("a role");
-        rules.add_user("app", Some("hash".into()), &["a".into()]).expect("a new one");
-        rules.add_user("boss", None, &[ROOT.into()]).expect("a new one");
+        rules.add_user("app", Some("hash".into()), &["a".into()]).expect("the name should be unused");
+        rules.add_user("boss", None, &[ROOT.into()]).expect("the name should be unused");
         rules
     }
 
     fn missing(rules: &Rules, command: &Command) -> Option<String> {
-        rules.user("app").expect("there").rights.missing(&Needs::of_command(command))
+        rules.user("app").expect("the user or role should exist").rights.missing(&Needs::of_command(command))
     }
 
     #[test]
-    fn rules_survive_the_log() {
+    fn rules_round_trip() {
         let mut rules = rules();
         rules.set_mode(Mode::On);
         assert_eq!(Rules::decode(&rules.encode().expect("small")), Ok(rules));
     }
 
     #[test]
-    fn each_write_needs_its_keys_and_says_which_one_is_missing() {
+    fn denied_write_reports_missing_permission() {
         use mokv_proto::internal::{Delete, DeleteRange, Increment, Set, Txn, TxnOp, txn_op};
         let rules = rules();
         let with = |op| command::of(op);
@@ -458,29 +462,32 @@ mod tests {
             ),
             (Op::Txn(nested), Some("write the key \"b/1\"")),
             (Op::Txn(otherwise(txn_op::Op::Set(set("a/1", false)))), None),
-            (command::expire_keys().op.expect("an op"), Some("do that: it takes the role \"root\"")),
+            (command::expire_keys().op.expect("an op"), Some("perform this operation: it requires the role \"root\"")),
         ] {
             assert_eq!(missing(&rules, &with(op.clone())).as_deref(), expected, "{op:?}");
         }
-        let boss = &rules.user("boss").expect("there").rights;
+        let boss = &rules.user("boss").expect("the user or role should exist").rights;
         assert_eq!(boss.missing(&Needs::of_command(&command::expire_keys())), None);
         assert!(boss.missing(&Needs::read(KeyRange::all())).is_none());
     }
 
     #[test]
-    fn what_is_taken_away_is_gone() {
+    fn revoked_permissions_no_longer_apply() {
         let mut rules = rules();
         let write = command::set("a/1", "v");
         rules.set_permission("a", &KeyRange::key("a/1"), (false, true), false).expect("a role");
         assert!(missing(&rules, &write).is_some() && missing(&rules, &command::set("a/2", "v")).is_none());
         let parts: Vec<_> = rules.roles()["a"].permissions().iter().map(|part| (part.1, part.2)).collect();
         assert_eq!(parts, [(true, true), (true, false), (true, true), (true, false)]);
-        rules.delete_role("a").expect("there");
-        assert!(rules.user("app").expect("there").roles.is_empty() && missing(&rules, &write).is_some());
+        rules.delete_role("a").expect("the user or role should exist");
+        assert!(
+            rules.user("app").expect("the user or role should exist").roles.is_empty()
+                && missing(&rules, &write).is_some()
+        );
     }
 
     #[test]
-    fn changes_that_make_no_sense_are_refused() {
+    fn invalid_changes_are_rejected() {
         let mut rules = rules();
         let before = rules.clone();
         for refused in [

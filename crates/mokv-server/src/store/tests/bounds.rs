@@ -1,4 +1,4 @@
-//! What is bounded, and what no version may take for something else.
+//! Tests for the store's size limits and its handling of unsupported commands.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use super::*;
 use crate::raft::snapshot::codec::ITEM_BYTES_MAX;
 use internal::{Compare, Condition, Txn, TxnOp, TxnOutcome, TxnResult, compare, txn_op, txn_result};
 
-/// The default of `max-value-bytes`.
+/// Default value of the `max-value-bytes` setting.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 fn txn(ops: Vec<txn_op::Op>) -> Command {
@@ -51,12 +51,12 @@ fn the_largest_value_can_be_read_in_a_transaction() {
     log.one(command::set("k", vec![0; VALUE_BYTES_MAX]));
     let outcome = done(log.one(txn(vec![get("k"), get("k")])));
     assert_eq!(pair_got(&outcome.results[0]).value.len(), VALUE_BYTES_MAX);
-    assert_eq!(pair_got(&outcome.results[1]).value.len(), 0, "what comes after it has no room");
+    assert_eq!(pair_got(&outcome.results[1]).value.len(), 0, "the second value should be omitted");
     assert!(outcome.truncated);
 }
 
 #[test]
-fn the_answers_of_a_transaction_are_bounded_however_small_the_pairs_are() {
+fn txn_result_limit_applies_to_tiny_pairs() {
     let mut log = Log::new();
     for chunk in (0..60_000_u32).collect::<Vec<_>>().chunks(1000) {
         log.apply(&chunk.iter().map(|n| command::set(n.to_be_bytes()[1..].to_vec(), "")).collect::<Vec<_>>());
@@ -69,35 +69,35 @@ fn the_answers_of_a_transaction_are_bounded_however_small_the_pairs_are() {
 }
 
 #[test]
-fn a_session_holds_so_many_bytes_of_answers_and_fits_in_a_snapshot() {
+fn full_session_fits_in_a_snapshot_item() {
     let mut log = Log::new();
     log.one(command::open_session());
     log.one(swap(VALUE_BYTES_MAX));
     let mut sequence = 0;
     loop {
         sequence += 1;
-        assert!(sequence < 100, "it holds more and more");
+        assert!(sequence < 100, "the session never became full");
         let revision = log.store.stats().revision;
         let outcome = log.one(of_session(1, sequence, 1, swap(VALUE_BYTES_MAX)));
         if outcome == rejected(Rejection::SessionFull) {
-            assert_eq!(log.store.stats().revision, revision, "without effect");
+            assert_eq!(log.store.stats().revision, revision, "a rejected write must have no effect");
             break;
         }
         check_counters(&log.store);
     }
     let answers = ANSWERS_BYTES_MAX / VALUE_BYTES_MAX;
     assert!((answers..=answers + 1).contains(&(sequence as usize - 1)), "{sequence} answers");
-    // What it can hold beside: the last answer, if values may be larger than they are by default, and small ones.
+    // A full session must fit into one snapshot item, with headroom for one oversized outcome and many small ones.
     let session = log.checkpoint().sessions().next().expect("a session");
     assert!(session.encoded_len() + 7 * VALUE_BYTES_MAX + ANSWERS_MAX * 64 < ITEM_BYTES_MAX);
     assert!(log.store.stats().memory_bytes as usize > session.encoded_len());
-    // An answer that the client has makes room.
+    // Acknowledging earlier outcomes frees space in the session, so the write now succeeds.
     let outcome = log.one(of_session(1, sequence, 3, swap(1)));
     assert!(matches!(outcome, OutcomeResult::Set(_)), "{outcome:?}");
     check_counters(&log.store);
 }
 
-/// Bytes that say when they are gone.
+/// A byte buffer that sets a flag when it is dropped.
 struct Watched(Vec<u8>, Arc<AtomicBool>);
 
 impl AsRef<[u8]> for Watched {
@@ -113,7 +113,7 @@ impl Drop for Watched {
 }
 
 #[test]
-fn what_is_loaded_does_not_hold_on_to_the_block_that_it_came_in() {
+fn loaded_session_does_not_retain_snapshot_block() {
     let mut log = Log::new();
     log.one(command::open_session());
     log.one(swap(100));
@@ -129,7 +129,7 @@ fn what_is_loaded_does_not_hold_on_to_the_block_that_it_came_in() {
 }
 
 #[test]
-fn there_are_so_many_leases() {
+fn lease_count_is_limited() {
     let mut log = Log::new();
     let grant = |id| command::grant_lease(id, Duration::from_secs(1));
     for _ in 0..LEASES_MAX / 1000 {
@@ -146,7 +146,7 @@ fn there_are_so_many_leases() {
 }
 
 #[test]
-fn so_many_keys_expire_at_once_and_those_that_were_due_first() {
+fn keys_expire_in_batches_in_deadline_order() {
     let mut log = Log::new();
     let keys = EXPIRED_MAX as u64 + 10;
     let set = |n: u64| {
@@ -166,7 +166,7 @@ fn so_many_keys_expire_at_once_and_those_that_were_due_first() {
 }
 
 #[test]
-fn commands_that_may_be_long_are_the_last_under_their_lock() {
+fn lock_is_released_after_expensive_commands() {
     let mut log = Log::new();
     let at = log.next();
     let small = command::set("k", "v");
@@ -186,10 +186,10 @@ fn commands_that_may_be_long_are_the_last_under_their_lock() {
     assert_eq!(locked_together(&known_commands(at, &vec![short; 20].concat()).expect("known")), 60);
 }
 
-/// What a later version knows and this one doesn't decodes to nothing. To take that for no condition, or for a comparison
-/// that does not hold, would make this node's state another one.
+/// A variant added by a newer release decodes as `None`. The store must reject the entry, because ignoring the variant
+/// would make this node's state diverge.
 #[test]
-fn what_is_unknown_within_a_command_stops_the_entry() {
+fn entry_with_unknown_variant_is_rejected() {
     let mut log = Log::new();
     let key = Bytes::from("k");
     let unknown = Some(Condition { is: None });

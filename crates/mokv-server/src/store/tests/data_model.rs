@@ -1,4 +1,4 @@
-//! The rules of the data model: conditions, ends of keys, leases, transactions.
+//! Tests for conditional writes, key expiry, leases and transactions.
 
 use super::*;
 use crate::store::features::OMITTED_VALUES_MARKED;
@@ -51,7 +51,7 @@ fn expired(outcome: OutcomeResult) -> (u64, u64) {
 }
 
 #[test]
-fn a_write_whose_condition_does_not_hold_changes_nothing() {
+fn failed_conditional_write_has_no_effect() {
     let mut log = Log::new();
     let table = [
         (condition::Is::Absent(true), true),
@@ -78,12 +78,12 @@ fn a_write_whose_condition_does_not_hold_changes_nothing() {
     assert!(unmet.unmet && unmet.existed && unmet.mod_revision == 3 && unmet.revision == 3);
     let OutcomeResult::Delete(met) = log.one(delete(condition::Is::ModRevision(3))) else { panic!("no delete") };
     assert!(!met.unmet && met.existed && met.revision == 4);
-    assert_eq!(met.previous.expect("what it had").version, 3);
+    assert_eq!(met.previous.expect("the previous pair").version, 3);
     assert!(set_result(log.one(with("k", "v", |set| set.keep_value = true))).unmet, "there is no value to keep");
 }
 
 #[test]
-fn a_key_ends_at_its_deadline_and_not_before() {
+fn key_expires_at_its_deadline() {
     let mut log = Log::new();
     log.cluster_time = ClusterTime::from_millis(100);
     log.one(with("a", "1", |set| set.ttl_ms = 50));
@@ -95,11 +95,11 @@ fn a_key_ends_at_its_deadline_and_not_before() {
     assert_eq!(expired(log.one(command::expire_keys())), (3, 2), "both in one revision");
     assert_eq!(log.store.next_deadline(), None);
 
-    // Log time does not go back.
+    // Cluster time never moves backwards, even if an entry has an older timestamp.
     log.cluster_time = ClusterTime::from_millis(1);
     log.one(with("c", "1", |set| set.ttl_ms = 50));
     assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(200)));
-    // A plain set takes the end away, one that keeps it does not, whatever it says itself.
+    // With `keep_ttl`, the existing deadline is kept and `ttl_ms` is ignored. A plain set clears the deadline.
     log.one(with("c", "2", |set| (set.keep_ttl, set.ttl_ms) = (true, 1)));
     assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(200)));
     log.one(with("c", "", |set| (set.keep_value, set.ttl_ms) = (true, 500)));
@@ -110,7 +110,7 @@ fn a_key_ends_at_its_deadline_and_not_before() {
 }
 
 #[test]
-fn the_keys_of_a_lease_end_with_it() {
+fn keys_are_deleted_with_their_lease() {
     let mut log = Log::new();
     assert_eq!(grant(&mut log, 2, 1000), 2);
     assert_eq!(grant(&mut log, 0, 1000), 1);
@@ -131,7 +131,7 @@ fn the_keys_of_a_lease_end_with_it() {
     assert_eq!(rejection(log.one(command::revoke_lease(2))), Rejection::LeaseNotFound);
     assert_eq!([value(&log, "a"), value(&log, "b"), value(&log, "c")].map(|v| v.is_some()), [true, false, true]);
 
-    // Only a leader of the entry's own term decides what has expired, and not of a lease that was granted since.
+    // A lease expires only if its deadline has passed and the expiry command's term matches the log entry's term.
     assert_eq!(expired(log.one(command::expire_leases(1, vec![1]))), (7, 0));
     log.cluster_time = ClusterTime::from_millis(999);
     assert_eq!(expired(log.one(command::expire_leases(1, vec![1]))), (7, 0));
@@ -147,11 +147,11 @@ fn the_keys_of_a_lease_end_with_it() {
 #[should_panic(expected = "assertion")]
 fn planted_expiry_of_another_term() {
     crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::ExpiryOfAnotherTerm));
-    the_keys_of_a_lease_end_with_it();
+    keys_are_deleted_with_their_lease();
 }
 
 #[test]
-fn numbers_are_added_up() {
+fn increment_adds_to_numeric_values() {
     let mut log = Log::new();
     let add = |delta, ttl_ms| command::of(Op::Increment(internal::Increment { key: "n".into(), delta, ttl_ms }));
     let sum = |outcome| match outcome {
@@ -160,7 +160,7 @@ fn numbers_are_added_up() {
     };
     assert_eq!(sum(log.one(add(5, 100))), 5);
     assert_eq!(sum(log.one(add(-7, 9999))), -2);
-    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(100)), "the first one said when it ends");
+    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(100)), "only the first increment sets the TTL");
     log.one(command::set("n", i64::MAX.to_string()));
     assert_eq!(rejection(log.one(add(1, 0))), Rejection::NotANumber);
     log.one(command::set("n", "seven"));
@@ -169,7 +169,7 @@ fn numbers_are_added_up() {
 }
 
 #[test]
-fn a_transaction_is_one_revision_or_nothing() {
+fn transaction_is_atomic() {
     let mut log = Log::new();
     log.apply(&[command::set("a", "1"), command::set("b", "2"), command::set("c", "3")]);
     let compare = |key: &str, range_end: Option<&str>, operator, target| Compare {
@@ -221,7 +221,7 @@ fn a_transaction_is_one_revision_or_nothing() {
     assert!(within.succeeded && within.revision == 4);
     assert_eq!(value(&log, "d").as_deref(), Some("within"));
 
-    // What names a lease that is not there has no effect at all.
+    // A transaction that refers to a missing lease is rejected without applying any of its writes.
     let command = txn(
         vec![],
         vec![
@@ -232,7 +232,7 @@ fn a_transaction_is_one_revision_or_nothing() {
     );
     assert_eq!(rejection(log.one(command)), Rejection::LeaseNotFound);
     assert_eq!(log.store.stats().revision, 4);
-    // Nothing but reads, and comparisons that don't hold: no revision.
+    // The comparison fails and the else branch only reads, so the revision does not change.
     let command = txn(vec![compare("a", None, equal, compare::Target::Version(7))], vec![], vec![get("nothing")]);
     let OutcomeResult::Txn(done) = log.one(command) else { panic!("not done") };
     assert!(!done.succeeded);
@@ -240,7 +240,7 @@ fn a_transaction_is_one_revision_or_nothing() {
 }
 
 #[test]
-fn the_answers_of_a_transaction_are_bounded() {
+fn oversized_txn_results_are_truncated() {
     let mut log = Log::new();
     let large = "x".repeat(TXN_RESULT_BYTES_MAX / 4);
     for key in ["a", "b", "c", "d", "e"] {
@@ -255,13 +255,13 @@ fn the_answers_of_a_transaction_are_bounded() {
         _ => panic!("no get"),
     };
     let OutcomeResult::Txn(before) = log.one(command::of(Op::Txn(txn.clone()))) else { panic!("not done") };
-    assert!(!is_marked(&before), "nodes of earlier releases would remember another outcome");
+    assert!(!is_marked(&before), "the outcome must match that of older releases");
     log.one(command::of(Op::RaiseLevel(internal::RaiseLevel { level: OMITTED_VALUES_MARKED })));
     let OutcomeResult::Txn(done) = log.one(command::of(Op::Txn(txn))) else { panic!("not done") };
     assert!(is_marked(&done));
     assert!(done.truncated);
     let Some(txn_result::Result::Scan(scanned)) = &done.results[0].result else { panic!("no scan") };
-    assert_eq!((scanned.pairs.len(), scanned.more), (4, true), "the last one goes beyond");
+    assert_eq!((scanned.pairs.len(), scanned.more), (4, true), "the last pair may exceed the limit");
     let Some(txn_result::Result::Get(got)) = &done.results[1].result else { panic!("no get") };
     let pair = got.pair.as_ref().expect("it is there");
     assert_eq!((pair.value.len(), pair.version), (0, 1), "without its value");

@@ -1,4 +1,4 @@
-//! The past: changes and views against a model that keeps every revision whole.
+//! Tests the change history and historical reads against a model that keeps a full copy of every revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::store::meta::Meta;
 
 type Map = BTreeMap<Bytes, Record>;
 
-/// A store beside all that it ever was.
+/// A store under test, plus a full copy of its contents at every revision.
 struct Run {
     log: Log,
     revisions: Vec<Map>,
@@ -28,7 +28,7 @@ impl Run {
         self.revisions.len() as u64 - 1
     }
 
-    /// Applies commands and notes the states that they lead to. What each should lead to is for other tests.
+    /// Applies `commands` and saves a copy of the store at each new revision. The command results are not checked here.
     fn apply(&mut self, commands: &[Command]) {
         for command in commands {
             self.log.apply(std::slice::from_ref(command));
@@ -57,7 +57,7 @@ impl Run {
         inside.map(|(key, record)| Pair { key: key.clone(), record: record.clone() }).collect()
     }
 
-    /// The changes that lead from a revision to the one after it, by key.
+    /// Returns the changes that `revision` made within `range`, indexed by key.
     fn changes(&self, revision: u64, range: &KeyRange) -> BTreeMap<Bytes, Change> {
         let (before, after) = (&self.revisions[revision as usize - 1], &self.revisions[revision as usize]);
         let keys = before.keys().chain(after.keys()).filter(|key| range.contains(key));
@@ -68,15 +68,15 @@ impl Run {
         changes.filter(|(_, change)| change.new != change.old).collect()
     }
 
-    /// Reads all changes of a range after a revision.
+    /// Reads all changes to `range` after revision `after` and compares them with the model.
     fn check_changes(&self, after: u64, range: &KeyRange, limit: ChunkLimit) {
         let mut came: BTreeMap<u64, BTreeMap<Bytes, Change>> = BTreeMap::new();
         let mut from = Cursor::after(after);
         let mut is_end = false;
         while !is_end {
-            let chunk = self.log.store.changes(from, range, limit).expect("remembered");
+            let chunk = self.log.store.changes(from, range, limit).expect("the revision should be in the history");
             assert!(chunk.changes.len() <= limit.entries_max.max(1));
-            assert!(chunk.next != from || chunk.is_end, "there is a way on");
+            assert!(chunk.next != from || chunk.is_end, "the cursor must advance");
             assert!(chunk.changes.is_sorted_by_key(|change| change.revision));
             let begun = from.revision() + u64::from(from.is_within());
             let last = chunk.next.revision() + u64::from(chunk.next.is_within());
@@ -98,8 +98,9 @@ impl Run {
 }
 
 impl Run {
-    /// Who has seen everything up to a revision is told that something is forgotten if that was its own. Of the deletions in a part of
-    /// the key space only the last one is known, so after one of those, others may be told, too.
+    /// Checks that a watcher resuming from revision `after` gets `Compacted` if a change in its range was evicted.
+    ///
+    /// Deletions are tracked approximately, so a false positive is allowed if any key was deleted since `after`.
     fn check_forgotten(&self, after: u64, range: &KeyRange) {
         let oldest = self.log.store.history().oldest;
         let has_missed = (after + 1..=oldest).any(|revision| !self.changes(revision, range).is_empty());
@@ -114,7 +115,7 @@ impl Run {
     }
 }
 
-/// Where one goes on who has seen everything up to a revision.
+/// Runs `search_forgotten` to completion and returns the revision from which a watcher can resume.
 fn search(store: &Store, after: u64, range: &KeyRange) -> Result<u64, Compacted> {
     let mut search = store.search_forgotten(after, range)?;
     loop {
@@ -124,7 +125,7 @@ fn search(store: &Store, after: u64, range: &KeyRange) -> Result<u64, Compacted>
     }
 }
 
-/// A view under test: what it still has to bring, in both directions.
+/// Tracks the progress of a forward scan, a reverse scan and a key count over one view.
 struct Reading {
     view: View,
     up: Option<KeyRange>,
@@ -142,7 +143,7 @@ impl Reading {
         Self { view, up, down, count, ascending: Vec::new(), descending: Vec::new(), counted: 0 }
     }
 
-    /// Reads on; `false` when everything was read.
+    /// Reads the next chunk of each scan. Returns `false` once all scans are complete.
     fn next(&mut self, limit: ChunkLimit) -> bool {
         if let Some(range) = self.up.take() {
             let chunk = self.view.scan(&range, limit);
@@ -178,14 +179,15 @@ impl Reading {
     }
 }
 
-/// Few, so that they meet; one is longer than what is kept in place, and two differ by a zero.
+/// A small key set, so that operations often hit the same key. One key is too long to be stored inline, and two differ
+/// only by a trailing zero byte.
 const KEYS: [&str; 7] = ["a", "a\0", "b", "ba", "c", "a key that is longer than 22 bytes", "d"];
 
 fn keys() -> impl Strategy<Value = Bytes> {
     prop::sample::select(&KEYS[..]).prop_map(Bytes::from)
 }
 
-/// Some make many changes in one revision, but none of one key.
+/// Generates random write commands. A command may change several keys, but never changes the same key twice.
 fn commands() -> impl Strategy<Value = Command> {
     let txn = |keys: BTreeSet<Bytes>| {
         let set = |key| internal::Set { key, value: "txn".into(), ..Default::default() };
@@ -217,12 +219,12 @@ fn limits() -> impl Strategy<Value = ChunkLimit> {
 #[derive(Debug, Clone)]
 enum Step {
     Apply(Vec<Command>),
-    /// Begins to read a view of a revision.
+    /// Opens a view at a random revision.
     View(Index, KeyRange),
-    /// Reads on.
+    /// Reads the next chunk from an open view.
     Next(Index, ChunkLimit),
     Changes(Index, KeyRange, ChunkLimit),
-    /// Goes on with a snapshot.
+    /// Takes a snapshot and installs it in the same store.
     Replace,
 }
 
@@ -240,9 +242,9 @@ fn steps() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// The history is so small that it forgets all the time.
+    /// Compares historical reads with the model, using a tiny history limit to force frequent evictions.
     #[test]
-    fn the_past_is_what_it_was(history_bytes in 0..6000_u64, steps in vec(steps(), 1..60), limit in limits()) {
+    fn historical_reads_match_model(history_bytes in 0..6000_u64, steps in vec(steps(), 1..60), limit in limits()) {
         let mut run = Run::new(history_bytes);
         let mut views: Vec<(Reading, KeyRange)> = Vec::new();
         for step in steps {
@@ -287,7 +289,7 @@ proptest! {
                     run.log.apply(&[]);
                     let loaded = reload(&run.log.checkpoint()).expect("a good snapshot");
                     run.log.store.replace(loaded);
-                    // Of what was before, a snapshot has what the last revision changed, and the history may have room for that.
+                    // After a snapshot is installed, the history contains at most the changes of the latest revision.
                     let HistoryStats { oldest, large, .. } = run.log.store.history();
                     prop_assert!(large.is_none() && (run.now().saturating_sub(1)..=run.now()).contains(&oldest));
                 }
@@ -299,9 +301,9 @@ proptest! {
         prop_assert_eq!(run.log.store.stats().pins, 0);
     }
 
-    /// Revisions of many changes, which only some commands make.
+    /// Checks that the history always holds the most recent changes, using revisions that each change many keys.
     #[test]
-    fn a_history_is_the_end_of_a_list(
+    fn history_keeps_the_most_recent_changes(
         bytes_max in 0..20_000_usize,
         revisions in vec(vec(keys(), 1..30), 0..60),
         from in any::<Index>(),
@@ -323,10 +325,10 @@ proptest! {
 
         let (mut from, mut came) = (Cursor::after(after), Vec::new());
         loop {
-            let chunk: Changes = history.changes(from, &KeyRange::all(), limit, now).expect("remembered").into();
+            let chunk: Changes = history.changes(from, &KeyRange::all(), limit, now).expect("the revision should be in the history").into();
             prop_assert!(!chunk.next.is_within() || chunk.next.revision() == from.revision());
             came.extend(chunk.changes.into_iter().map(|change| (change.revision, change.key)));
-            prop_assert!(chunk.next != from || chunk.is_end, "there is a way on");
+            prop_assert!(chunk.next != from || chunk.is_end, "the cursor must advance");
             from = chunk.next;
             let up_to = from.revision();
             if !from.is_within() {
@@ -339,14 +341,14 @@ proptest! {
         }
         let begin = list.partition_point(|(revision, _)| *revision <= after);
         prop_assert_eq!(&came[..], &list[begin..]);
-        let past = history.past(after).expect("remembered");
+        let past = history.past(after).expect("the revision should be in the history");
         let shared = past.entries().map(|entry| Bytes::copy_from_slice(entry.key.as_slice()));
         prop_assert!(shared.eq(list[begin..].iter().map(|(_, key)| key.clone())));
     }
 }
 
 #[test]
-fn a_history_forgets_no_more_than_it_has_to() {
+fn history_stays_close_to_its_size_limit() {
     let mut log = Log { store: Store::with_history(100_000), ..Log::new() };
     for n in 0..10_000 {
         log.one(command::set(format!("key-{}", n % 10), "value"));
@@ -361,20 +363,23 @@ fn a_history_forgets_no_more_than_it_has_to() {
 }
 
 #[test]
-fn a_change_larger_than_the_history_is_forgotten_whole() {
+fn oversized_change_is_evicted() {
     let mut log = Log { store: Store::with_history(1000), ..Log::new() };
     log.one(command::set("a", vec![0; 2000]));
     log.one(command::set("b", "1"));
-    assert_eq!(log.store.history().oldest, 0, "what is present is no past");
+    assert_eq!(log.store.history().oldest, 0, "live values do not count towards the history limit");
     log.one(command::delete("a"));
     assert_eq!(log.store.history(), HistoryStats { bytes: 0, oldest: 3, large: None });
     log.one(command::set("b", "2"));
-    let changes = log.store.changes(Cursor::after(3), &KeyRange::all(), ChunkLimit::default()).expect("remembered");
+    let changes = log
+        .store
+        .changes(Cursor::after(3), &KeyRange::all(), ChunkLimit::default())
+        .expect("the revision should be in the history");
     assert_eq!((changes.changes.len(), changes.next, changes.is_end), (1, Cursor::after(4), true));
 }
 
 #[test]
-fn a_large_revision_stays_until_it_is_released_and_pushes_nothing_out() {
+fn large_revision_is_exempt_from_limit_until_released() {
     let mut log = Log { store: Store::with_history(100_000), ..Log::new() };
     log.store.hold_large();
     for n in 0..10_000 {
@@ -407,13 +412,13 @@ fn a_large_revision_stays_until_it_is_released_and_pushes_nothing_out() {
 }
 
 #[test]
-fn a_view_outlives_what_it_undoes() {
+fn view_survives_history_eviction() {
     let mut log = Log { store: Store::with_history(2000), ..Log::new() };
     for n in 0..10 {
         log.one(command::set(format!("key-{n}"), "old"));
     }
     log.one(command::delete("key-3"));
-    let view = log.store.view(10).expect("remembered");
+    let view = log.store.view(10).expect("the revision should be in the history");
     for n in 0..1000 {
         log.one(command::set(format!("key-{}", n % 10), "new"));
     }
@@ -425,13 +430,14 @@ fn a_view_outlives_what_it_undoes() {
 }
 
 #[test]
-fn one_command_in_an_entry_of_many_is_one_revision_for_readers() {
+fn each_write_in_a_batch_has_its_own_revision() {
     let mut log = Log::new();
     log.apply(&[command::set("a", "1"), command::set("b", "1"), command::delete("a"), command::delete("a")]);
     let limit = ChunkLimit { entries_max: 2, ..ChunkLimit::default() };
-    let first = log.store.changes(Cursor::after(0), &KeyRange::all(), limit).expect("remembered");
+    let first =
+        log.store.changes(Cursor::after(0), &KeyRange::all(), limit).expect("the revision should be in the history");
     assert_eq!((first.changes.len(), first.next, first.is_end), (2, Cursor::after(2), false));
-    let rest = log.store.changes(first.next, &KeyRange::all(), limit).expect("remembered");
+    let rest = log.store.changes(first.next, &KeyRange::all(), limit).expect("the revision should be in the history");
     let [change] = &rest.changes[..] else { panic!("{rest:?}") };
     assert_eq!((change.revision, change.new.as_ref(), rest.is_end), (3, None, true));
     assert_eq!(change.old.as_ref().map(|old| old.mod_revision), Some(1));

@@ -1,4 +1,4 @@
-//! Random histories against a model that keeps every revision whole.
+//! Runs random command sequences against the store and a reference model, and compares the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,10 +18,10 @@ use internal::{
 
 type Map = BTreeMap<Vec<u8>, internal::Pair>;
 
-/// What the store is meant to be, in the plainest terms. There are never enough sessions, answers or leases to meet a
-/// bound.
+/// A simple reference implementation of the store. It omits the limits on sessions, cached outcomes and leases, which
+/// these tests never reach.
 struct Model {
-    /// The pairs at each revision.
+    /// A full copy of the data at each revision.
     revisions: Vec<Map>,
     sessions: BTreeMap<u64, internal::Session>,
     uses: u64,
@@ -33,7 +33,7 @@ struct Model {
     has_level: bool,
 }
 
-/// A transaction on its way: the pairs as it sees them, and the revision that it takes if it changes any.
+/// A write in progress in the model. Holds a working copy of the data and the revision to use if anything changes.
 struct Work<'a> {
     map: Map,
     revision: u64,
@@ -72,9 +72,9 @@ impl Work<'_> {
         existed
     }
 
-    fn remove_all(&mut self, doomed: impl Fn(&internal::Pair) -> bool) -> u64 {
+    fn remove_all(&mut self, should_remove: impl Fn(&internal::Pair) -> bool) -> u64 {
         let before = self.map.len();
-        self.map.retain(|_, pair| !doomed(pair));
+        self.map.retain(|_, pair| !should_remove(pair));
         let removed = before - self.map.len();
         self.is_changed |= removed > 0;
         removed as u64
@@ -132,7 +132,8 @@ impl Work<'_> {
         Ok(IncrementOutcome { value: sum, create_revision, version, revision: 0 })
     }
 
-    /// A transaction within another that is done is not known before; so both of its lists count for the leases.
+    /// Checks that all referenced leases exist, then runs the transaction. Both branches of a nested transaction are
+    /// checked, because its comparisons have not been evaluated yet.
     fn whole_txn(&mut self, txn: &Txn) -> Refusable<TxnOutcome> {
         let succeeded = txn.compare.iter().all(|compare| self.compares(compare));
         let mut rest: Vec<&TxnOp> = if succeeded { &txn.then } else { &txn.otherwise }.iter().collect();
@@ -347,13 +348,15 @@ impl Model {
                 }
                 Ok(OutcomeResult::SetAccess(internal::SetAccessOutcome { unmet }))
             }
-            Op::RecordStart(_) | Op::Compact(_) | Op::BeginRevisions(_) => unreachable!("none is drawn"),
+            Op::RecordStart(_) | Op::Compact(_) | Op::BeginRevisions(_) => {
+                unreachable!("these commands are never generated")
+            }
         };
         if work.is_changed && result.is_ok() {
             self.revisions.push(work.map);
         }
         if let Ok(result) = &mut result {
-            say_revision(result, self.revision());
+            set_revision(result, self.revision());
         }
         result.unwrap_or_else(rejected)
     }
@@ -381,14 +384,14 @@ impl Model {
     }
 }
 
-/// Every part of an outcome has the revision of the whole.
-fn say_revision(result: &mut OutcomeResult, revision: u64) {
+/// Sets `revision` on an outcome and on all of its nested results.
+fn set_revision(result: &mut OutcomeResult, revision: u64) {
     match result {
         OutcomeResult::Set(set) => set.revision = revision,
         OutcomeResult::Delete(delete) => delete.revision = revision,
         OutcomeResult::DeleteRange(range) => range.revision = revision,
         OutcomeResult::Increment(increment) => increment.revision = revision,
-        OutcomeResult::Txn(txn) => say_revision_of_txn(txn, revision),
+        OutcomeResult::Txn(txn) => set_txn_revision(txn, revision),
         OutcomeResult::GrantLease(grant) => grant.revision = revision,
         OutcomeResult::RevokeLease(revoke) => revoke.revision = revision,
         OutcomeResult::Expire(expire) => expire.revision = revision,
@@ -403,7 +406,7 @@ fn say_revision(result: &mut OutcomeResult, revision: u64) {
     }
 }
 
-fn say_revision_of_txn(txn: &mut TxnOutcome, revision: u64) {
+fn set_txn_revision(txn: &mut TxnOutcome, revision: u64) {
     txn.revision = revision;
     for result in &mut txn.results {
         match result.result.as_mut().expect("a result") {
@@ -411,29 +414,31 @@ fn say_revision_of_txn(txn: &mut TxnOutcome, revision: u64) {
             txn_result::Result::Delete(delete) => delete.revision = revision,
             txn_result::Result::DeleteRange(range) => range.revision = revision,
             txn_result::Result::Get(_) | txn_result::Result::Scan(_) => {}
-            txn_result::Result::Txn(txn) => say_revision_of_txn(txn, revision),
+            txn_result::Result::Txn(txn) => set_txn_revision(txn, revision),
         }
     }
 }
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// An entry of the log: whether a new leader proposed it, how long after the last one, and what it says.
+    /// Applies a log entry. The fields are: whether to start a new term, the milliseconds since the previous entry, and
+    /// the commands.
     Apply(bool, i64, Vec<Command>),
     Pin,
-    /// Drops a pin.
+    /// Drops a randomly chosen read view.
     Release(prop::sample::Index),
-    /// Begins a scan of a pin's range.
+    /// Starts a range scan on a randomly chosen read view.
     Scan(prop::sample::Index, KeyRange),
-    /// Takes the next chunk of a scan.
+    /// Reads the next chunk of a scan in progress.
     Next(prop::sample::Index, ChunkLimit),
     /// Takes a snapshot and loads it into another store.
     Reload,
-    /// Goes on with what a snapshot restored, in the same store.
+    /// Takes a snapshot and installs it in the same store.
     Replace,
 }
 
-/// Few keys, so that they meet; some longer than what is kept in place, some with zeros at the end.
+/// Generates keys from a small set, so that commands often hit the same key. Some keys are too long to be stored
+/// inline, and some end in zero bytes.
 fn keys() -> impl Strategy<Value = Bytes> {
     let long = "a key that is longer than 22 bytes";
     prop_oneof![
@@ -443,7 +448,7 @@ fn keys() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// Some of them numbers.
+/// Generates random values. Some are decimal numbers, so that increments can succeed.
 fn values() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         2 => vec(any::<u8>(), 0..40).prop_map(Bytes::from),
@@ -462,17 +467,18 @@ fn conditions() -> impl Strategy<Value = Option<Condition>> {
     prop::option::weighted(0.4, is.prop_map(|is| Condition { is: Some(is) }))
 }
 
-/// Nobody, mostly.
+/// Generates an owner name, which is usually empty (no owner).
 fn owners() -> impl Strategy<Value = String> {
     prop_oneof![3 => Just(String::new()), 1 => Just("app".to_owned())]
 }
 
-/// The present version of the rules of access, or one that is later by so much: see [`Run::apply`].
+/// Generates an offset that [`Run::apply`] adds to the current version of the access rules. A non-zero offset causes a
+/// version mismatch.
 fn versions() -> impl Strategy<Value = u64> {
     prop_oneof![9 => Just(0), 1 => Just(1_u64)]
 }
 
-/// Few leases, so that they are there, mostly; and some ids that nobody is given.
+/// Generates lease IDs. Most come from a small range, so that they are likely to refer to an existing lease.
 fn lease_ids() -> impl Strategy<Value = u64> {
     prop_oneof![4 => 1..5_u64, 1 => Just(u64::MAX)]
 }
@@ -502,7 +508,7 @@ fn deletes() -> impl Strategy<Value = internal::Delete> {
     parts.prop_map(|(key, condition, return_previous)| internal::Delete { key, condition, return_previous })
 }
 
-/// Start and end. Not always in their order.
+/// Generates `(start, end)` bounds for a key range. The start may be greater than the end.
 fn bounds() -> impl Strategy<Value = (Bytes, Bytes)> {
     let bound = || prop_oneof![1 => Just(Bytes::new()), 3 => keys()];
     (bound(), bound())
@@ -572,10 +578,10 @@ fn commands() -> impl Strategy<Value = Command> {
         2 => (vec(lease_ids(), 0..4), any::<bool>())
             .prop_map(|(lease_ids, in_memory)| Op::RenewLeases(internal::RenewLeases { lease_ids, in_memory })),
         2 => Just(Op::ExpireKeys(internal::ExpireKeys {})),
-        // A leader of this term decided it, or one of the term before; see [`Run::apply`].
+        // `term` is an offset that `Run::apply` resolves: 0 means the current term, and 1 the previous term.
         2 => (0..2_u64, vec(lease_ids(), 0..4))
             .prop_map(|(term, lease_ids)| Op::ExpireLeases(internal::ExpireLeases { term, lease_ids })),
-        // Some that were chosen are taken, or are those that come next.
+        // Use small client IDs, so that some collide with existing sessions or with automatically assigned IDs.
         1 => (prop_oneof![Just(0), 1..5_u64], owners())
             .prop_map(|(client_id, owner)| Op::OpenSession(internal::OpenSession { client_id, owner })),
         1 => (versions(), any::<bool>()).prop_map(|(expected_version, enforced)| {
@@ -602,7 +608,8 @@ fn ranges() -> impl Strategy<Value = KeyRange> {
     ]
 }
 
-/// Mostly a little later than the last; sometimes the leader doesn't know, or knows less than the state.
+/// Generates log entries. The timestamp usually advances slightly, but sometimes goes backwards to simulate a leader
+/// with a stale clock.
 fn entries(commands_len: Range<usize>) -> impl Strategy<Value = Step> {
     let later = prop_oneof![4 => 0..20_i64, 1 => -1000..0_i64];
     (prop::bool::weighted(0.1), later, vec(commands(), commands_len))
@@ -623,7 +630,7 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A scan on its way: what it still has to bring.
+/// A scan in progress, with the pairs that it is still expected to return.
 struct Scan {
     pin: Rc<ReadView>,
     rest: KeyRange,
@@ -695,7 +702,7 @@ impl Run {
         self.compare();
     }
 
-    /// What can be asked of the store is what the model has.
+    /// Asserts that the store's observable state matches the model.
     fn compare(&self) {
         let (Self { model, .. }, Log { store, .. }) = (self, &self.log);
         let now = model.now();
@@ -738,7 +745,7 @@ impl Run {
 }
 
 impl Scan {
-    /// Takes a chunk and compares it; `false` when the scan is done.
+    /// Reads the next chunk and compares it with the expected pairs. Returns `false` when the scan is complete.
     fn next(&mut self, limit: ChunkLimit) -> bool {
         let chunk = self.pin.scan(&self.rest, limit);
         assert!(chunk.pairs.len() <= limit.entries_max.max(1));
@@ -757,13 +764,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn the_store_is_what_the_model_is(steps in vec(steps(), 1..60)) {
+    fn store_matches_model(steps in vec(steps(), 1..60)) {
         let mut run = Run { log: Log::new(), model: Model::new(), pins: Vec::new(), scans: Vec::new() };
         steps.into_iter().for_each(|step| run.step(step));
         while let Some(mut scan) = run.scans.pop() {
             while scan.next(ChunkLimit { entries_max: 3, bytes_max: 100 }) {}
         }
-        // Without pins, pairs and leases nothing is left but the sessions.
+        // After all views, keys and leases are removed, only the sessions should still use memory.
         run.pins.clear();
         let access_version = run.model.access.version;
         run.log.one(Command { access_version, ..command::set_access(access_version, internal::Access::default()) });
@@ -779,14 +786,14 @@ proptest! {
         writes in vec((keys(), vec(any::<u8>(), 0..3)), 0..12).prop_shuffle(),
         shift in any::<bool>(),
     ) {
-        // The same commands in entries of another size, read and pinned meanwhile, are the same state...
+        // The same commands must produce the same hash, regardless of batching or open read views.
         let commands: Vec<_> = writes.iter().map(|(key, value)| command::set(key.clone(), value.clone())).collect();
         let (mut one, mut other) = (Log::new(), Log::new());
         one.apply(&commands);
         let _pin = other.store.pin();
         commands.chunks(2).for_each(|entry| drop(other.apply(entry)));
         prop_assert_eq!(one.store.stats().state_hash, other.store.stats().state_hash);
-        // ... and any other command, or order of commands, is another one.
+        // Different commands, or the same commands in a different order, must produce different hashes.
         if shift {
             other.one(command::set("a", "1"));
             one.one(command::set("a", "2"));

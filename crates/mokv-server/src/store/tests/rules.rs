@@ -1,4 +1,4 @@
-//! Each rule by itself.
+//! Unit tests for revisions, sessions, read views and snapshots.
 
 use super::*;
 use crate::store::features::FEATURE_LEVEL;
@@ -20,7 +20,7 @@ fn open(log: &mut Log) -> u64 {
 }
 
 #[test]
-fn revisions_are_those_of_etcd() {
+fn revisions_follow_etcd_semantics() {
     let mut log = Log::new();
     assert_eq!(log.one(command::delete("a")), delete_outcome(false, 0));
     assert_eq!(log.one(command::set("a", "1")), set_outcome(1, 1, 1));
@@ -36,7 +36,7 @@ fn revisions_are_those_of_etcd() {
 }
 
 #[test]
-fn an_entry_moves_the_position_whatever_it_holds() {
+fn every_entry_advances_the_applied_position() {
     let mut log = Log::new();
     let progress = log.store.progress();
     assert!(log.store.checkpoint().is_none());
@@ -55,7 +55,7 @@ fn an_entry_moves_the_position_whatever_it_holds() {
 }
 
 #[test]
-fn an_unknown_command_stops_the_entry_before_it_has_an_effect() {
+fn entry_with_unknown_command_has_no_effect() {
     let mut log = Log::new();
     let at = log.next();
     let unknown = Command::default();
@@ -65,7 +65,7 @@ fn an_unknown_command_stops_the_entry_before_it_has_an_effect() {
 }
 
 #[test]
-fn a_large_entry_is_applied_in_parts_and_whole() {
+fn large_entry_is_fully_applied_in_several_steps() {
     let mut log = Log::new();
     let value = Bytes::from(vec![0; LOCKED_BYTES_MAX / 2]);
     let small = (0..200).map(|n| command::set(format!("small-{n}"), "1"));
@@ -83,7 +83,7 @@ fn a_large_entry_is_applied_in_parts_and_whole() {
 }
 
 #[test]
-fn what_a_reader_holds_stays() {
+fn returned_record_is_unaffected_by_later_writes() {
     let mut log = Log::new();
     log.one(command::set("a", "old"));
     let read = log.store.get(b"a").record.expect("a record");
@@ -96,7 +96,7 @@ fn a_repeated_write_takes_effect_once() {
     let mut log = Log::new();
     let client = open(&mut log);
     assert_eq!(client, 1);
-    // Writes of a session may arrive in any order.
+    // A session's writes may arrive out of order.
     for sequence in [2, 1] {
         let write = of_session(client, sequence, 1, command::set("a", "1"));
         let first = log.one(write.clone());
@@ -111,7 +111,7 @@ fn a_repeated_write_takes_effect_once() {
 }
 
 #[test]
-fn a_session_that_is_opened_twice_by_one_request_is_one() {
+fn retried_open_creates_one_session() {
     let mut log = Log::new();
     let client = open(&mut log);
     let request = of_session(client, 1, 1, command::open_session());
@@ -120,7 +120,7 @@ fn a_session_that_is_opened_twice_by_one_request_is_one() {
 }
 
 #[test]
-fn a_write_of_an_unknown_session_is_refused() {
+fn write_with_unknown_session_is_rejected() {
     let mut log = Log::new();
     let write = of_session(7, 1, 1, command::set("a", "1"));
     assert_eq!(log.one(write), rejected(Rejection::SessionExpired));
@@ -128,7 +128,7 @@ fn a_write_of_an_unknown_session_is_refused() {
 }
 
 #[test]
-fn an_answer_is_forgotten_when_the_client_has_it() {
+fn acknowledged_outcomes_are_discarded() {
     let mut log = Log::new();
     let client = open(&mut log);
     let write = |sequence, mark| of_session(client, sequence, mark, command::set("a", "1"));
@@ -137,18 +137,18 @@ fn an_answer_is_forgotten_when_the_client_has_it() {
     assert_eq!(log.one(write(1, 1)), rejected(Rejection::SequenceForgotten));
     assert_eq!(log.one(write(0, 0)), rejected(Rejection::SequenceForgotten));
     assert_eq!(log.store.get(b"a").revision, 2);
-    // An older mark, which a write that was overtaken has, forgets nothing and brings nothing back.
+    // A delayed write carries an outdated acknowledgement, which must neither discard nor restore any cached outcome.
     log.one(write(4, 4));
     assert_eq!(log.one(write(5, 2)), set_outcome(4, 1, 4));
     assert_eq!(log.one(write(3, 2)), rejected(Rejection::SequenceForgotten));
-    // A mark above the write itself counts as the write.
+    // An acknowledgement higher than the write's own sequence number is clamped to that sequence number.
     assert_eq!(log.one(write(6, 99)), set_outcome(5, 1, 5));
     assert_eq!(log.one(write(7, 99)), set_outcome(6, 1, 6));
     check_counters(&log.store);
 }
 
 #[test]
-fn a_session_holds_so_many_answers() {
+fn cached_outcomes_per_session_are_limited() {
     let mut log = Log::new();
     let client = open(&mut log);
     let write = |sequence, mark| of_session(client, sequence, mark, command::set("a", "1"));
@@ -162,7 +162,7 @@ fn a_session_holds_so_many_answers() {
 }
 
 #[test]
-fn the_least_recently_used_session_gives_way() {
+fn least_recently_used_session_is_evicted() {
     let mut log = Log::new();
     log.apply(&vec![command::open_session(); SESSIONS_MAX]);
     let write = |client| of_session(client, 1, 1, command::set("a", "1"));
@@ -236,7 +236,7 @@ fn releasing_frees_what_only_that_pin_needed() {
 }
 
 #[test]
-fn a_version_that_an_older_pin_needs_too_outlives_the_newer() {
+fn older_pin_keeps_version_after_newer_pin_is_dropped() {
     let mut log = Log::new();
     log.one(command::set("a", "1"));
     let older = log.store.pin();
@@ -250,7 +250,7 @@ fn a_version_that_an_older_pin_needs_too_outlives_the_newer() {
 }
 
 #[test]
-fn a_loaded_store_is_the_one_that_was_saved() {
+fn snapshot_round_trips() {
     let mut log = Log::new();
     let at = log.next();
     log.store.apply_membership(at, "members".into(), &[]);
@@ -267,7 +267,7 @@ fn a_loaded_store_is_the_one_that_was_saved() {
     assert_eq!(*copy.progress().borrow(), *log.store.progress().borrow());
     assert_eq!(copy.checkpoint().expect("applied").head("c"), log.checkpoint().head("c"));
     check_counters(&copy);
-    // It goes on as the original does.
+    // The restored store must handle further commands exactly like the original.
     let more = [write, command::open_session(), command::delete("key")];
     let at = log.next();
     let outcomes = log.store.apply(at, ClusterTime::default(), &more).expect("known");
@@ -277,7 +277,7 @@ fn a_loaded_store_is_the_one_that_was_saved() {
 }
 
 #[test]
-fn pins_outlive_a_snapshot_that_is_installed() {
+fn pins_survive_snapshot_install() {
     let mut log = Log::new();
     log.one(command::set("a", "1"));
     let loaded = reload(&log.checkpoint()).expect("a good snapshot");

@@ -1,5 +1,5 @@
-//! Readers beside a writer.
-#![allow(clippy::disallowed_methods)] // Real threads are what is tested.
+//! Tests readers running concurrently with a writer.
+#![allow(clippy::disallowed_methods)] // These tests need real OS threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,7 +9,8 @@ use super::*;
 const KEYS: u64 = 200;
 const ENTRIES: u64 = 400;
 
-/// Every command sets the next key to its own revision, so a state is known by its revision alone.
+/// Returns the expected value of `key` at `revision`. The writer cycles through the keys and stores each write's
+/// revision as the value.
 fn value_at(revision: u64, key: u64) -> u64 {
     let last_round = revision - revision % KEYS + key + 1;
     if last_round > revision { last_round - KEYS } else { last_round }
@@ -29,19 +30,19 @@ fn check_scan(scan: impl FnMut(&KeyRange) -> Chunk, revision: u64) {
     let expected = (0..KEYS).map(|number| (key(number), Bytes::from(value_at(revision, number).to_string())));
     assert!(
         expected.eq(pairs.into_iter().map(|pair| (pair.key, pair.value))),
-        "another state than revision {revision}"
+        "the scan does not match revision {revision}"
     );
 }
 
 #[test]
-fn scans_see_their_pin_while_a_writer_applies() {
+fn scans_are_consistent_during_concurrent_writes() {
     let mut log = Log::new();
     log.apply(&entry(0, KEYS));
     let done = AtomicBool::new(false);
     let limit = ChunkLimit { entries_max: 17, bytes_max: 1000 };
     let store = log.store.clone();
     let until_done = |work: &dyn Fn()| {
-        // At least once after the last write.
+        // Repeat until the writer finishes, then run once more to check the final state.
         while !done.load(Ordering::Acquire) {
             work();
         }
@@ -59,7 +60,7 @@ fn scans_see_their_pin_while_a_writer_applies() {
         threads.spawn(|| {
             until_done(&|| {
                 let checkpoint = store.checkpoint().expect("applied");
-                // Between two entries, though the entries are applied in parts.
+                // A checkpoint must fall on an entry boundary, even though each entry is applied in several steps.
                 assert_eq!(checkpoint.revision() % KEYS, 0);
                 assert_eq!(checkpoint.applied().index * KEYS, checkpoint.revision());
                 reload(&checkpoint).expect("a consistent checkpoint");
