@@ -1,8 +1,8 @@
-//! The pauses between attempts that fail.
+//! Exponential backoff for retries.
 
 use std::time::Duration;
 
-/// Pauses, each twice as long as the one before, up to a longest one.
+/// An exponential backoff. The delay doubles after each attempt, up to a maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     next: Duration,
@@ -10,12 +10,12 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The first pause, and the longest.
+    /// Creates a backoff whose delay starts at `min` and is capped at `max`.
     pub fn new(min: Duration, max: Duration) -> Self {
         Self { next: min, max }
     }
 
-    /// How long to wait now.
+    /// Returns the delay before the next attempt, and doubles the delay for the attempt after that.
     pub fn pause(&mut self) -> Duration {
         let pause = self.next;
         self.next = self.max.min(2 * pause);
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_longest() {
+    fn delay_doubles_up_to_maximum() {
         let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(15));
         let millis: Vec<u128> = (0..40).map(|_| backoff.pause().as_millis()).collect();
         assert_eq!(millis[..8], [250, 500, 1000, 2000, 4000, 8000, 15_000, 15_000]);

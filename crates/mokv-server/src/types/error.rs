@@ -1,89 +1,91 @@
-//! What can go wrong with a request, in terms of what the caller should do and of what was left behind.
+//! Request errors. Each variant documents whether the request had an effect and whether it can be retried.
 
 use std::time::Duration;
 
 use mokv_proto::internal::Rejection;
 
-/// Why a read or a write was not answered.
+/// Error returned when a read or write request fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// No leader was found in time. The request had no effect; try again.
-    #[error("no leader after {waited:?}: fewer than a majority of the voters are up, or an election is under way")]
+    /// No leader was found before the timeout. The request had no effect and can be retried.
+    #[error("no leader after {waited:?}: the cluster has lost quorum, or an election is in progress")]
     NoLeader {
-        /// How long the request waited for one.
+        /// Time spent waiting for a leader.
         waited: Duration,
     },
 
-    /// The write was on its way when its leader was lost or its time ran out: it may take effect, or may have.
-    /// Only a write with a request id may be sent again without the risk of a second effect.
+    /// The leader was lost or the request timed out while the write was in flight. The write may or may not be applied.
+    ///
+    /// Retrying is safe only if the write has a request ID. Without one, it could be applied twice.
     #[error("the outcome of the write is unknown: {reason}")]
     OutcomeUnknown {
-        /// What happened.
+        /// A description of the failure that interrupted the write.
         reason: String,
     },
 
-    /// The leader has no room on its disk, or most voters have none. No effect; reads go on, writes once there is room.
-    #[error("no room on the disks of the leader or of most voters: free some, and writing goes on by itself")]
+    /// The leader or a majority of voters is out of disk space. The write had no effect. Reads still work, and writes
+    /// resume once space is freed.
+    #[error("the leader or a majority of voters is out of disk space: writes resume automatically once space is freed")]
     DiskFull,
 
-    /// The store is as large as it may be. No effect; deletes still work.
+    /// The store has reached its memory quota. The write had no effect. Deletes are still accepted.
     #[error(
-        "the store of this voter or another one holds {used} of at most {quota} bytes: delete something, or raise memory-quota or the \
-         memory limit"
+        "memory quota exceeded on a voter ({used} of {quota} bytes used): delete keys, or raise memory-quota or the memory limit"
     )]
     QuotaExceeded {
-        /// Bytes in use.
+        /// Current size of the store, in bytes.
         used: u64,
-        /// Bytes allowed.
+        /// The memory quota, in bytes.
         quota: u64,
     },
 
-    /// The node is stopping, or has more requests waiting than it takes. No effect; ask another node or try again.
-    #[error("the node can't take the request now: {reason}")]
+    /// The node is shutting down or overloaded. The request had no effect and can be retried later or on another node.
+    #[error("the node is temporarily unavailable: {reason}")]
     Unavailable {
-        /// What happened.
+        /// The reason the node is unavailable.
         reason: String,
     },
 
-    /// This node did not reach `min_revision` in time. Ask another node or try again.
-    #[error("this node has reached revision {reached}, not {wanted}, after {waited:?}")]
+    /// This node did not reach `min_revision` before the timeout. Retry later or on another node.
+    #[error("timed out after {waited:?} waiting for revision {wanted}: this node is at revision {reached}")]
     RevisionNotReached {
-        /// What the caller asked for.
+        /// The minimum revision that the caller requested.
         wanted: u64,
-        /// What the node has.
+        /// The revision that the node has applied so far.
         reached: u64,
-        /// How long the request waited.
+        /// Time spent waiting for the revision.
         waited: Duration,
     },
 
-    /// The read was not confirmed as up to date in time. Try again.
+    /// A quorum did not confirm the linearizable read before the timeout. The read can be retried.
     #[error("the read was not confirmed by a majority after {waited:?}")]
     ReadTimeout {
-        /// How long the request waited.
+        /// Time spent waiting for the quorum.
         waited: Duration,
     },
 
-    /// The state machine refused the write, on every node alike. No effect.
+    /// The state machine rejected the write. The rejection is deterministic, so the write had no effect on any node.
     #[error("the write was refused: {0:?}")]
     Rejected(Rejection),
 
-    /// The cluster is in no state for what was asked. No effect; the message says what would have to change.
+    /// The cluster's current state does not allow the request, so it had no effect. The message explains what must
+    /// change first.
     #[error("{0}")]
     Refused(String),
 
-    /// It is not known who asks. No effect.
+    /// The caller could not be authenticated. The request had no effect.
     #[error("{0}")]
     Unauthenticated(String),
 
-    /// Who asks may not do that. No effect.
+    /// The caller lacks a required permission. The request had no effect.
     #[error("{0}")]
     PermissionDenied(String),
 
-    /// The request names something that does not exist. No effect.
+    /// The request refers to something that does not exist, and had no effect.
     #[error("{0}")]
     NotFound(String),
 
-    /// The request says something that can't be done. No effect; don't send it again.
+    /// The request is invalid and had no effect. It should not be retried.
     #[error("{0}")]
     Invalid(String),
 }

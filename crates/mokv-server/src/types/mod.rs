@@ -1,4 +1,4 @@
-//! Values that all parts know.
+//! Basic types shared by all layers of the server.
 
 pub mod backoff;
 pub mod error;
@@ -7,16 +7,17 @@ pub mod units;
 
 pub use self::start::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
 
-/// The identity of a node: random, never zero, and kept in its data directory. An empty disk is a new node.
+/// A random, non-zero node ID. It is stored in the data directory, so a node that starts with an empty disk gets a new
+/// ID.
 pub type NodeId = u64;
 
-/// A node, and where clients and other nodes reach it.
+/// A node's identity and the address at which clients and peers can reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// Its identity.
+    /// The node's unique ID.
     pub id: NodeId,
-    /// Its name.
+    /// The node's human-readable name.
     pub name: String,
-    /// The address of its gRPC port, host:port.
+    /// The node's gRPC address, as `host:port`.
     pub rpc_addr: String,
 }

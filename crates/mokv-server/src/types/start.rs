@@ -1,18 +1,22 @@
-//! Which start of a node is speaking. What that is for is told in [`incarnation`](crate::identity::incarnation).
+//! Incarnations, which distinguish successive runs of the same node. See [`incarnation`](crate::identity::incarnation)
+//! for how they are used.
 
 use std::fmt;
 
 use crate::environment::mutants::mutant;
 
-/// How many starts a history goes back. A node that starts more often without anybody hearing of it is believed.
+/// Maximum number of incarnations kept in a node's history.
+///
+/// If the incarnation that a peer last saw is older than this, the peer cannot verify the history and accepts the node.
 pub const HISTORY_MAX: usize = 32;
 
-/// One start of a node.
+/// Identifies one run of a node's process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Start {
-    /// Counts the starts; 0 is that of a node that has not counted yet.
+    /// A counter that is incremented each time the node starts. It is 0 if no start has been recorded yet.
     pub incarnation: u64,
-    /// Random.
+    /// A random number chosen at startup. It distinguishes two runs that started from copies of the same data
+    /// directory.
     pub number: u64,
 }
 
@@ -22,26 +26,27 @@ impl fmt::Display for Start {
     }
 }
 
-/// A start, and those before it.
+/// A node's current incarnation and its most recent earlier ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IncarnationHistory {
     incarnation: u64,
-    /// Oldest first. The last one is that of this start.
+    /// The random number of each recent incarnation, oldest first. The last entry belongs to the current incarnation.
     numbers: Vec<u64>,
 }
 
-/// How two starts of one node can't both be its own.
+/// Error returned when a node's incarnation is older than, or conflicts with, one that was seen before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{found} does not follow {known}, the latest start seen")]
+#[error("{found} is older than or conflicts with the previously seen {known}")]
 pub struct StaleIncarnation {
-    /// What was known before.
+    /// The latest incarnation previously seen for this node.
     pub known: Start,
-    /// What contradicts it.
+    /// The stale or conflicting incarnation.
     pub found: Start,
 }
 
 impl IncarnationHistory {
-    /// A history as it was written, with the oldest number first. `None` if these numbers are no history.
+    /// Rebuilds a history from its stored parts, with `numbers` ordered oldest first. Returns `None` if the length of
+    /// `numbers` is inconsistent with `incarnation`.
     pub fn from_parts(incarnation: u64, mut numbers: Vec<u64>) -> Option<Self> {
         if numbers.len() as u64 > incarnation || (numbers.is_empty() && incarnation > 0) {
             return None;
@@ -50,35 +55,37 @@ impl IncarnationHistory {
         Some(Self { incarnation, numbers: numbers.split_off(older) })
     }
 
-    /// The history of the next start, which drew `number`.
+    /// Returns the history extended by one new incarnation, identified by the random `number`.
     pub fn next(&self, number: u64) -> Self {
         let older = (self.numbers.len() + 1).saturating_sub(HISTORY_MAX);
         let numbers = self.numbers.iter().skip(older).copied().chain([number]).collect();
         Self { incarnation: self.incarnation + 1, numbers }
     }
 
-    /// The newest start.
+    /// Returns the current incarnation.
     pub fn start(&self) -> Start {
         Start { incarnation: self.incarnation, number: self.numbers.last().copied().unwrap_or_default() }
     }
 
-    /// The numbers of the starts, oldest first.
+    /// Returns the random number of each recent incarnation, oldest first.
     pub fn numbers(&self) -> &[u64] {
         &self.numbers
     }
 
-    /// Whether this start is that one or comes after it.
+    /// Checks that the current incarnation is either `known` or a successor of it.
     ///
     /// # Errors
     ///
-    /// [`StaleIncarnation`]: it comes before it, or both come after a third one.
+    /// Returns [`StaleIncarnation`] if the current incarnation is older than `known`, or if the two histories have
+    /// diverged.
     pub fn check_after(&self, known: Start) -> Result<(), StaleIncarnation> {
         let back = self.incarnation.checked_sub(known.incarnation);
         let number = |back: u64| self.numbers.iter().nth_back(usize::try_from(back).ok()?).copied();
         let is_after = match back {
             _ if mutant!(IncarnationIgnored) => true,
             None => false,
-            // Nobody has started in incarnation 0; nor can what is too long ago be told.
+            // Accept the node if there is nothing to compare: either no start was recorded yet, or `known` is older
+            // than the retained history.
             Some(_) if known.incarnation == 0 => true,
             Some(back) => number(back).is_none_or(|number| number == known.number),
         };

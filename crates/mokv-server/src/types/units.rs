@@ -1,4 +1,4 @@
-//! Durations, sizes and addresses as people write them. The errors are sentences that say what would be right.
+//! Parsers for human-readable durations, sizes and addresses. Their error messages describe the expected format.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,25 +6,25 @@ use std::time::Duration;
 
 use mokv_serf::wire::keyring::{Keyring, key_from_text};
 
-/// Whole milliseconds, as messages have them.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Reads a duration: numbers with units, one after the other (`150ms`, `1.5s`, `1h30m`, `2 days`), or a number of seconds.
+/// Parses a duration such as `150ms`, `1.5s`, `1h30m` or `2 days`. A bare number is interpreted as seconds.
 ///
 /// # Errors
 ///
-/// A sentence that says what would be right.
+/// Returns a user-facing message if the text is invalid or the duration is too long.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("invalid duration {text:?}: use a number and a unit, such as 150ms, 10s, 5m, 1h30m or 1d");
-    let too_long = || format!("{text:?} is too long a duration");
+    let too_long = || format!("duration {text:?} is too long");
     let (mut millis, mut rest) = (0_u64, text.trim());
     loop {
         let (number, behind) = split_number(rest).ok_or_else(wrong)?;
         let end = behind.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(behind.len());
         let unit_ms = match behind[..end].to_ascii_lowercase().as_str() {
-            // Alone, as most programs have it.
+            // A number without a unit means seconds, but only if it is the entire input.
             "" if rest == text.trim() && behind.is_empty() => 1_000,
             "ms" | "msec" | "millis" | "milliseconds" => 1,
             "s" | "sec" | "secs" | "second" | "seconds" => 1_000,
@@ -42,7 +42,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Writes a duration as people do, in the largest unit that has a whole number of it.
+/// Formats a duration in the largest unit that divides it evenly, such as `90s` or `10m`.
 pub(crate) fn write_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     let units = [(24 * 3_600_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
@@ -50,8 +50,9 @@ pub(crate) fn write_duration(duration: Duration) -> String {
     unit.map_or_else(|| format!("{millis}ms"), |(unit, name)| format!("{}{name}", millis / unit))
 }
 
-/// Reads a number of bytes: a number, alone or with a unit in any case. `KiB` or `Ki`, and so on, are powers of 1024; `KB` or `K` are
-/// powers of 1000, as in Kubernetes.
+/// Parses a size in bytes, with an optional case-insensitive unit.
+///
+/// As in Kubernetes, units like `Ki` and `KiB` are powers of 1024, and units like `K` and `KB` are powers of 1000.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let wrong =
         || format!("invalid size {text:?}: use a number of bytes, or one with a unit, such as 512MiB, 512M or 2GiB");
@@ -68,50 +69,50 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "t" | "tb" => 1_000_000_000_000,
         _ => return Err(wrong()),
     };
-    number.times(unit_bytes).ok_or_else(|| format!("{text:?} is more bytes than there can be"))
+    number.times(unit_bytes).ok_or_else(|| format!("size {text:?} is too large"))
 }
 
-/// Reads yes or no as people, YAML and other programs write it.
+/// Parses a boolean, accepting common spellings such as `true`, `yes`, `on` and `1`. Case is ignored.
 pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" | "y" | "t" => Ok(true),
         "false" | "no" | "off" | "0" | "n" | "f" => Ok(false),
-        _ => Err(format!("{text:?} is neither true nor false")),
+        _ => Err(format!("invalid boolean {text:?}: use true or false")),
     }
 }
 
-/// Reads a value that must not contain spaces.
+/// Parses a string that must not contain whitespace or control characters.
 pub(crate) fn parse_word(text: &str) -> Result<String, String> {
     match text.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        true => Err(format!("{text:?} has a space in it")),
+        true => Err(format!("{text:?} must not contain spaces or control characters")),
         false => Ok(text.to_owned()),
     }
 }
 
-/// Reads a port that can be opened.
+/// Parses a port number between 1 and 65535.
 pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
     text.parse()
         .ok()
         .filter(|port| *port != 0)
-        .ok_or_else(|| format!("{text:?} is no port: write a number from 1 to 65535"))
+        .ok_or_else(|| format!("{text:?} is not a valid port: use a number from 1 to 65535"))
 }
 
-/// A decimal number.
+/// A fixed-point decimal number, equal to `digits / 10^decimals`.
 struct Number {
     digits: u64,
-    /// How many of them are behind the point.
+    /// Number of digits after the decimal point.
     decimals: u32,
 }
 
 impl Number {
-    /// Rounded down to a whole number.
+    /// Multiplies the number by `unit`, rounding down. Returns `None` on overflow.
     fn times(&self, unit: u64) -> Option<u64> {
         let scale = 10_u128.checked_pow(self.decimals)?;
         u64::try_from(u128::from(self.digits) * u128::from(unit) / scale).ok()
     }
 }
 
-/// The number with which a text begins, and what is behind it.
+/// Parses the decimal number at the start of `text`, and returns it along with the remaining text.
 fn split_number(text: &str) -> Option<(Number, &str)> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, rest) = text.split_at(end);
@@ -120,7 +121,7 @@ fn split_number(text: &str) -> Option<(Number, &str)> {
     Some((Number { digits, decimals: u32::try_from(decimals.len()).ok()? }, rest.trim_start()))
 }
 
-/// A host, by name or address, and a port. IPv6 addresses are written in brackets and kept without.
+/// A host name or IP address, and a port. IPv6 addresses are parsed and printed with brackets, but stored without them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HostPort {
     pub(crate) host: String,
@@ -132,7 +133,9 @@ impl FromStr for HostPort {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || {
-            format!("{text:?} is no address: write host:port, like 10.0.0.1:8401, [fd00::1]:8401 or db-0.local:8401")
+            format!(
+                "{text:?} is not a valid address: use host:port, such as 10.0.0.1:8401, [fd00::1]:8401 or db-0.local:8401"
+            )
         };
         let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
         let port = parse_port(port).map_err(|reason| format!("in {text:?}, {reason}"))?;
@@ -151,7 +154,9 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// A host without its brackets. `None`: it is no host. The empty host is one: every address of the machine.
+/// Validates a host and strips the brackets from an IPv6 address. Returns `None` if the host is invalid.
+///
+/// An empty host is valid and means all local addresses.
 pub(crate) fn parse_host(text: &str) -> Option<&str> {
     if let Some(inner) = text.strip_prefix('[') {
         return inner.strip_suffix(']').filter(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
@@ -160,12 +165,12 @@ pub(crate) fn parse_host(text: &str) -> Option<&str> {
     text.chars().all(allowed).then_some(text)
 }
 
-/// A key of gossip's encryption. It is never shown.
+/// A gossip encryption key. The key is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncryptKey(Keyring);
 
 impl EncryptKey {
-    /// A keyring of this key alone.
+    /// Returns a keyring that contains only this key.
     pub fn into_keyring(self) -> Keyring {
         self.0
     }
@@ -180,10 +185,13 @@ impl fmt::Debug for EncryptKey {
 impl FromStr for EncryptKey {
     type Err = String;
 
-    /// Reads base64. What is wrong is not shown either: it may be almost a key.
+    /// Parses a base64-encoded key. The error never includes the input, because a mistyped key would reveal most of the
+    /// secret.
     fn from_str(text: &str) -> Result<Self, String> {
         let keyring = key_from_text(text.trim_start_matches('\u{feff}').trim()).and_then(|key| Keyring::new([key]));
-        keyring.map(Self).map_err(|_| "this is no key: write 16, 24 or 32 bytes in base64".to_owned())
+        keyring
+            .map(Self)
+            .map_err(|_| "invalid encryption key: expected 16, 24 or 32 bytes encoded as base64".to_owned())
     }
 }
 
@@ -194,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_people_write_them() {
+    fn parses_human_readable_durations() {
         let seconds =
             [("10s", 10), ("5m", 300), ("1h", 3600), ("2 s", 2), ("1h30m", 5400), ("1h 30min", 5400), ("1d", 86_400)];
         let more = [("10min", 600), ("30", 30), ("0", 0), (" 2 Days ", 172_800), ("0.5h", 1800), ("10S", 10)];
@@ -205,19 +213,19 @@ mod tests {
         assert_eq!(parse_duration("150ms"), Ok(Duration::from_millis(150)));
         for text in ["", "s", "-1s", ".5s", "1.s", "1.2.3s", "10 parsecs", "1s2", "0s2", "99999999999999999h", "1h-2m"]
         {
-            assert!(parse_duration(text).is_err(), "{text:?} was taken");
+            assert!(parse_duration(text).is_err(), "{text:?} should be rejected");
         }
     }
 
     #[test]
-    fn durations_are_written_as_people_read_them() {
+    fn formats_durations_in_largest_exact_unit() {
         for text in ["0ms", "150ms", "1500ms", "90s", "10m", "36h", "365d"] {
             assert_eq!(write_duration(parse_duration(text).expect(text)), text);
         }
     }
 
     #[test]
-    fn sizes_have_two_kinds_of_units() {
+    fn parses_binary_and_decimal_size_units() {
         let table =
             [("4096", 4096), ("0", 0), ("1KiB", 1024), ("512MiB", 512 << 20), ("2gib", 2 << 30), ("1 MB", 1_000_000)];
         let short = [("512M", 512_000_000), ("512Mi", 512 << 20), ("0.5GiB", 512 << 20), ("1.5k", 1500)];
@@ -225,42 +233,42 @@ mod tests {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
         for text in ["", "MiB", "-1", "1MiBs", "1Mi2", "99999999999TiB"] {
-            assert!(parse_size(text).is_err(), "{text:?} was taken");
+            assert!(parse_size(text).is_err(), "{text:?} should be rejected");
         }
     }
 
     #[test]
-    fn switches_are_read_as_people_write_them() {
+    fn parses_common_boolean_spellings() {
         for (texts, meant) in
             [(["true", "True", "yes", "ON", "1"], true), (["false", "FALSE", "no", "off", "0"], false)]
         {
             texts.iter().for_each(|text| assert_eq!(parse_bool(text), Ok(meant), "{text}"));
         }
         for text in ["", "2", "maybe"] {
-            assert!(parse_bool(text).is_err(), "{text:?} was taken");
+            assert!(parse_bool(text).is_err(), "{text:?} should be rejected");
         }
     }
 
     #[test]
-    fn addresses_come_back_as_they_were_written() {
+    fn addresses_round_trip() {
         for text in ["127.0.0.1:8401", "[::1]:8401", "node-0.mokv.svc:1", ":8401", "0.0.0.0:65535"] {
             assert_eq!(text.parse::<HostPort>().expect(text).to_string(), text);
         }
         for text in
             ["", "8401", "host", "host:", "host:0", "host:65536", "::1:8401", "[::1:8401", "a b:1", "http://h:1"]
         {
-            assert!(text.parse::<HostPort>().is_err(), "{text:?} was taken");
+            assert!(text.parse::<HostPort>().is_err(), "{text:?} should be rejected");
         }
     }
 
     #[test]
-    fn keys_are_base64_of_three_lengths() {
+    fn parses_base64_keys_of_valid_lengths() {
         let key = |text: &str| text.parse::<EncryptKey>().map(|key| key.into_keyring().primary().to_vec());
         assert_eq!(key("AAECAwQFBgcICQoLDA0ODw=="), Ok((0..16).collect()));
         assert_eq!(key("AAECAwQFBgcICQoLDA0ODxAREhMUFRYX\n"), Ok((0..24).collect()));
         assert_eq!(key("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="), Ok((0..32).collect()));
         for text in ["", "AAEC", "AAECAwQFBgcICQoLDA0ODw", "AAECAwQFBgcICQoLDA0ODx==", "AAECAwQFBgcICQoLDA0OD!=="] {
-            assert!(key(text).is_err(), "{text:?} was taken");
+            assert!(key(text).is_err(), "{text:?} should be rejected");
         }
         let complaint = "c2VjcmV0".parse::<EncryptKey>().expect_err("too short");
         assert!(!complaint.contains("c2Vj"), "{complaint}");
@@ -268,7 +276,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_is_too_strange(text in ".*") {
+        fn parsers_never_panic(text in ".*") {
             drop((parse_duration(&text), parse_size(&text), text.parse::<HostPort>()));
         }
 
