@@ -1,7 +1,7 @@
-//! Appends with a sync each, by batches of 1, 16 and 256 entries of about 300 bytes on the disk.
+//! Benchmarks synced log appends in batches of 1, 16 and 256 entries. Each entry takes about 300 bytes on disk.
 //!
-//! Only ratios of one run count: the disk is shared. A batch of 256 should carry at least 40 times the entries per second
-//! of a batch of 1.
+//! Other processes share the disk, so only compare results from the same run. Batches of 256 should reach at least 40
+//! times the throughput of single entries.
 
 #![allow(clippy::disallowed_methods, missing_docs)]
 
@@ -17,10 +17,11 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use tokio::runtime::Runtime;
 
-/// With the record's header and the position, this makes about 300 bytes.
+/// Payload size per log entry. With the record header and log position, an entry takes about 300 bytes on disk.
 const VALUE_BYTES: usize = 240;
 
-/// Entries are purged when there are this many, as snapshots would have it, so that the log does not grow without bounds.
+/// Number of entries after which the log is purged. This simulates snapshotting and keeps the log from growing without
+/// bound.
 const ENTRIES_MAX: u64 = 500_000;
 
 fn entry(index: u64) -> Entry {
@@ -39,7 +40,7 @@ async fn append(log: &mut Log, count: u64) {
 }
 
 fn appends(criterion: &mut Criterion) {
-    // Not the system's temporary directory, which may be in memory.
+    // Use Cargo's target directory, because the system temp directory may be a RAM disk.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("directory");
     let runtime = Runtime::new().expect("runtime");
     let tasks = Tasks::from_os().expect("seed");

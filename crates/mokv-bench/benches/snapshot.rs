@@ -1,10 +1,11 @@
-//! Snapshots of a million pairs: writing, loading, and what writers of the store feel of it.
+//! Benchmarks writing and loading a snapshot of one million keys, and the effect on concurrent write latency.
 //!
-//! Run `cargo bench -p mokv-bench --bench snapshot`. It needs 1.2 GB under `target`. Neighbours on the machine and on
-//! the disk move every figure; compare within a run: `disk` is the same bytes, written and synced by the same steps.
+//! Run with `cargo bench -p mokv-bench --bench snapshot`. It needs 1.2 GB of free space under `target`. Other load on
+//! the machine affects the results, so only compare figures from the same run. The `disk` case is the baseline. It
+//! writes and syncs the same number of bytes to a plain file.
 
-#![allow(missing_docs)] // Of what criterion's macros make.
-#![allow(clippy::disallowed_methods)] // A benchmark reads the clock and has threads and files of its own.
+#![allow(missing_docs)] // Criterion's macros generate undocumented items.
+#![allow(clippy::disallowed_methods)] // Benchmarks use the real clock, threads and files.
 #![allow(clippy::print_stderr)]
 
 use std::fs::File;
@@ -30,7 +31,8 @@ const VALUE_BYTES: usize = 256;
 const COMMANDS_PER_BATCH: usize = 64;
 const SYNC_BYTES: usize = 4 << 20;
 
-/// What the writer leaves between two batches: with it, 64 commands each make about 0.1 M a second.
+/// Delay between the background writer's batches. With 64 commands per batch, this gives about 100,000 writes per
+/// second.
 const PAUSE: Duration = Duration::from_micros(500);
 
 struct Bench {
@@ -41,7 +43,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A store with all keys, and an empty directory on the disk that holds the build.
+    /// Creates a fully populated store and an empty snapshot directory under Cargo's target directory.
     fn new() -> Self {
         let runtime = Runtime::new().expect("runtime");
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("directory");
@@ -66,7 +68,7 @@ impl Bench {
         drop(self.runtime.block_on(self.snapshots.load(info)).expect("load"));
     }
 
-    /// Runs `work` while a thread overwrites random keys; returns how long each batch took.
+    /// Runs `work` while a background thread overwrites random keys. Returns the latency of each write batch.
     fn while_writing(&self, work: impl FnOnce()) -> Vec<Duration> {
         let stop = AtomicBool::new(false);
         std::thread::scope(|threads| {
@@ -105,7 +107,7 @@ fn apply(store: &Store, commands: &[Command]) {
     store.apply(Position { term: 1, index }, ClusterTime::default(), commands).expect("known commands");
 }
 
-/// Writes and syncs so many bytes as a snapshot does.
+/// Writes `bytes` bytes to a plain file, syncing as often as the snapshot writer does. Serves as the disk baseline.
 fn write_to_disk(dir: &Path, bytes: u64) {
     let path = dir.join("disk");
     let block = vec![7; SYNC_BYTES];
@@ -145,7 +147,7 @@ fn snapshots(criterion: &mut Criterion) {
     for _ in 0..3 {
         report("no snapshot", bench.while_writing(|| std::thread::sleep(Duration::from_secs(2))));
         report("a snapshot being written", bench.while_writing(|| (0..3).for_each(|_| _ = bench.write())));
-        // The same demand for the disk, without the store and its encoding.
+        // As a baseline, generate the same disk load as the snapshots without reading or encoding the store.
         report("the disk being written", bench.while_writing(|| write_to_disk(bench.dir.path(), 3 * info.size)));
     }
 }

@@ -1,9 +1,10 @@
-//! The store at a million pairs, beside a persistent map that publishes a clone with every batch, doing the same.
+//! Benchmarks the store with one million keys, and compares it with a persistent map that is cloned after every batch.
 //!
-//! Run `cargo bench -p mokv-bench --bench store`. Neighbours on the machine move every figure; compare within a run.
+//! Run with `cargo bench -p mokv-bench --bench store`. Other load on the machine affects the results, so only compare
+//! figures from the same run.
 
-#![allow(missing_docs)] // Of what criterion's macros make.
-#![allow(clippy::disallowed_methods)] // A benchmark reads the clock and the resident set.
+#![allow(missing_docs)] // Criterion's macros generate undocumented items.
+#![allow(clippy::disallowed_methods)] // Benchmarks read the real clock and the process's memory usage.
 #![allow(clippy::print_stderr)]
 
 use std::cell::RefCell;
@@ -30,7 +31,8 @@ fn key(number: u64) -> Bytes {
     format!("key-{number:012}").into()
 }
 
-/// A batch as it comes from the log: decoded, its keys and values slices of one buffer.
+/// Generates a batch of set commands. The batch is encoded and decoded again, so that its keys and values share one
+/// buffer like a real log entry.
 fn batch(rng: &mut SmallRng, mut key_number: impl FnMut(&mut SmallRng) -> u64) -> Vec<Command> {
     let mut value = [0; VALUE_BYTES as usize];
     let set = |_| {
@@ -47,7 +49,7 @@ fn random_batch(rng: &mut SmallRng) -> Vec<Command> {
     batch(rng, |rng| rng.random_range(0..KEYS))
 }
 
-/// A store with its log, and the sets of a session.
+/// A store and the index of the last log entry applied to it.
 struct Log {
     store: Store,
     index: u64,
@@ -67,7 +69,7 @@ impl Log {
         );
     }
 
-    /// Sets every key once, in a given order.
+    /// Writes every key once, in the given order.
     fn fill(mut self, order: impl Iterator<Item = u64>) -> Self {
         let mut rng = SmallRng::seed_from_u64(1);
         let mut order = order.peekable();
@@ -79,23 +81,24 @@ impl Log {
     }
 }
 
-/// The resident set, in bytes.
+/// Returns the resident set size of this process, in bytes.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").expect("Linux");
     statm.split(' ').nth(1).expect("resident pages").parse::<u64>().expect("a number") * 4096
 }
 
-/// Fills a store and says what a pair takes beyond its key and value.
+/// Fills a new store and prints the memory overhead per key-value pair.
 fn filled(what: &str, order: impl Iterator<Item = u64>) -> Log {
     let (before, began) = (resident_bytes(), Instant::now());
     let log = Log::new().fill(order);
     let took = began.elapsed();
     let overhead = |bytes: u64| bytes / KEYS - KEY_BYTES - VALUE_BYTES;
-    // A store before this one may have left memory to be used again: then nothing can be said.
+    // Discard the RSS measurement if it is implausibly low. The allocator may have reused memory freed by an earlier
+    // store.
     let resident = resident_bytes().saturating_sub(before);
     let resident = (resident > log.store.stats().memory_bytes).then(|| overhead(resident));
     eprintln!(
-        "{what}: filled in {took:.2?} (values made meanwhile); beyond key and value {} B a pair counted, {resident:?} B \
+        "{what}: filled in {took:.2?} (including value generation); overhead per pair: {} B estimated, {resident:?} B \
          resident, {} B of it for the history",
         overhead(log.store.stats().memory_bytes),
         log.store.history().bytes / KEYS,
@@ -174,7 +177,7 @@ fn reads(c: &mut Criterion, store: &Store) {
     });
 }
 
-/// Reads everything for a snapshot and loads it, once.
+/// Measures the time to scan the whole store for a snapshot and to load the result. Runs only once.
 fn snapshot(store: &Store) {
     let checkpoint = store.checkpoint().expect("something applied");
     let began = Instant::now();
@@ -196,7 +199,7 @@ fn snapshot(store: &Store) {
     drop(loaded);
 }
 
-/// The design that this store was chosen over: a clone of a persistent map is the view.
+/// Benchmarks the rejected alternative design, in which readers get a clone of a persistent (immutable) map.
 fn persistent_map(c: &mut Criterion) {
     #[derive(Clone)]
     struct Value {

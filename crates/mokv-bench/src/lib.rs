@@ -1,2 +1,3 @@
-//! Benchmarks of the store, the log and the snapshots, in `benches`. Apart from what they measure, so that tests don't
-//! build what they measure with.
+//! Benchmarks for the store, the log and snapshots. See the `benches` directory.
+//!
+//! They live in a separate crate so that test builds do not have to compile the benchmarking dependencies.
