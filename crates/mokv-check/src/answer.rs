@@ -1,215 +1,215 @@
-//! What the store answers.
+//! The store's responses, as recorded in a history.
 
 use serde::{Deserialize, Serialize};
 
 use crate::op::is_zero;
 
-/// How a call ended.
+/// The outcome of a call, as observed by the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
-    /// It was answered.
+    /// The call succeeded.
     Ok {
-        /// By this.
+        /// The response returned by the store.
         answer: Answer,
     },
-    /// It had no effect and never will.
+    /// The call definitely failed and will never take effect.
     Failed {
-        /// Why, for people.
+        /// A human-readable description of the failure.
         reason: String,
     },
-    /// It may have had an effect, or may have one later.
+    /// The outcome is unknown. The call may already have taken effect, or may still do so later.
     Unknown {
-        /// Why, for people.
+        /// A human-readable description of the error, such as a timeout.
         reason: String,
     },
 }
 
-/// What a successful call was answered. Its kind is that of the [`Op`](crate::Op).
+/// The response to a successful call. The variant corresponds to the requested [`Op`](crate::Op).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Answer {
-    /// To a set that wrote.
+    /// Response to a set that was applied.
     Set {
         /// The revision of this write.
         revision: u64,
-        /// The revision at which the key came to be, since it was last absent.
+        /// The revision at which the key was most recently created.
         create_revision: u64,
-        /// How many times the key was written since then.
+        /// Number of writes to the key since it was created.
         version: u64,
-        /// What the key had, if that was asked for.
+        /// The previous key-value pair, if it was requested and the key existed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// To a delete that was done, whether it found something or not.
+    /// Response to a delete that was executed, whether or not the key existed.
     Delete {
-        /// Whether the key had a value.
+        /// Whether the key existed before the delete.
         existed: bool,
-        /// The revision of this write; where nothing was deleted, of the view that showed it.
+        /// The revision of the delete, or the store's current revision if nothing was deleted.
         revision: u64,
-        /// What the key had, if that was asked for.
+        /// The deleted key-value pair, if it was requested and the key existed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// To a set or a delete whose condition did not hold, and to a set that was to keep the value of an absent key.
+    /// Response to a set or delete whose condition failed. Also returned for a `keep_value` set on a missing key.
     Unmet {
-        /// The revision of the view that showed it.
+        /// The revision at which the condition was evaluated.
         revision: u64,
-        /// Of the key; 0: it is absent.
+        /// The revision of the key's last write, or 0 if the key does not exist.
         mod_revision: u64,
     },
-    /// To a delete of a range.
+    /// Response to a range delete.
     DeleteRange {
-        /// How many keys were deleted.
+        /// Number of keys deleted.
         deleted: u64,
-        /// The revision of this write; where nothing was deleted, of the view that showed it.
+        /// The revision of the delete, or the store's current revision if nothing was deleted.
         revision: u64,
     },
-    /// To an increment.
+    /// Response to an increment.
     Increment {
-        /// The sum.
+        /// The key's value after the increment.
         value: i64,
         /// The revision of this write.
         revision: u64,
-        /// The revision at which the key came to be, since it was last absent.
+        /// The revision at which the key was most recently created.
         create_revision: u64,
-        /// How many times the key was written since then.
+        /// Number of writes to the key since it was created.
         version: u64,
     },
-    /// To a get.
+    /// Response to a single-key read.
     Get {
-        /// The revision of the view.
+        /// The revision at which the key was read.
         revision: u64,
-        /// `None`: the key is absent.
+        /// The key-value pair, or `None` if the key does not exist.
         pair: Option<Pair>,
     },
-    /// To a list.
+    /// Response to a list request.
     List {
-        /// The revision of the view.
+        /// The revision at which the range was read.
         revision: u64,
-        /// In the order that was asked for.
+        /// The matching key-value pairs, in the requested order.
         pairs: Vec<Pair>,
     },
-    /// To a count.
+    /// Response to a count request.
     Count {
-        /// The revision of the view.
+        /// The revision at which the keys were counted.
         revision: u64,
-        /// How many keys there are.
+        /// Number of keys in the range.
         count: u64,
     },
-    /// To a transaction.
+    /// Response to a transaction.
     Txn {
-        /// The revision of this write; where nothing was changed, of the view.
+        /// The revision of the transaction, or the store's current revision if nothing was changed.
         revision: u64,
-        /// What was done.
+        /// The branch that was taken and the results of its operations.
         done: TxnDone,
     },
-    /// To the grant of a lease.
+    /// Response to a lease grant.
     GrantLease {
-        /// The lease.
+        /// ID of the granted lease.
         lease: u64,
-        /// The revision of the view in which it came to be.
+        /// The store's revision when the lease was granted.
         revision: u64,
     },
-    /// To the revocation of a lease that there was.
+    /// Response to a successful lease revocation.
     RevokeLease {
-        /// The revision of this write; where no key was deleted, of the view.
+        /// The revision at which the lease's keys were deleted, or the store's current revision if it had no keys.
         revision: u64,
-        /// How many keys were deleted.
+        /// Number of keys deleted with the lease.
         deleted: u64,
     },
-    /// To a keep-alive of a lease that there is.
+    /// Response to a successful lease keep-alive.
     KeepAlive {
-        /// It lives so long from now on.
+        /// The lease's TTL after the renewal, in milliseconds.
         ttl_ms: u64,
     },
-    /// To a question for a lease that there is.
+    /// Response to a successful lease lookup.
     GetLease {
-        /// As granted.
+        /// The TTL that the lease was granted with, in milliseconds.
         ttl_ms: u64,
-        /// How long it has still to live.
+        /// Time until the lease expires, in milliseconds.
         remaining_ms: u64,
-        /// The keys that end with it.
+        /// The keys attached to the lease.
         keys: Vec<String>,
     },
-    /// The lease that the call names does not exist; it changed nothing.
+    /// The call referred to a lease that does not exist, and had no effect.
     NoLease,
 }
 
-/// What was done in a transaction.
+/// The result of a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TxnDone {
-    /// Whether all compares held.
+    /// Whether all comparisons succeeded.
     pub succeeded: bool,
-    /// One for each operation of the list that was done.
+    /// One result for each operation in the executed branch.
     pub results: Vec<TxnResult>,
 }
 
-/// A key as a read shows it.
+/// A key-value pair and its metadata, as returned by a read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pair {
-    /// The key.
+    /// The key that was read.
     pub key: String,
-    /// Its value; empty if it was left out.
+    /// The key's value. Empty for keys-only reads.
     pub value: String,
-    /// The revision at which the key came to be, since it was last absent.
+    /// The revision at which the key was most recently created.
     pub create_revision: u64,
-    /// The revision of the last write.
+    /// The revision of the last write to the key.
     pub mod_revision: u64,
-    /// How many times the key was written since it came to be; 1 after the first.
+    /// Number of writes to the key since it was created, starting at 1.
     pub version: u64,
-    /// The lease that the key ends with; 0: none.
+    /// ID of the lease that the key is attached to, or 0 if there is none.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lease: u64,
 }
 
-/// What came of one operation of a transaction. Its kind is that of the [`TxnOp`](crate::TxnOp).
+/// The result of one operation in a transaction. The variant corresponds to the requested [`TxnOp`](crate::TxnOp).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "result", rename_all = "snake_case", deny_unknown_fields)]
 pub enum TxnResult {
-    /// Of a set.
+    /// The result of a set operation.
     Set {
-        /// The revision at which the key came to be, since it was last absent.
+        /// The revision at which the key was most recently created.
         create_revision: u64,
-        /// How many times the key was written since then.
+        /// Number of writes to the key since it was created.
         version: u64,
-        /// What the key had, if that was asked for.
+        /// The previous key-value pair, if it was requested and the key existed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// Of a delete.
+    /// The result of a delete operation.
     Delete {
-        /// Whether the key had a value.
+        /// Whether the key existed before the delete.
         existed: bool,
-        /// What the key had, if that was asked for.
+        /// The deleted key-value pair, if it was requested and the key existed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// Of a delete of a range.
+    /// The result of a range delete.
     DeleteRange {
-        /// How many keys were deleted.
+        /// Number of keys deleted.
         deleted: u64,
     },
-    /// Of a get.
+    /// The result of a single-key read.
     Get {
-        /// `None`: the key is absent.
+        /// The key-value pair, or `None` if the key does not exist.
         pair: Option<Pair>,
     },
-    /// Of a list.
+    /// The result of a list operation.
     List {
-        /// In the order that was asked for.
+        /// The matching key-value pairs, in the requested order.
         pairs: Vec<Pair>,
-        /// There are more.
+        /// Whether the range contains more keys than were returned.
         more: bool,
     },
-    /// Of a transaction within.
+    /// The result of a nested transaction.
     Txn(TxnDone),
 }
 
 impl Answer {
-    /// The revision of the write or of the view; `None`: it says none.
+    /// Returns the revision that the call wrote or read, or `None` if the response does not include one.
     pub fn revision(&self) -> Option<u64> {
         match self {
             Self::Set { revision, .. }

@@ -1,7 +1,7 @@
-//! A history as the checkers look at it: each call with its return, each answer with what it says was changed, each
-//! token with who writes it, each watch with what it was told.
+//! Indexes a recorded history for the checkers.
 //!
-//! What is refused here is no history at all: that is the recorder's mistake, not the store's.
+//! This module pairs each call with its response, maps each unique value to the call that wrote it, and groups watch
+//! responses by watch. An error here indicates a bug in the recorder, not in the store.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,102 +11,102 @@ use crate::history::{Change, Event, History};
 use crate::op::{Delete, Op, Range, Set, Txn, TxnOp};
 use crate::watch::{Seen, Watch};
 
-/// What a write transaction does to its keys: the new value, or `None` where it deletes.
+/// The changes made by one write. Maps each key to its new value, or to `None` if the key was deleted.
 pub(crate) type Changes<'a> = BTreeMap<&'a str, Option<Cow<'a, str>>>;
 
-/// Why a history can't be judged: the recording contradicts itself.
+/// Error returned when a recorded history is internally inconsistent and cannot be checked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// Two calls have one id.
+    /// Two calls have the same ID.
     #[error("two calls have the id {call}")]
     DuplicateCall {
-        /// The id.
+        /// The duplicated call ID.
         call: u64,
     },
-    /// Something speaks of a call that is not in the history.
-    #[error("there is no call {call}, but a return or a commit of it")]
+    /// An event refers to a call that is not in the history.
+    #[error("an event refers to call {call}, which is not in the history")]
     NoSuchCall {
-        /// The id.
+        /// ID of the missing call.
         call: u64,
     },
-    /// A call returned twice.
+    /// A call has more than one return event.
     #[error("call {call} returned twice")]
     ReturnedTwice {
-        /// The call.
+        /// ID of the call that returned twice.
         call: u64,
     },
-    /// A call returned before it was made.
+    /// A call's return time is earlier than its start time.
     #[error("call {call} returned before it was made")]
     ReturnedEarly {
-        /// The call.
+        /// ID of the call with inconsistent timestamps.
         call: u64,
     },
-    /// An answer is none to what was asked.
-    #[error("the answer to call {call} is not of the kind that was asked for")]
+    /// A response does not match the requested operation.
+    #[error("the response to call {call} does not match the requested operation")]
     WrongKind {
-        /// The call.
+        /// ID of the call with the mismatched response.
         call: u64,
     },
-    /// A token is written in two places.
+    /// The same value is written twice. Values must be unique, so that each one identifies its write.
     #[error("the value {value:?} is written twice, by calls {first} and {second}: values have to be unique")]
     ReusedValue {
-        /// The token.
+        /// The duplicated value.
         value: String,
-        /// A call that writes it.
+        /// ID of the first call that writes the value.
         first: u64,
-        /// Another, or the same.
+        /// ID of the second call that writes the value. Equal to `first` if one transaction writes it twice.
         second: u64,
     },
-    /// A list of operations of a transaction writes a key twice.
+    /// One branch of a transaction writes the same key twice.
     #[error("the transaction of call {call} writes {key:?} twice")]
     WrittenTwice {
-        /// The call.
+        /// ID of the call that contains the transaction.
         call: u64,
-        /// The key.
+        /// The key that is written twice.
         key: String,
     },
-    /// A commit names a key twice.
+    /// A commit event lists the same key twice.
     #[error("the commit of revision {revision} on node {node} changes {key:?} twice")]
     ChangedTwice {
-        /// The node.
+        /// ID of the node that reported the commit.
         node: u64,
-        /// The revision.
+        /// The revision of the commit.
         revision: u64,
-        /// The key.
+        /// The key that is listed twice.
         key: String,
     },
 }
 
-/// One call, from its beginning to its end.
+/// A recorded call, together with its timing and outcome.
 pub(crate) struct Call<'a> {
     pub(crate) id: u64,
     pub(crate) at: u64,
     pub(crate) op: &'a Op,
-    /// When it returned, whatever it returned; `None` if it never did.
+    /// The time at which the call returned, or `None` if it never did.
     pub(crate) returned: Option<u64>,
     pub(crate) fate: Fate<'a>,
 }
 
-/// How a call ended.
+/// The outcome of a recorded call.
 pub(crate) enum Fate<'a> {
     Answered(Answered<'a>),
     Failed,
-    /// Or it has not ended.
+    /// The call returned with an unknown outcome, or never returned.
     Unknown,
 }
 
-/// What an answer says.
+/// A successful response and the changes that it implies.
 pub(crate) struct Answered<'a> {
     pub(crate) answer: &'a Answer,
-    /// Of the write, or of the view if nothing was changed; `None`: it says none.
+    /// The revision that the call wrote or read, or `None` if the response does not include one.
     pub(crate) revision: Option<u64>,
-    /// Whether something was changed. Otherwise it was a view.
+    /// Whether the call changed any key. If not, the call is checked as a read.
     pub(crate) wrote: bool,
-    /// What was changed; `None`: that follows from what there was.
+    /// The changes made by the call, or `None` if they cannot be derived from the request and response alone.
     pub(crate) changes: Option<Changes<'a>>,
 }
 
-/// One watch, and what it was told, in that order.
+/// A recorded watch and the responses it received, in order.
 pub(crate) struct Watching<'a> {
     pub(crate) id: u64,
     pub(crate) at: u64,
@@ -114,16 +114,17 @@ pub(crate) struct Watching<'a> {
     pub(crate) seen: Vec<(u64, &'a Seen)>,
 }
 
-/// Where a token is written.
+/// The call that writes a unique value, and the key that the value is written to.
 pub(crate) struct Token<'a> {
-    /// The place of the call in [`Calls::list`].
+    /// Index of the writing call in [`Calls::list`].
     pub(crate) call: usize,
     pub(crate) key: &'a str,
-    /// Whether it is written by the `then` or the `otherwise` of a transaction; `None` for a set.
+    /// The transaction branch that writes the value: `true` for `then`, `false` for `otherwise`. `None` for a plain
+    /// set.
     pub(crate) branch: Option<bool>,
 }
 
-/// All calls of a history.
+/// An index of all calls and watches in a history.
 pub(crate) struct Calls<'a> {
     pub(crate) list: Vec<Call<'a>>,
     pub(crate) watches: Vec<Watching<'a>>,
@@ -133,15 +134,16 @@ pub(crate) struct Calls<'a> {
     pub(crate) special: Special<'a>,
 }
 
-/// How fast the clocks of the nodes run, of 100.
+/// The speeds of the fastest and slowest node clocks, as percentages of real time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clocks {
     fastest: u64,
     slowest: u64,
 }
 
-/// Keys that are written not only by sets and deletes of themselves, or that time may delete: without commits, nothing is
-/// known of them.
+/// Keys that can expire, or that are modified by anything other than plain sets and deletes.
+///
+/// Responses do not reveal every change to these keys, so they can only be checked if the history has commit events.
 #[derive(Clone, Default)]
 pub(crate) struct Special<'a> {
     keys: BTreeSet<&'a str>,
@@ -149,19 +151,19 @@ pub(crate) struct Special<'a> {
 }
 
 impl Clocks {
-    /// At least so much time passes while any node's clock counts so much, in microseconds.
+    /// Returns the minimum real time, in microseconds, that passes while a node's clock advances by `milliseconds`.
     pub(crate) fn least(self, milliseconds: u64) -> u64 {
         milliseconds.saturating_mul(1000 * 100) / self.fastest
     }
 
-    /// At most so much, likewise.
+    /// Returns the maximum real time, in microseconds, that passes while a node's clock advances by `milliseconds`.
     pub(crate) fn most(self, milliseconds: u64) -> u64 {
         milliseconds.saturating_mul(1000 * 100).div_ceil(self.slowest)
     }
 }
 
 impl<'a> Calls<'a> {
-    /// Brings together what belongs together.
+    /// Builds the index by matching each call and watch in `history` with its responses.
     pub(crate) fn of(history: &'a History) -> Result<Self, Malformed> {
         let mut calls = Self {
             list: Vec::new(),
@@ -217,17 +219,17 @@ impl<'a> Calls<'a> {
         Ok(calls)
     }
 
-    /// The place of a call in [`Calls::list`].
+    /// Returns the index in [`Calls::list`] of the call with the given ID.
     pub(crate) fn place(&self, id: u64) -> Result<usize, Malformed> {
         self.places.get(&id).copied().ok_or(Malformed::NoSuchCall { call: id })
     }
 
-    /// Who writes this value.
+    /// Looks up the write that produces `value`.
     pub(crate) fn token(&self, value: &str) -> Option<&Token<'a>> {
         self.tokens.get(value)
     }
 
-    /// Whether a key may be written otherwise than by sets and deletes of itself, or deleted by time.
+    /// Returns `true` if `key` can expire, or can be modified by anything other than a plain set or delete.
     pub(crate) fn is_special(&self, key: &str) -> bool {
         self.special.has(key)
     }
@@ -277,7 +279,7 @@ impl<'a> Calls<'a> {
     }
 }
 
-/// What the operations of a list write, of which none may be written twice.
+/// The keys and ranges written by one transaction branch, used to detect duplicate writes.
 #[derive(Default)]
 struct Written<'a> {
     keys: BTreeSet<&'a str>,
@@ -285,7 +287,7 @@ struct Written<'a> {
 }
 
 impl<'a> Written<'a> {
-    /// An error is a key that is written twice.
+    /// Adds the writes in `ops`. If a key is written twice, returns that key as the error.
     fn add(&mut self, ops: &'a [TxnOp]) -> Result<(), String> {
         for op in ops {
             match op {
@@ -313,7 +315,7 @@ impl<'a> Written<'a> {
 }
 
 impl<'a> Special<'a> {
-    /// Whether this key is one.
+    /// Returns `true` if `key` is in this set, either directly or through a range.
     pub(crate) fn has(&self, key: &str) -> bool {
         self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key))
     }
@@ -354,7 +356,7 @@ impl<'a> Special<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// What it was answered, if it was.
+    /// Returns the call's response, or `None` if the call did not succeed.
     pub(crate) fn answered(&self) -> Option<&Answered<'a>> {
         match &self.fate {
             Fate::Answered(answered) => Some(answered),
@@ -362,12 +364,12 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Whether nobody knows if it had an effect.
+    /// Returns `true` if it is unknown whether the call took effect.
     pub(crate) fn is_unknown(&self) -> bool {
         matches!(self.fate, Fate::Unknown)
     }
 
-    /// Whether it can take a revision.
+    /// Returns `true` if the call can modify keys and thus create a revision.
     pub(crate) fn may_write(&self) -> bool {
         match self.op {
             Op::Set(_) | Op::Delete(_) | Op::DeleteRange { .. } | Op::Increment { .. } | Op::RevokeLease { .. } => true,
@@ -381,7 +383,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The keys that it may put, and those that it may delete, by name.
+    /// Returns the keys that the call may put and the keys that it may delete. Range deletes and lease revocations are
+    /// not included.
     pub(crate) fn may_change(&self) -> (Vec<&'a str>, Vec<&'a str>) {
         let (mut puts, mut deletes) = (Vec::new(), Vec::new());
         match self.op {
@@ -399,7 +402,7 @@ impl<'a> Call<'a> {
         (puts, deletes)
     }
 
-    /// Whether it may change this key. A revocation may change any.
+    /// Returns `true` if the call may modify `key`. A lease revocation is assumed to affect any key.
     pub(crate) fn may_touch(&self, key: &str) -> bool {
         let (puts, deletes) = self.may_change();
         let mut is_in_range = false;
@@ -414,7 +417,7 @@ impl<'a> Call<'a> {
         is_in_range || puts.contains(&key) || deletes.contains(&key)
     }
 
-    /// What it sets, in all its lists.
+    /// Returns all set operations in the call, including those in both branches of a transaction.
     pub(crate) fn sets(&self) -> Vec<&'a Set> {
         let mut sets = Vec::new();
         match self.op {
@@ -429,8 +432,8 @@ impl<'a> Call<'a> {
         sets
     }
 
-    /// How often it writes a key that time will delete, at most.
-    pub(crate) fn mortal_writes(&self) -> usize {
+    /// Returns the maximum number of keys that the call writes with a TTL or a lease.
+    pub(crate) fn expiring_writes(&self) -> usize {
         match self.op {
             Op::Increment { ttl_ms, .. } => usize::from(*ttl_ms > 0),
             _ => self.sets().into_iter().filter(|set| set.ttl_ms > 0 || set.lease > 0).count(),
@@ -457,7 +460,7 @@ impl<'a> Call<'a> {
 }
 
 impl Txn {
-    /// All its operations, of both lists and of those within.
+    /// Calls `visit` for every operation in both branches, including those of nested transactions.
     pub(crate) fn each<'a>(&'a self, visit: &mut impl FnMut(&'a TxnOp)) {
         for op in self.then.iter().chain(&self.otherwise) {
             visit(op);
@@ -476,7 +479,7 @@ fn may_write(op: &TxnOp) -> bool {
     }
 }
 
-/// What a commit says was changed.
+/// Converts a commit event's changes to a map. Fails if a key appears twice.
 pub(crate) fn changes_of(node: u64, revision: u64, list: &[Change]) -> Result<Changes<'_>, Malformed> {
     let mut changes = Changes::new();
     for change in list {
@@ -491,7 +494,7 @@ pub(crate) fn changes_of(node: u64, revision: u64, list: &[Change]) -> Result<Ch
     Ok(changes)
 }
 
-/// What an answer says; `None` if it is no answer to this operation.
+/// Derives a call's changes from its response. Returns `None` if the response does not match the operation.
 fn said<'a>(op: &'a Op, answer: &'a Answer) -> Option<Answered<'a>> {
     let mut said = Said::default();
     match (op, answer) {
@@ -524,7 +527,7 @@ fn said<'a>(op: &'a Op, answer: &'a Answer) -> Option<Answered<'a>> {
     Some(Answered { answer, revision: answer.revision(), wrote: said.wrote, changes })
 }
 
-/// What an answer says was changed.
+/// Accumulates the changes that a response implies.
 struct Said<'a> {
     wrote: bool,
     is_exact: bool,
@@ -553,7 +556,7 @@ impl<'a> Said<'a> {
         }
     }
 
-    /// So many keys were deleted, and it is not said which.
+    /// Records a deletion for which the response reports only the number of keys, not their names.
     fn some(&mut self, deleted: u64) {
         if deleted > 0 {
             (self.wrote, self.is_exact) = (true, false);

@@ -1,22 +1,21 @@
-//! What is recorded of a run: the calls of its clients, what came back, and what the nodes applied.
+//! The recorded history of a test run: client calls, their responses, and the writes that nodes applied.
 //!
-//! It owns the format, in memory and as JSON lines, one [`Event`] a line. Whether a history makes sense is for the
-//! checkers to say.
+//! This module defines the in-memory types and the JSON Lines format, with one [`Event`] per line. Validation is left
+//! to the checkers.
 //!
-//! # How to record
+//! # Recording a history
 //!
-//! - Every call is recorded *before* it is sent and every return *after* it arrived, on one clock. Recorded calls then
-//!   last longer than the real ones, which can only hide a violation, never invent one. The order of the events in the
-//!   history means nothing, their times do.
-//! - Every client there is has to be recorded: the checkers take the calls for all that ever wrote to the store, and
-//!   the store for empty at the beginning.
-//! - A call that is repeated until it is answered is one call, if a session makes the repeats take effect once.
-//!   Without a session a repeat is a call of its own, and the one before it ended with [`Outcome::Unknown`].
-//! - A call that has not returned when the recording ends stays without a [`Event::Return`]: it counts as unknown.
-//!   Leaving it out would make correct histories illegal.
-//! - [`Event::Commit`]s are optional, but a history that has one claims to have them all: each write transaction that
-//!   any node applied before the last return. Only with them is it judged when keys and leases end, what watchers see, and
-//!   what keys have that more than plain sets and deletes may write.
+//! - Record each call *before* sending it and each return *after* receiving it, using a single clock. The recorded
+//!   interval then contains the real one, which may hide a violation but never causes a false alarm. The checkers use
+//!   the timestamps, not the order of the events.
+//! - Record every client. The checkers assume that the store starts empty and that the history contains all writes.
+//! - Record retries as one call if a session deduplicates them. Without a session, record each retry as a new call and
+//!   end the previous attempt with [`Outcome::Unknown`].
+//! - Keep calls that are still pending when the recording ends, and omit only their [`Event::Return`]. Their outcome is
+//!   treated as unknown. Dropping them could make a correct history fail the check.
+//! - [`Event::Commit`] events are optional. If there are any, they must cover every write that any node applied before
+//!   the last return. They are required to check expiry, watch events, and keys modified by anything other than plain
+//!   sets and deletes.
 
 use std::io::{self, BufRead, Write};
 
@@ -26,148 +25,152 @@ use crate::answer::Outcome;
 use crate::op::Op;
 use crate::watch::{Seen, Watch};
 
-/// Something that happened.
+/// One event in a recorded history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Event {
-    /// A client is about to call.
+    /// A client is about to send a request.
     Call {
-        /// Unique in the history.
+        /// The call ID, unique within the history.
         id: u64,
-        /// Who calls.
+        /// ID of the client making the call.
         client: u64,
-        /// Microseconds since the run began.
+        /// Start time of the call, in microseconds since the run began.
         at: u64,
-        /// What is asked.
+        /// The requested operation.
         op: Op,
     },
-    /// The call has ended, at most once.
+    /// A call has returned. Each call has at most one return event.
     Return {
-        /// The call's.
+        /// ID of the call that returned.
         id: u64,
-        /// Microseconds since the run began.
+        /// Return time of the call, in microseconds since the run began.
         at: u64,
-        /// How it ended.
+        /// The outcome observed by the client.
         result: Outcome,
     },
-    /// One write transaction as a node applied it: a tap at apply, or a watch from revision 1 on. A node may report a
-    /// revision again, for instance when it replays its log.
+    /// A node applied a write. Recorded by a hook in the state machine, or by a watch that starts at revision 1.
+    ///
+    /// A node may report the same revision more than once, for example when it replays its log.
     Commit {
-        /// Who applied it.
+        /// ID of the node that applied the write.
         node: u64,
-        /// The revision that it took.
+        /// The revision created by the write.
         revision: u64,
-        /// What it changed, each key once. Their order means nothing.
+        /// The changes made by the write, in any order. Each key appears at most once.
         changes: Vec<Change>,
-        /// The call whose write this is, where the tap knows, for instance from a session's request id.
+        /// ID of the call that caused the write, if the recorder can determine it (for example from the request ID).
         #[serde(default, skip_serializing_if = "Option::is_none")]
         call: Option<u64>,
     },
-    /// What time brought about, as a node applied it: keys whose ttl is over are gone, and leases with their keys. Where
-    /// keys are gone it takes a revision, and is one of the write transactions that commits claim to have all of.
+    /// A node removed expired keys or leases.
+    ///
+    /// If any key was deleted, the expiry creates a revision. A history that has commit events must include all such
+    /// expiries.
     Expiry {
-        /// Who applied it.
+        /// ID of the node that applied the expiry.
         node: u64,
-        /// When that was known: not before it was applied.
+        /// The time at which the expiry was observed. Must not be earlier than the time it was applied.
         at: u64,
-        /// The revision that it took; without keys, of the view.
+        /// The revision created by the expiry, or the store's current revision if no key was deleted.
         revision: u64,
-        /// The keys that are gone.
+        /// The keys that were deleted.
         keys: Vec<String>,
-        /// The leases that ended.
+        /// IDs of the leases that expired.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         leases: Vec<u64>,
     },
-    /// A client is about to watch.
+    /// A client is about to open a watch.
     Watch {
-        /// Unique in the history, also among calls.
+        /// The watch ID. Must be unique among all watches and calls in the history.
         id: u64,
-        /// Who watches.
+        /// ID of the client opening the watch.
         client: u64,
-        /// Microseconds since the run began.
+        /// Start time of the watch, in microseconds since the run began.
         at: u64,
-        /// What is asked for.
+        /// The parameters of the watch request.
         watch: Watch,
     },
-    /// A watcher is told something. What one watcher is told stands in its order, unlike all else.
+    /// A watcher received a response. Unlike other events, the responses to one watch must be recorded in order.
     Seen {
-        /// The watch's.
+        /// ID of the watch that received the response.
         id: u64,
-        /// Microseconds since the run began.
+        /// Arrival time of the response, in microseconds since the run began.
         at: u64,
-        /// What it is told.
+        /// The response that the watcher received.
         seen: Seen,
     },
-    /// A watch has ended. Who begins another one where it ended has recorded two.
+    /// A watch has ended. If the client resumes it, the resumed watch is recorded under a new ID.
     Unwatch {
-        /// The watch's.
+        /// ID of the watch that ended.
         id: u64,
-        /// Microseconds since the run began.
+        /// End time of the watch, in microseconds since the run began.
         at: u64,
-        /// Why, for people.
+        /// A human-readable description of why the watch ended.
         reason: String,
     },
-    /// How fast the clocks of the nodes run: 100, as if this is not said, is as fast as the recorder's.
+    /// Declares the speed of the node clocks relative to the recorder's clock. Without this event, all clocks are
+    /// assumed to run at 100%.
     Clocks {
-        /// The fastest one's speed.
+        /// Speed of the fastest node clock, as a percentage of the recorder's clock speed.
         fastest_percent: u64,
-        /// The slowest one's.
+        /// Speed of the slowest node clock, as a percentage of the recorder's clock speed.
         slowest_percent: u64,
     },
 }
 
-/// What a write transaction did to one key.
+/// A change that a write made to one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Change {
-    /// The key has this value now.
+    /// The key was set to a new value.
     Put {
-        /// The key.
+        /// The key that was written.
         key: String,
-        /// Its value.
+        /// The key's new value.
         value: String,
     },
-    /// The key had a value, and has none now.
+    /// An existing key was deleted.
     Delete {
-        /// The key.
+        /// The key that was deleted.
         key: String,
     },
 }
 
-/// Everything that was recorded of a run.
+/// All events recorded during a test run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// In any order.
+    /// The recorded events. They do not need to be sorted by time.
     pub events: Vec<Event>,
 }
 
-/// Why there is no history in what was read.
+/// Error returned when a history cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The input can't be opened, or not be read any further.
-    #[error("can't read on after {line} lines: {source}")]
+    /// The input could not be opened or read.
+    #[error("can't read the history (failed after {line} lines): {source}")]
     Io {
-        /// How many lines were read.
+        /// Number of lines read before the error.
         line: usize,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A line is no event.
-    #[error("line {line} is no event: {source}")]
+    /// A line could not be parsed as an event.
+    #[error("line {line} is not a valid event: {source}")]
     NoEvent {
-        /// Which, counted from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// Why.
+        /// The underlying JSON error.
         source: serde_json::Error,
     },
 }
 
 impl History {
-    /// Reads JSON lines. Empty lines are passed over.
+    /// Reads a history in JSON Lines format, skipping empty lines.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] names the first line that is no event.
+    /// Returns [`ReadError`] if reading fails or a line is not a valid event.
     pub fn read(input: impl BufRead) -> Result<Self, ReadError> {
         let mut events = Vec::new();
         for (number, text) in input.lines().enumerate() {
@@ -181,11 +184,11 @@ impl History {
         Ok(Self { events })
     }
 
-    /// Writes JSON lines.
+    /// Writes the history in JSON Lines format.
     ///
     /// # Errors
     ///
-    /// What the output says.
+    /// Returns any I/O error from `output`.
     pub fn write(&self, mut output: impl Write) -> io::Result<()> {
         for event in &self.events {
             serde_json::to_writer(&mut output, event)?;
@@ -205,7 +208,8 @@ impl From<Vec<Event>> for History {
 mod tests {
     use super::*;
 
-    /// What others rely on, byte by byte: recorders and judges need not be of one build.
+    /// A sample of the exact file format. The format must stay stable, because the recorder and the checker may come
+    /// from different builds.
     const LINES: &str = r#"{"event":"call","id":1,"client":2,"at":3,"op":{"op":"set","key":"k","value":"v1"}}
 {"event":"call","id":4,"client":3,"at":4,"op":{"op":"list","range":{},"read":{"consistency":"local","min_revision":7}}}
 {"event":"call","id":5,"client":4,"at":4,"op":{"op":"txn","compare":[{"key":"k","is":"equal","target":{"version":0}},{"key":"k","range_end":"l","is":"greater","target":{"mod_revision":3}}],"then":[{"op":"delete","key":"k"}],"otherwise":[{"op":"get","key":"k"}]}}
@@ -225,7 +229,7 @@ mod tests {
 "#;
 
     #[test]
-    fn json_lines_are_read_and_written_alike() {
+    fn json_lines_round_trip() {
         let history = History::read(LINES.as_bytes()).expect("a history");
         assert_eq!(history.events.len(), 16);
         let mut written = Vec::new();
@@ -234,15 +238,15 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_line_is_named_by_its_number() {
+    fn parse_error_reports_line_number() {
         let broken = format!("{}\n\n{{\"event\":\"commit\",\"node\":1}}\n", LINES.trim_end());
         let error = History::read(broken.as_bytes()).expect_err("no event");
         assert!(matches!(error, ReadError::NoEvent { line: 18, .. }), "{error}");
-        assert!(error.to_string().starts_with("line 18 is no event: missing field `revision`"), "{error}");
+        assert!(error.to_string().starts_with("line 18 is not a valid event: missing field `revision`"), "{error}");
     }
 
     #[test]
-    fn a_misspelt_field_is_not_taken_for_an_absent_one() {
+    fn unknown_field_is_rejected() {
         let line = r#"{"event":"commit","node":1,"revision":1,"changes":[],"caller":1}"#;
         assert!(matches!(History::read(line.as_bytes()), Err(ReadError::NoEvent { line: 1, .. })));
     }

@@ -1,7 +1,7 @@
-//! Histories of a mökv store, and the checkers that judge them.
+//! Consistency checkers for recorded histories of a mökv store.
 //!
-//! A [`History`] is what clients saw, and optionally what nodes applied. It knows nothing of the server, so that what
-//! judges the server shares no mistake with it.
+//! A [`History`] contains the calls and responses that clients observed, and optionally the writes that nodes applied.
+//! This crate shares no code with the server, so a server bug cannot be masked by the same bug in the checker.
 
 mod answer;
 mod calls;

@@ -1,6 +1,6 @@
-//! `mokv-check check FILE`: judges a recorded history.
+//! The `mokv-check check FILE` command, which checks a recorded history for consistency.
 //!
-//! It says on standard output what was looked at and, of an illegal history, what is wrong and the events that show it.
+//! It prints a summary to standard output. If it finds a violation, it also prints the events involved.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -13,15 +13,15 @@ use mokv_check::{
     Event, History, Limits, ReadError, RevisionReport, Ruling, ValueReport, ValueViolation, Verdict, Violation, check,
 };
 
-/// The codes never change their meaning.
+/// Help text that lists the exit codes. The codes are a stable interface and must not change.
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  legal
-  1  illegal
-  2  there is no history to judge: it can't be read, or contradicts itself
-  3  undecided: no violation was found, but the search was given up";
+  0  legal: no violation was found
+  1  illegal: the history contains a violation
+  2  the history is unreadable or malformed
+  3  undecided: no violation was found, but the search reached --steps-max";
 
-/// Judges histories of a mökv store
+/// Check recorded histories of a mökv store for consistency violations
 #[derive(Debug, Parser)]
 #[command(name = "mokv-check", version, after_help = EXIT_CODES)]
 struct Cli {
@@ -34,13 +34,13 @@ enum Command {
     Check(CheckArgs),
 }
 
-/// Judge a history, by revisions and by values
+/// Check a history with both the revision checker and the value checker
 #[derive(Debug, Parser)]
 struct CheckArgs {
-    /// JSON lines, an event each; - is standard input
+    /// History file with one JSON event per line, or - to read from standard input
     file: PathBuf,
 
-    /// Look at so many states for one key before giving up on it
+    /// Maximum number of search states to explore per key before giving up
     #[arg(long, value_name = "N", default_value_t = Limits::default().steps_max)]
     steps_max: u64,
 }
@@ -50,13 +50,13 @@ fn main() -> ExitCode {
     let history = match read(&args.file) {
         Ok(history) => history,
         Err(error) => {
-            // Without standard error there is nobody left to tell.
+            // Ignore errors from writing to stderr, because there is nowhere else to report them.
             drop(writeln!(io::stderr(), "error: {}: {error}", args.file.display()));
             return ExitCode::from(2);
         }
     };
     let verdict = check(&history, Limits { steps_max: args.steps_max });
-    // Who no longer reads still gets the exit code.
+    // Ignore write errors such as a closed pipe, so that the exit code still reflects the verdict.
     drop(report(&mut io::stdout().lock(), &history, &verdict));
     ExitCode::from(match verdict.ruling() {
         Ruling::Legal => 0,
@@ -70,7 +70,7 @@ fn read(file: &Path) -> Result<History, ReadError> {
     if file == Path::new("-") {
         return History::read(io::stdin().lock());
     }
-    // Before the first line.
+    // Report a failure to open the file as an I/O error at line 0.
     let input = File::open(file).map_err(|source| ReadError::Io { line: 0, source })?;
     History::read(BufReader::new(input))
 }
@@ -92,7 +92,7 @@ fn report(out: &mut impl Write, history: &History, verdict: &Verdict) -> io::Res
     }
     match &verdict.values {
         Ok(report) => writeln!(out, "by values: {}", of_values(report))?,
-        // Said already.
+        // Both checkers report a malformed history, so print the error only once.
         Err(ValueViolation::Malformed(_)) if matches!(verdict.revisions, Err(Violation::Malformed(_))) => {}
         Err(violation) => {
             writeln!(out, "by values: {violation}")?;
@@ -117,7 +117,7 @@ fn of_values(report: &ValueReport) -> String {
     if gave_up.is_empty() { legal } else { format!("{legal}; gave up on {gave_up:?}") }
 }
 
-/// Prints the events that a violation speaks of.
+/// Prints the events for the calls and revisions involved in a violation.
 fn show(out: &mut impl Write, history: &History, calls: &[u64], revisions: &[u64]) -> io::Result<()> {
     let calls: BTreeSet<&u64> = calls.iter().collect();
     let spoken_of = |event: &&Event| match event {
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_has_no_contradictions() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

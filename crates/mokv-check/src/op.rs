@@ -1,245 +1,249 @@
-//! What clients ask of the store.
+//! Client requests, as recorded in a history.
 
 use serde::{Deserialize, Serialize};
 
-/// What a client asks of the store.
+/// An operation that a client requests from the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Op {
-    /// Sets a key.
+    /// Sets a key to a value.
     Set(Set),
-    /// Deletes a key. Deleting a missing key succeeds and takes no revision.
+    /// Deletes a key. Deleting a missing key succeeds but does not create a revision.
     Delete(Delete),
-    /// Deletes every key of a range, at one revision. Deleting nothing takes none.
+    /// Atomically deletes all keys in a range. No revision is created if the range has no keys.
     DeleteRange {
-        /// The keys.
+        /// The range of keys to delete.
         range: Range,
     },
-    /// Adds to the number that a key has, as decimal text; none counts as 0.
+    /// Adds `delta` to a key's value, which is stored as a decimal string. A missing key counts as 0.
     Increment {
-        /// The key.
+        /// The key to increment.
         key: String,
-        /// What is added.
+        /// The amount to add. May be negative.
         delta: i64,
-        /// If the key comes to be: it lives so long. 0: it stays.
+        /// TTL in milliseconds, applied only if the increment creates the key. 0 means no expiry.
         #[serde(default, skip_serializing_if = "is_zero")]
         ttl_ms: u64,
     },
-    /// Reads a key.
+    /// Reads a single key.
     Get {
-        /// The key.
+        /// The key to read.
         key: String,
-        /// How fresh the answer has to be.
+        /// The consistency requirements for the read.
         read: Read,
     },
-    /// Reads pairs, in the order of the keys' bytes.
+    /// Lists the key-value pairs in a range, sorted by key.
     List(List),
-    /// Counts the keys of a range.
+    /// Counts the keys in a range.
     Count {
-        /// The keys.
+        /// The range of keys to count.
         range: Range,
-        /// How fresh the answer has to be.
+        /// The consistency requirements for the read.
         read: Read,
     },
-    /// Compares, then does one of two lists of operations, all at one revision.
+    /// Evaluates comparisons, then atomically executes one of two branches.
     Txn(Txn),
-    /// Makes a lease. It takes no revision, nor do the other calls on leases, but for a revocation that deletes keys.
+    /// Grants a lease. Lease operations do not create a revision, unless a revocation deletes keys.
     GrantLease {
-        /// How long it lives when it is not kept alive.
+        /// The lease's time to live, in milliseconds.
         ttl_ms: u64,
-        /// Its id; 0: the store chooses.
+        /// The requested lease ID, or 0 to let the store choose one.
         lease: u64,
     },
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     RevokeLease {
-        /// Its id.
+        /// ID of the lease to revoke.
         lease: u64,
     },
     /// Renews a lease.
     KeepAlive {
-        /// Its id.
+        /// ID of the lease to renew.
         lease: u64,
     },
-    /// Asks for a lease.
+    /// Looks up a lease's TTL and attached keys.
     GetLease {
-        /// Its id.
+        /// ID of the lease to look up.
         lease: u64,
     },
 }
 
-/// Sets a key.
+/// A request to set a key to a value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Set {
-    /// The key.
+    /// The key to write.
     pub key: String,
-    /// A token that is written only here, in the whole history. Of no meaning with `keep_value`.
+    /// The value to write. It must be unique within the history, so that it identifies this write. Ignored if
+    /// `keep_value` is set.
     pub value: String,
-    /// The key lives so long, unless it is written again; 0: it stays.
+    /// The key's time to live in milliseconds, or 0 for no expiry.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ttl_ms: u64,
-    /// The key ends with this lease; 0: with none.
+    /// ID of the lease to attach the key to, or 0 for none.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub lease: u64,
-    /// What has to be so, or nothing is written.
+    /// An optional precondition. If it fails, nothing is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
-    /// The ttl or the lease that the key has stays. Otherwise a set without them takes them away.
+    /// Whether to keep the key's existing TTL or lease. By default, a set replaces or clears both.
     #[serde(default, skip_serializing_if = "is_false")]
     pub keep_ttl: bool,
-    /// The value that the key has stays; if it has none, nothing is written.
+    /// Whether to keep the key's existing value. If the key does not exist, nothing is written.
     #[serde(default, skip_serializing_if = "is_false")]
     pub keep_value: bool,
-    /// The answer shows what the key had.
+    /// Whether to return the previous key-value pair in the response.
     #[serde(default, skip_serializing_if = "is_false")]
     pub previous: bool,
 }
 
-/// Deletes a key.
+/// A request to delete a single key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Delete {
-    /// The key.
+    /// The key to delete.
     pub key: String,
-    /// What has to be so, or nothing is deleted.
+    /// An optional precondition. If it fails, nothing is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
-    /// The answer shows what the key had.
+    /// Whether to return the deleted key-value pair in the response.
     #[serde(default, skip_serializing_if = "is_false")]
     pub previous: bool,
 }
 
-/// What has to be so for a write to take effect.
+/// A precondition that must hold for a write to take effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// The key has no value.
+    /// The key must not exist.
     Absent,
-    /// The key has a value.
+    /// The key must exist.
     Present,
-    /// The key's last write has this revision.
+    /// The key must have been last modified at this revision.
     ModRevision(u64),
 }
 
-/// Keys: those that satisfy all of it.
+/// A range of keys. A key is in the range if it matches the prefix and lies within both bounds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Range {
-    /// They begin with this.
+    /// The prefix that keys must start with.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub prefix: String,
-    /// They are this or come after it.
+    /// Inclusive start of the range.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub start: String,
-    /// They come before this; empty: there is no bound.
+    /// Exclusive end of the range. An empty string means that there is no upper bound.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub end: String,
 }
 
-/// Reads pairs.
+/// A request to list the key-value pairs in a range.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct List {
-    /// The keys.
+    /// The range of keys to list.
     pub range: Range,
-    /// At most so many; 0: all.
+    /// Maximum number of pairs to return, or 0 for no limit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub limit: u64,
-    /// From the last key to the first.
+    /// Whether to return the keys in descending order.
     #[serde(default, skip_serializing_if = "is_false")]
     pub reverse: bool,
-    /// The pairs come without values.
+    /// Whether to omit the values from the response.
     #[serde(default, skip_serializing_if = "is_false")]
     pub keys_only: bool,
-    /// How fresh the answer has to be. Of no meaning in a transaction.
+    /// The consistency requirements for the read. Ignored inside a transaction.
     pub read: Read,
 }
 
-/// How fresh a read has to be.
+/// The consistency requirements for a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Read {
-    /// Whether it reflects what was acknowledged before it began.
+    /// The consistency level of the read.
     pub consistency: Consistency,
-    /// It reflects at least this revision.
+    /// The minimum revision that the read must observe.
     pub min_revision: u64,
-    /// A local read reflects what was acknowledged so long before it began; 0: it need not.
+    /// Maximum staleness of a local read in milliseconds, or 0 for no limit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub max_staleness_ms: u64,
-    /// It shows this revision; 0: any that is fresh enough.
+    /// The exact revision to read at, or 0 for any revision that meets the other requirements.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub at_revision: u64,
 }
 
-/// Whether a read reflects what was acknowledged before it began.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// It does.
+    /// The read observes every write that was acknowledged before the read started.
     #[default]
     Linearizable,
-    /// It does, if clocks run alike.
+    /// The read is linearizable, provided that the nodes' clocks run at similar rates.
     Lease,
-    /// It reflects a state that the store had once.
+    /// The read observes a consistent but possibly stale state.
     Local,
 }
 
-/// Compares, then does one of two lists of operations. They take effect one after another, each sees those before it. No
-/// list writes a key twice.
+/// A transaction, which evaluates its comparisons and then executes one of two branches.
+///
+/// Operations run in order, and each one sees the effects of the earlier ones. A branch must not write the same key
+/// twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Txn {
-    /// All of them have to hold for `then`.
+    /// The comparisons that decide which branch is executed.
     pub compare: Vec<Compare>,
-    /// What is done if they hold.
+    /// The operations to execute if all comparisons succeed.
     pub then: Vec<TxnOp>,
-    /// What is done if one does not.
+    /// The operations to execute if any comparison fails.
     pub otherwise: Vec<TxnOp>,
 }
 
-/// One operation of a transaction.
+/// One operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum TxnOp {
-    /// Sets a key, without a condition.
+    /// Sets a key unconditionally.
     Set(Set),
-    /// Deletes a key, without a condition.
+    /// Deletes a key unconditionally.
     Delete(Delete),
-    /// Deletes every key of a range.
+    /// Deletes all keys in a range.
     DeleteRange {
-        /// The keys.
+        /// The range of keys to delete.
         range: Range,
     },
-    /// Reads a key.
+    /// Reads a single key.
     Get {
-        /// The key.
+        /// The key to read.
         key: String,
     },
-    /// Reads pairs.
+    /// Lists the key-value pairs in a range.
     List(List),
-    /// A transaction within.
+    /// A nested transaction.
     Txn(Txn),
 }
 
-/// A comparison: of one key, or of each key of a range.
+/// A transaction comparison on a single key, or on every key in a range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Compare {
-    /// The key, or the first one.
+    /// The key to compare, or the start of the range if `range_end` is set.
     pub key: String,
-    /// Every key before this; empty: there is no bound. `None`: one key.
+    /// Exclusive end of the range, or `None` to compare a single key. An empty string means that there is no upper
+    /// bound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range_end: Option<String>,
-    /// How what the key has stands to the target.
+    /// The comparison operator.
     pub is: Comparison,
-    /// What is compared, and with what.
+    /// The field to compare and the value to compare it with.
     pub target: Target,
 }
 
-/// How one thing stands to another.
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "they say it")]
+#[expect(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum Comparison {
     Equal,
     Greater,
@@ -247,39 +251,41 @@ pub enum Comparison {
     NotEqual,
 }
 
-/// What is compared, and with what. An absent key has versions and lease 0, and no comparison of its value holds.
+/// The field that a comparison reads, and the value to compare it with.
+///
+/// For a missing key, all numeric fields are 0 and any comparison of the value fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// The number of writes since the key came to be.
+    /// Compares the number of writes since the key was created.
     Version(u64),
-    /// The revision at which the key came to be.
+    /// Compares the revision at which the key was created.
     CreateRevision(u64),
-    /// The revision of the last write.
+    /// Compares the revision of the key's last write.
     ModRevision(u64),
-    /// The value.
+    /// Compares the key's value.
     Value(String),
-    /// The lease that the key ends with.
+    /// Compares the ID of the lease that the key is attached to.
     Lease(u64),
 }
 
 impl Op {
-    /// Sets a key, and nothing else.
+    /// Creates an unconditional set with default options.
     pub fn set(key: impl Into<String>, value: impl Into<String>) -> Self {
         Self::Set(Set { key: key.into(), value: value.into(), ..Set::default() })
     }
 
-    /// Deletes a key, and nothing else.
+    /// Creates an unconditional delete with default options.
     pub fn delete(key: impl Into<String>) -> Self {
         Self::Delete(Delete { key: key.into(), ..Delete::default() })
     }
 
-    /// Reads every pair whose key begins with the prefix.
+    /// Creates a request that lists all keys starting with `prefix`.
     pub fn list(prefix: impl Into<String>, read: Read) -> Self {
         Self::List(List { range: Range::prefix(prefix), read, ..List::default() })
     }
 
-    /// How fresh a read has to be; `None`: it is none.
+    /// Returns the consistency requirements of a get, list or count. Returns `None` for other operations.
     pub fn read(&self) -> Option<Read> {
         match self {
             Self::Get { read, .. } | Self::Count { read, .. } | Self::List(List { read, .. }) => Some(*read),
@@ -289,24 +295,24 @@ impl Op {
 }
 
 impl Range {
-    /// Every key that begins with this.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<String>) -> Self {
         Self { prefix: prefix.into(), ..Self::default() }
     }
 
-    /// Whether it has this key.
+    /// Returns `true` if the range contains `key`.
     pub fn contains(&self, key: &str) -> bool {
         key.starts_with(&self.prefix) && *key >= *self.start && (self.end.is_empty() || *key < *self.end)
     }
 
-    /// No key before this is in it.
+    /// Returns the inclusive lower bound of the range, taking the prefix into account.
     pub(crate) fn first(&self) -> &str {
         self.prefix.as_str().max(&self.start)
     }
 }
 
 impl Compare {
-    /// The keys that are compared.
+    /// Returns `true` if this comparison applies to `key`.
     pub(crate) fn has(&self, key: &str) -> bool {
         match &self.range_end {
             None => *key == *self.key,
@@ -316,7 +322,7 @@ impl Compare {
 }
 
 impl Comparison {
-    /// Whether it holds between what there is and what it is compared with.
+    /// Evaluates the operator with `found` on the left and `target` on the right.
     pub fn holds<T: Ord + ?Sized>(self, found: &T, target: &T) -> bool {
         match self {
             Self::Equal => found == target,
@@ -328,23 +334,23 @@ impl Comparison {
 }
 
 impl Read {
-    /// Reflects what was acknowledged before it began.
+    /// Returns the options for a linearizable read.
     pub fn linearizable() -> Self {
         Self::default()
     }
 
-    /// Reflects a state that the store had once, at this revision or later.
+    /// Returns the options for a local read, which may be stale but must observe at least `min_revision`.
     pub fn local(min_revision: u64) -> Self {
         Self { consistency: Consistency::Local, min_revision, ..Self::default() }
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
 pub(crate) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
 pub(crate) fn is_false(flag: &bool) -> bool {
     !flag
 }

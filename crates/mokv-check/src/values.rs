@@ -1,12 +1,11 @@
-//! Checker B: judges by values alone, with a search.
+//! The value checker, which verifies per-key linearizability without relying on revisions.
 //!
-//! Each key is a register that is set, deleted and read. The checker looks for an order of the calls on it that agrees
-//! with real time and in which every read sees the last write, as Wing and Gong do, with Lowe's memory of where it has
-//! been. It believes no revision, which checker A does; what A decides from revisions, B confirms without them.
+//! Each key is modelled as a register. The checker searches for an order of calls that respects real time and in which
+//! every read sees the latest write. It uses the Wing and Gong algorithm with Lowe's memoization, and serves as an
+//! independent cross-check of the revision checker.
 //!
-//! Left out are calls that failed; local reads, which promise no order; lists, which are more than reads of each key; and
-//! every key that more than plain sets and deletes may write, such as transactions and time. A call whose fate is unknown may take effect at any time after its
-//! beginning, or never.
+//! A call with an unknown outcome may take effect at any time after it starts, or never. Failed calls, local reads and
+//! lists are ignored. So are keys that can expire or that are modified by anything other than plain sets and deletes.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,63 +14,63 @@ use crate::calls::{Call, Calls, Fate, Malformed};
 use crate::history::History;
 use crate::op::{Consistency, Delete, Op, Read, Set};
 
-/// How long to search.
+/// Limits for the linearizability search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// At most so many states are looked at for one key: each takes about a hundred bytes.
+    /// Maximum number of search states to explore per key. Each state uses about 100 bytes of memory.
     pub steps_max: u64,
 }
 
 impl Default for Limits {
-    /// A few seconds and some hundred megabytes for the worst key.
+    /// Returns a limit that allows a few seconds and a few hundred megabytes per key.
     fn default() -> Self {
         Self { steps_max: 2_000_000 }
     }
 }
 
-/// What checker B looked at.
+/// Statistics from a run of the value checker that found no violation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ValueReport {
-    /// The keys that were judged, and are legal.
+    /// Number of keys verified to be linearizable.
     pub keys: usize,
-    /// The calls on them.
+    /// Number of calls on the verified keys.
     pub calls: usize,
-    /// The states that were looked at.
+    /// Total number of search states explored.
     pub steps: u64,
-    /// The keys on which the search met its limit: neither legal nor illegal.
+    /// Keys for which the search hit its limit without reaching a verdict.
     pub gave_up: Vec<String>,
-    /// The keys that more than plain sets and deletes may write.
+    /// Number of keys skipped because they can be modified by more than plain sets and deletes.
     pub left_out: usize,
 }
 
-/// Why a history can't be that of linearizable keys.
+/// Error returned when a history fails the per-key linearizability check.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValueViolation {
-    /// The recording contradicts itself: it is not the store's fault.
-    #[error("this is no history: {0}")]
+    /// The history is malformed. This indicates a bug in the recorder, not in the store.
+    #[error("malformed history: {0}")]
     Malformed(#[from] Malformed),
-    /// No order of a key's calls explains what they were answered.
+    /// No valid ordering of the calls on a key explains their responses.
     #[error(
-        "no order explains the calls on {key:?}: after the best {ordered} of {calls} it is {}, and none of these can \
-         follow: {stuck:?}",
+        "key {key:?} is not linearizable: after ordering {ordered} of {calls} calls, the value is {} and none of \
+         the calls {stuck:?} can come next",
         describe(value.as_deref())
     )]
     NotLinearizable {
-        /// The key.
+        /// The key whose history is not linearizable.
         key: String,
-        /// The answered calls on it.
+        /// Number of successful calls on the key.
         calls: usize,
-        /// How many of them an order explains, at most.
+        /// Number of calls in the longest valid ordering found.
         ordered: usize,
-        /// The value of the key after those.
+        /// The key's value at the end of the longest valid ordering.
         value: Option<String>,
-        /// The ids of the calls of which one would have to come next.
+        /// IDs of the calls that were candidates for the next position when the search got stuck.
         stuck: Vec<u64>,
     },
 }
 
 impl ValueViolation {
-    /// The calls that it speaks of.
+    /// Returns the IDs of the calls involved in this violation.
     pub fn calls(&self) -> &[u64] {
         match self {
             Self::Malformed(_) => &[],
@@ -84,11 +83,11 @@ fn describe(value: Option<&str>) -> String {
     value.map_or_else(|| "absent".to_owned(), |value| format!("{value:?}"))
 }
 
-/// Judges a history by its values.
+/// Checks that the calls on each key are linearizable, using only values and timestamps.
 ///
 /// # Errors
 ///
-/// The [`ValueViolation`] of the first key that has one, also if the search gave up on others.
+/// Returns the first [`ValueViolation`] found, even if the search gave up on other keys.
 pub fn check_values(history: &History, limits: Limits) -> Result<ValueReport, ValueViolation> {
     let calls = Calls::of(history)?;
     let mut report = ValueReport::default();
@@ -114,40 +113,41 @@ pub fn check_values(history: &History, limits: Limits) -> Result<ValueReport, Va
     Ok(report)
 }
 
-/// What one call does to a key.
+/// The operation that a call performs on a single key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action<'a> {
     Set(&'a str),
-    /// Whether there was something to delete, if that is known.
+    /// A delete. The field records whether the key existed, or is `None` if the outcome is unknown.
     Delete(Option<bool>),
     Get(Option<&'a str>),
 }
 
-/// One call on a key.
+/// A call on a single key, with its start and end times.
 #[derive(Debug, Clone, Copy)]
 struct Step<'a> {
     id: u64,
     from: u64,
-    /// `u64::MAX`: unknown.
+    /// The time at which the call returned, or `u64::MAX` if its outcome is unknown.
     until: u64,
     action: Action<'a>,
 }
 
-/// The calls on one key, each list in the order of their beginnings.
+/// All calls on one key. Both lists are sorted by start time.
 #[derive(Default)]
 struct Register<'a> {
     answered: Vec<Step<'a>>,
     unknown: Vec<Step<'a>>,
 }
 
-/// How far an order has come.
+/// A search state: the calls linearized so far and the resulting value.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct State<'a> {
-    /// All answered calls before this one are in the order.
+    /// Index of the first successful call that has not been linearized yet.
     first: usize,
-    /// Those after it that are: a window, because a call that is not holds up all that began after its return.
+    /// Bitset of the linearized calls, starting at index `first`. It stays small, because only calls that overlap
+    /// `first` in time can be ordered before it.
     window: Vec<u64>,
-    /// The unknown calls that took effect.
+    /// Bitset of the calls with an unknown outcome that are assumed to have taken effect.
     unknown: Vec<u64>,
     value: Option<&'a str>,
 }
@@ -163,7 +163,7 @@ enum End<'a> {
     Stuck { ordered: usize, value: Option<&'a str>, stuck: Vec<u64> },
 }
 
-/// The keys; `None` where more than plain sets and deletes may have written.
+/// Groups the calls by key. A key maps to `None` if anything other than plain sets and deletes may have modified it.
 fn registers<'a>(calls: &Calls<'a>) -> BTreeMap<&'a str, Option<Register<'a>>> {
     let mut registers: BTreeMap<&str, Option<Register<'_>>> = BTreeMap::new();
     for call in &calls.list {
@@ -188,17 +188,17 @@ fn registers<'a>(calls: &Calls<'a>) -> BTreeMap<&'a str, Option<Register<'a>>> {
     registers
 }
 
-/// Whether it is a read, or a set or delete without conditions.
+/// Returns `true` unless `op` is a transaction or a conditional write.
 fn is_plain(op: &Op) -> bool {
     match op {
         Op::Set(Set { condition, .. }) | Op::Delete(Delete { condition, .. }) => condition.is_none(),
         Op::Txn(_) => false,
-        // What else writes makes its keys special.
+        // Other complex writes need no handling here, because `Calls::is_special` already excludes their keys.
         _ => true,
     }
 }
 
-/// What a call says of a key, if it does.
+/// Converts a call to an operation on a single key. Returns `None` if the value checker ignores the call.
 fn step<'a>(call: &Call<'a>) -> Option<(&'a str, Step<'a>)> {
     let answer = match &call.fate {
         Fate::Answered(answered) => Some(answered.answer),
@@ -218,15 +218,16 @@ fn step<'a>(call: &Call<'a>) -> Option<(&'a str, Step<'a>)> {
     Some((key, Step { id: call.id, from: call.at, until, action }))
 }
 
-/// Whether a read reflects what was acknowledged before it.
+/// Returns `true` if the read must observe every write acknowledged before it started.
 fn is_fresh(read: Read) -> bool {
     read.consistency != Consistency::Local && read.at_revision == 0
 }
 
 impl<'a> Register<'a> {
-    /// Leaves out unknown sets that can't matter, since each doubles the search: nobody read the value, and no delete
-    /// found something, which it might have been. In an order with such a set, nothing between it and the next write
-    /// looked at the key, so the order without it is as good.
+    /// Discards writes with an unknown outcome whose value was never observed. Each one would double the search space
+    /// without affecting the verdict.
+    ///
+    /// Nothing is discarded if any delete found the key, because that delete may have observed one of these writes.
     fn drop_unseen(&mut self) {
         let seen: HashSet<&str> = self.answered.iter().filter_map(|step| step.action.seen()).collect();
         let found = self.answered.iter().any(|step| step.action == Action::Delete(Some(true)));
@@ -255,7 +256,8 @@ impl<'a> Register<'a> {
                 best = (ordered, state.clone());
             }
             let next = self.successors(&state);
-            // The last is looked at first: answered calls by their beginnings, and the unknown ones when all else fails.
+            // Push in reverse, so that successful calls are tried first, by start time. Calls with an unknown outcome
+            // are tried last.
             open.extend(next.into_iter().rev().filter(|state| seen.insert(state.clone())));
         }
         let (ordered, state) = best;
@@ -263,7 +265,7 @@ impl<'a> Register<'a> {
         Found { steps, end: End::Stuck { ordered, value: state.value, stuck } }
     }
 
-    /// What can follow a state, by one write each.
+    /// Returns the states reachable from `state` by linearizing one more write.
     fn successors(&self, state: &State<'a>) -> Vec<State<'a>> {
         let mut next = Vec::new();
         for place in self.next_answered(state) {
@@ -276,7 +278,8 @@ impl<'a> Register<'a> {
         }
         let deadline = self.deadline(state);
         for (place, step) in self.unknown.iter().enumerate().take_while(|(_, step)| step.from <= deadline) {
-            // What changes nothing may as well never happen.
+            // Skip an unknown write that would not change the value, because that is equivalent to it never being
+            // applied.
             let changed = step.action.apply(state.value).filter(|value| *value != state.value);
             if let Some(value) = changed.filter(|_| !bit(&state.unknown, place)) {
                 let mut state = state.clone();
@@ -289,8 +292,8 @@ impl<'a> Register<'a> {
         next
     }
 
-    /// Takes all that can come next and leaves the value as it is. That is never a wrong choice: in any order that goes
-    /// on from here, they can be moved to here.
+    /// Greedily linearizes all eligible calls that leave the value unchanged. This never requires backtracking, because
+    /// moving such a call earlier keeps any valid ordering valid.
     fn take_reads(&self, state: &mut State<'a>) {
         loop {
             let idle = |place: &usize| self.answered[*place].action.apply(state.value) == Some(state.value);
@@ -299,7 +302,8 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// The answered calls of which each may come next: those that began before the first of the rest returned.
+    /// Iterates over the successful calls that may be linearized next. A call qualifies if no other remaining call
+    /// returned before it started.
     fn next_answered(&self, state: &State<'a>) -> impl Iterator<Item = usize> {
         let deadline = self.deadline(state);
         let (first, window) = (state.first, state.window.clone());
@@ -307,7 +311,7 @@ impl<'a> Register<'a> {
         begun.enumerate().filter(move |(offset, _)| !bit(&window, *offset)).map(move |(offset, _)| first + offset)
     }
 
-    /// The first return of the answered calls that are not in the order yet.
+    /// Returns the earliest return time among the successful calls that are not linearized yet.
     fn deadline(&self, state: &State<'a>) -> u64 {
         let mut deadline = u64::MAX;
         for (offset, step) in self.answered[state.first..].iter().enumerate() {
@@ -327,7 +331,8 @@ impl<'a> Register<'a> {
 }
 
 impl<'a> Action<'a> {
-    /// The value afterwards; `None`: it can't have been answered so in front of this value.
+    /// Applies this action to `value` and returns the new value. Returns `None` if the recorded response is
+    /// inconsistent with `value`.
     fn apply(self, value: Option<&'a str>) -> Option<Option<&'a str>> {
         match self {
             Self::Set(value) => Some(Some(value)),
@@ -348,7 +353,8 @@ impl<'a> Action<'a> {
 impl State<'_> {
     fn take(&mut self, place: usize) {
         set_bit(&mut self.window, place - self.first);
-        // Equal states have to look equal: the window begins at a call that is not in the order, and ends at one that is.
+        // Normalize the bitset so that equivalent states compare equal. It must start at the first unlinearized call
+        // and have no trailing zero words.
         let whole = self.window.iter().take_while(|word| **word == u64::MAX).count();
         let rest = self.window.get(whole).map_or(0, |word| word.trailing_ones() as usize);
         self.shift(whole * 64 + rest);

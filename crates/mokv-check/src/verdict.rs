@@ -1,33 +1,33 @@
-//! Both checkers together.
+//! Runs the revision checker and the value checker, and combines their results.
 
 use crate::history::History;
 use crate::revisions::{RevisionReport, Violation, check_revisions};
 use crate::values::{Limits, ValueReport, ValueViolation, check_values};
 
-/// What both checkers say of a history.
+/// The results of running both consistency checkers on a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// Checker A: by revisions.
+    /// The result of the revision-based checker.
     pub revisions: Result<RevisionReport, Violation>,
-    /// Checker B: by values.
+    /// The result of the value-based linearizability checker.
     pub values: Result<ValueReport, ValueViolation>,
 }
 
-/// A verdict in a word.
+/// The overall result of checking a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ruling {
-    /// No violation.
+    /// No violation was found.
     Legal,
-    /// A violation.
+    /// At least one checker found a violation.
     Illegal,
-    /// No violation by revisions, but for some keys the search for an order of their values met its limit.
+    /// No violation was found, but the linearizability search hit its limit for some keys.
     GaveUp,
-    /// The recording contradicts itself, so there is nothing to judge.
+    /// The history is internally inconsistent and could not be checked.
     Malformed,
 }
 
 impl Verdict {
-    /// The verdict in a word.
+    /// Combines the results of both checkers into one overall result.
     pub fn ruling(&self) -> Ruling {
         match (&self.revisions, &self.values) {
             (Err(Violation::Malformed(_)), _) | (_, Err(ValueViolation::Malformed(_))) => Ruling::Malformed,
@@ -38,7 +38,7 @@ impl Verdict {
     }
 }
 
-/// Judges a history by both checkers.
+/// Checks a history with both the revision checker and the value checker.
 pub fn check(history: &History, limits: Limits) -> Verdict {
     Verdict { revisions: check_revisions(history), values: check_values(history, limits) }
 }

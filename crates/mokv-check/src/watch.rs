@@ -1,76 +1,78 @@
-//! What a watcher asks for, and what it is told.
+//! Watch requests and responses, as recorded in a history.
 
 use serde::{Deserialize, Serialize};
 
 use crate::answer::Pair;
 use crate::op::{Range, is_false, is_zero};
 
-/// What a watcher asks for.
+/// The parameters of a watch request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Watch {
-    /// Of these keys.
+    /// The key or key range to watch.
     pub keys: Watched,
-    /// From this revision on; 0: from the newest on.
+    /// The first revision to deliver, or 0 to start from the current revision.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub start_revision: u64,
-    /// What may be old when the watch begins, where it begins with the newest revision.
+    /// Whether the watch may start from the node's local, possibly stale revision. Only applies if `start_revision`
+    /// is 0.
     #[serde(default, skip_serializing_if = "is_false")]
     pub local: bool,
-    /// First what there is.
+    /// Whether to send the existing key-value pairs before the first event.
     #[serde(default, skip_serializing_if = "is_false")]
     pub list_first: bool,
-    /// Events show what the key had.
+    /// Whether each event includes the previous key-value pair.
     #[serde(default, skip_serializing_if = "is_false")]
     pub previous: bool,
-    /// Pairs come without values.
+    /// Whether to omit values from the responses.
     #[serde(default, skip_serializing_if = "is_false")]
     pub keys_only: bool,
-    /// Without the events of puts.
+    /// Whether to filter out put events.
     #[serde(default, skip_serializing_if = "is_false")]
     pub no_puts: bool,
-    /// Without those of deletions.
+    /// Whether to filter out delete events.
     #[serde(default, skip_serializing_if = "is_false")]
     pub no_deletes: bool,
 }
 
-/// The keys of a watch: one, or a range.
+/// The keys that a watch covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Watched {
-    /// This one.
+    /// A single key.
     Key(String),
-    /// These.
+    /// A range of keys.
     Range(Range),
 }
 
-/// One answer to a watcher.
+/// One response on a watch stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seen {
-    /// The watcher has seen all up to here; with `more`: up to the revision before.
+    /// The revision up to which all events have been delivered. If `more` is set, this revision itself is still
+    /// incomplete.
     pub revision: u64,
-    /// What happened, in order.
+    /// The events in this response, in revision order.
     pub events: Vec<WatchEvent>,
-    /// What there was.
+    /// The key-value pairs that existed when the watch started, if `list_first` was set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pairs: Vec<Pair>,
-    /// The revision, or the list, goes on.
+    /// Whether the current revision or the initial list continues in the next response.
     #[serde(default, skip_serializing_if = "is_false")]
     pub more: bool,
 }
 
-/// What happened to a key.
+/// A change to one key, as delivered to a watcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WatchEvent {
-    /// The key.
+    /// The key that changed.
     pub key: String,
-    /// The revision at which it happened.
+    /// The revision of the change.
     pub revision: u64,
-    /// What it has now; `None`: it was deleted.
+    /// The new key-value pair, or `None` if the key was deleted.
     pub pair: Option<Pair>,
-    /// What it had, if that was asked for.
+    /// The previous key-value pair, if it was requested and the key existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Pair>,
 }
@@ -82,7 +84,7 @@ impl Default for Watched {
 }
 
 impl Watched {
-    /// Whether this key is one of them.
+    /// Returns `true` if the watch covers `key`.
     pub fn has(&self, key: &str) -> bool {
         match self {
             Self::Key(one) => one == key,

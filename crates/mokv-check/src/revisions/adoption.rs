@@ -1,7 +1,8 @@
-//! Finds calls for the revisions of which nobody tells whose they are.
+//! Assigns unattributed revisions to calls with an unknown outcome.
 //!
-//! Such a write is one of a *loose* call, whose fate is unknown. It suffices that there is *some* way to give each
-//! revision a loose call of its own: what nobody saw can't contradict anything else.
+//! If no response or commit event identifies the call behind a revision, it must have been a call whose outcome is
+//! unknown. Any assignment that gives each such revision a different call is valid, because no client observed which
+//! call it really was.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,15 +15,17 @@ use super::violation::{Violation, describe};
 use crate::calls::{Call, Calls, Changes, Fate};
 use crate::op::{Op, Set};
 
-/// The gaps of a history without commits, lowest first, if loose calls can have filled them.
+/// Returns the revisions that no response accounts for (gaps), in ascending order. Fails if calls with an unknown
+/// outcome cannot explain all of them.
 ///
-/// A loose call fits each gap above its floor, and no other. So the calls that fit a gap also fit every later one, and by
-/// Hall's theorem there is a call for each gap if and only if at least n calls fit the n-th gap, for every n.
+/// A call can fill any gap above the highest revision acknowledged before the call started. A call that fits one gap
+/// therefore fits all later gaps. By Hall's theorem, an assignment exists if and only if at least n calls fit the n-th
+/// gap, for every n.
 pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> Result<Vec<u64>, Violation> {
     let mut loose: Vec<u64> = ledger.loose(calls).into_iter().map(|place| floors[place].revision).collect();
-    // Time deletes what a write gave it to delete, once.
+    // Each write with a TTL or lease can explain one more revision, created when the key expires.
     for (call, floor) in calls.list.iter().zip(floors).filter(|(call, _)| !matches!(call.fate, Fate::Failed)) {
-        loose.extend(std::iter::repeat_n(floor.revision, call.mortal_writes()));
+        loose.extend(std::iter::repeat_n(floor.revision, call.expiring_writes()));
     }
     loose.sort_unstable();
     let mut gaps = Vec::new();
@@ -35,14 +38,12 @@ pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> 
     Ok(gaps)
 }
 
-/// Gives each commit that doesn't tell whose it is a loose call that may have written just that. Such commits delete, add
-/// to numbers, or keep a value.
+/// Assigns each unattributed commit to a call with an unknown outcome that could have produced it. These commits have
+/// no unique value to identify the call: they are deletes, increments or `keep_value` sets.
 ///
-/// A delete call fits every commit that deletes just its key, above its floor. Taking the commits upwards, whichever free
-/// call is taken leaves one that is as good: all that fit this commit fit every later one of the key. So the first free
-/// call is never a wrong choice. A transaction fits where its branch deletes just these keys, which depends on the
-/// state; if there are some, a call that was taken may have to be exchanged for another (an augmenting path), which
-/// finds a way if there is one.
+/// Plain deletes can be assigned greedily in revision order, because a delete that fits one commit also fits all later
+/// deletions of that key. Whether a transaction fits depends on the state, so an earlier choice may have to be revised.
+/// Bipartite matching with augmenting paths finds an assignment whenever one exists.
 pub(super) fn adopt<'a>(
     calls: &Calls<'a>,
     floors: &[Floor],
@@ -77,7 +78,7 @@ pub(super) fn adopt<'a>(
     Ok(())
 }
 
-/// Whether a write may be this call's.
+/// Returns `true` if `call` could have produced the changes `found` at `revision`.
 fn may_be<'a>(
     call: &Call<'a>,
     calls: &Calls<'a>,
@@ -88,7 +89,8 @@ fn may_be<'a>(
 ) -> bool {
     match (effect(call, timeline, Some(lives), revision), call.op) {
         (Some(effect), _) => effect == *found,
-        // With commits, all that is not known is the lease of a key whose last write was given to some call.
+        // A key's lease is unknown if its last write is unattributed. Accept the revocation if each deleted key could
+        // have been attached to this lease.
         (None, Op::RevokeLease { lease }) => {
             found.iter().all(|(key, value)| value.is_none() && may_have(calls, key, *lease))
         }
@@ -96,22 +98,23 @@ fn may_be<'a>(
     }
 }
 
-/// Whether some call sets this key with this lease.
+/// Returns `true` if any call in the history attaches `key` to `lease`.
 fn may_have(calls: &Calls<'_>, key: &str, lease: u64) -> bool {
     let is_it = |set: &Set| set.key == key && set.lease == lease;
     calls.list.iter().any(|call| call.sets().into_iter().any(is_it))
 }
 
-/// A bipartite matching, built one orphan after another.
+/// A bipartite matching between unattributed commits ("orphans") and calls, built one commit at a time.
 struct Matching {
-    /// The calls that fit each orphan.
+    /// For each unattributed commit, the calls that could have produced it.
     fitting: Vec<Vec<usize>>,
-    /// The orphan that each call was given to.
+    /// Maps each assigned call to the index of its commit.
     taken: BTreeMap<usize, usize>,
 }
 
 impl Matching {
-    /// Finds a call for an orphan, a free one or one whose orphan can do with another.
+    /// Assigns a call to the unattributed commit `orphan`, reassigning other commits if no candidate is free. Returns
+    /// `false` if that is impossible.
     fn place(&mut self, orphan: usize, tried: &mut BTreeSet<usize>) -> bool {
         let free = self.fitting[orphan].iter().find(|call| !self.taken.contains_key(call));
         if let Some(&call) = free {

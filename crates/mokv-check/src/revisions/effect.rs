@@ -1,4 +1,4 @@
-//! What a call changes, from what there was.
+//! Computes the expected changes of a call from the state before it.
 
 use std::borrow::Cow;
 
@@ -7,11 +7,11 @@ use super::timeline::{Timeline, View, Written};
 use crate::calls::{Call, Changes};
 use crate::op::{Compare, Condition, Delete, Op, Range, Set, Target, Txn, TxnOp};
 
-/// What an operation finds: the keys before its revision, and as they are at it where the same transaction has written
-/// them already, which it does once.
+/// The state of the store as one operation sees it. This is the state before the call, plus any earlier writes in the
+/// same transaction.
 pub(super) struct Scene<'s, 'a> {
     pub(super) timeline: &'s Timeline<'a>,
-    /// `None`: it is not known yet, or not at all.
+    /// The lease and TTL of each key, or `None` if that information is unavailable.
     pub(super) lives: Option<&'s Lives<'a>>,
     before: u64,
     revision: u64,
@@ -19,7 +19,8 @@ pub(super) struct Scene<'s, 'a> {
     own_ranges: Vec<&'s Range>,
 }
 
-/// What a call changes if it takes this revision. `None`: that depends on what is not known.
+/// Returns the changes that `call` would make if it were applied at `revision`, or `None` if they depend on unknown
+/// state.
 pub(super) fn effect<'a>(
     call: &Call<'a>,
     timeline: &Timeline<'a>,
@@ -57,37 +58,38 @@ pub(super) fn effect<'a>(
 }
 
 impl<'s, 'a> Scene<'s, 'a> {
-    /// What is found at this revision, by what took it or by what only looked.
+    /// Returns the state seen by a call at `revision`. `wrote` is `true` if the call created that revision, and `false`
+    /// if it only read it.
     pub(super) fn of(timeline: &'s Timeline<'a>, lives: Option<&'s Lives<'a>>, revision: u64, wrote: bool) -> Self {
-        // A write's revision is its own, so others come before.
+        // A write sees the state at the previous revision, whereas a read sees `revision` itself.
         let before = if wrote { revision.saturating_sub(1) } else { revision };
         Self { timeline, lives, before, revision, own_keys: Vec::new(), own_ranges: Vec::new() }
     }
 
-    /// What there is of a key now.
+    /// Returns the state of `key`, including earlier writes in the same transaction.
     pub(super) fn view(&self, key: &str) -> View<'s, 'a> {
         let is_own = self.own_keys.contains(&key) || self.own_ranges.iter().any(|range| range.contains(key));
         self.timeline.view(key, if is_own { self.revision } else { self.before })
     }
 
-    /// From now on this key is as it is at the revision.
+    /// Marks `key` as written, so that later operations in the transaction see the new value.
     pub(super) fn wrote(&mut self, key: &'s str) {
         self.own_keys.push(key);
     }
 
-    /// From now on these keys are.
+    /// Marks all keys in `range` as written, so that later operations in the transaction see the change.
     pub(super) fn wrote_range(&mut self, range: &'s Range) {
         self.own_ranges.push(range);
     }
 
-    /// The keys of a range that have a value, if that is known.
+    /// Returns the keys that exist in `range`, or `None` if the history is too incomplete to determine them.
     pub(super) fn present(&self, range: &Range) -> Option<Vec<&'a str>> {
         self.timeline.complete.then_some(())?;
         let keys = self.timeline.keys_from(range.first()).filter(|key| range.contains(key));
         Some(keys.filter(|key| self.view(key).written().is_some()).collect())
     }
 
-    /// Whether a condition holds.
+    /// Evaluates a write condition on `key`. Returns `None` if the key's state is unknown.
     pub(super) fn meets(&self, key: &str, condition: Condition) -> Option<bool> {
         let mod_revision = self.mod_revision(key)?;
         Some(match condition {
@@ -97,13 +99,14 @@ impl<'s, 'a> Scene<'s, 'a> {
         })
     }
 
-    /// The revision of a key's last write; 0: it is absent. `None`: that is not known.
+    /// Returns the revision of the key's last write, or 0 if the key does not exist. Returns `None` if the key's state
+    /// is unknown.
     pub(super) fn mod_revision(&self, key: &str) -> Option<u64> {
         let view = self.view(key);
         view.is_certain().then(|| view.written().and(view.last).map_or(0, |touch| touch.revision))
     }
 
-    /// Whether a transaction's compares hold.
+    /// Returns whether all comparisons succeed, or `None` if the result depends on unknown state.
     pub(super) fn all_hold(&self, compare: &[Compare]) -> Option<bool> {
         all(compare.iter().map(|compare| self.holds(compare)))
     }
@@ -137,7 +140,8 @@ impl<'s, 'a> Scene<'s, 'a> {
         })
     }
 
-    /// What a key has, if that is known.
+    /// Returns the key's value. The outer `Option` is `None` if the state is unknown, and the inner one if the key does
+    /// not exist.
     fn known(&self, key: &str) -> Option<Option<&'s Written<'a>>> {
         let view = self.view(key);
         view.is_certain().then(|| view.last.and_then(|touch| touch.written.as_ref()))
@@ -202,7 +206,7 @@ impl<'s, 'a> Scene<'s, 'a> {
     }
 }
 
-/// Whether all hold, of which it is not known of each.
+/// Computes a three-valued logical AND, where `None` means unknown.
 fn all(holds: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     let mut all = Some(true);
     for one in holds {

@@ -1,6 +1,7 @@
-//! Semantics: each answer is what the writes up to its revision make it.
+//! Checks that each response is consistent with the writes up to its revision.
 //!
-//! A write at revision r is judged by the keys at r-1 and those that it wrote itself, a view of revision R by those at R.
+//! A read at revision R is checked against the state at R. A write at revision R is checked against the state at R - 1
+//! plus its own changes.
 
 use super::effect::{Scene, effect};
 use super::ledger::{Ledger, phantom};
@@ -11,7 +12,8 @@ use crate::answer::{Answer, Pair, TxnDone, TxnResult};
 use crate::calls::{Answered, Call, Calls, Changes};
 use crate::op::{Condition, List, Op, Range, Txn, TxnOp};
 
-/// Judges every answer, and the commits of calls whose answer does not tell all of it.
+/// Checks every response against the reconstructed state. Also checks the changes of each write whose response does not
+/// fully describe them.
 pub(super) fn check<'a>(
     calls: &Calls<'a>,
     ledger: &Ledger<'a>,
@@ -40,7 +42,7 @@ pub(super) fn check<'a>(
     Ok(())
 }
 
-/// Who judges.
+/// Checks responses against the reconstructed state of the store.
 pub(super) struct Judge<'h, 'a> {
     pub(super) calls: &'h Calls<'a>,
     pub(super) timeline: &'h Timeline<'a>,
@@ -49,7 +51,7 @@ pub(super) struct Judge<'h, 'a> {
 
 impl<'a> Judge<'_, 'a> {
     fn check_answer(&self, call: &Call<'a>, answered: &Answered<'a>) -> Result<(), Violation> {
-        // What has none shows no key.
+        // Skip responses without a revision, because they cannot be compared with a specific state.
         let Some(revision) = answered.revision else { return Ok(()) };
         let at = Place { call: call.id, revision };
         let scene = Scene::of(self.timeline, self.lives, revision, answered.wrote);
@@ -63,7 +65,7 @@ impl<'a> Judge<'_, 'a> {
             }
             (Op::Set(set), Answer::Unmet { mod_revision, .. }) => {
                 self.check_mod_revision(at, &scene, &set.key, *mod_revision)?;
-                // An absent key has no value to keep.
+                // A `keep_value` set on a missing key fails regardless of its condition, so skip the condition check.
                 let condition = if set.keep_value && *mod_revision == 0 { None } else { set.condition };
                 self.check_condition(at, &scene, &set.key, condition, false)
             }
@@ -103,12 +105,12 @@ impl<'a> Judge<'_, 'a> {
                     _ => Ok(()),
                 }
             }
-            // They tell of no key, or were refused as malformed.
+            // The remaining responses either contain no keys to check, or were already rejected as malformed.
             _ => Ok(()),
         }
     }
 
-    /// The condition of a write held if it was done, or did not if it was not.
+    /// Checks that a conditional write was applied (`done`) if and only if its condition was true.
     fn check_condition(
         &self,
         at: Place,
@@ -138,7 +140,7 @@ impl<'a> Judge<'_, 'a> {
         }
     }
 
-    /// A sum is that of what there was and what was added.
+    /// Checks that an increment returned the previous value plus the delta.
     fn check_sum(&self, at: Place, call: &Call<'a>, key: &str) -> Result<(), Violation> {
         let Some(expected) = effect(call, self.timeline, self.lives, at.revision) else { return Ok(()) };
         match call.answered().and_then(|answered| answered.changes.as_ref()) {
@@ -176,8 +178,8 @@ impl<'a> Judge<'_, 'a> {
             let possible = view.may_be_absent();
             return if possible { Ok(()) } else { Err(at.mismatch(key, Fact::Value, expected, "none")) };
         };
-        // Without commits, every write that a view showed is known, and so is in the timeline: a loose write can only be
-        // why a key is absent, not why it has another value.
+        // The key must have a known value here. Every value that a read returned is added to the timeline, so an
+        // unobserved write cannot explain a mismatch.
         let (Some(touch), Some(written)) = (view.last, view.written()) else {
             return Err(self.wrong_value(at, pair, "none".to_owned()));
         };
@@ -202,7 +204,8 @@ impl<'a> Judge<'_, 'a> {
         at.mismatch(&pair.key, Fact::Value, expected, format!("{:?}", pair.value))
     }
 
-    /// `is_cut`: there may be more pairs behind the last one.
+    /// Checks a list response against the expected keys and values. `is_cut` is `true` if the response may have been
+    /// truncated.
     pub(super) fn check_list(
         &self,
         at: Place,
@@ -230,7 +233,8 @@ impl<'a> Judge<'_, 'a> {
             }
         }
         if list.keys_only && !self.timeline.complete {
-            // Without their values nobody knows whose writes they show.
+            // Without commit events, only values can identify a write. For a keys-only list, just check that the values
+            // are empty.
             let valued = pairs.into_iter().find(|pair| !pair.value.is_empty());
             return valued.map_or(Ok(()), |pair| Err(phantom(at.call, pair)));
         }
@@ -240,7 +244,7 @@ impl<'a> Judge<'_, 'a> {
             Some(last) if list.reverse => key < last,
             Some(last) => key > last,
         };
-        // Both are in the order of the keys.
+        // Walk the returned pairs and the expected keys in step. Both are sorted by key.
         let mut listed = pairs.into_iter().filter(|pair| !self.timeline.is_open(&pair.key)).peekable();
         let keys = self.timeline.keys_from(list.range.first()).filter(|key| list.range.contains(key));
         for key in keys.filter(|key| !is_behind(key)) {
@@ -291,19 +295,20 @@ impl<'a> Judge<'_, 'a> {
                 (TxnOp::Get { key }, TxnResult::Get { pair }) => {
                     self.check_pair(at, key, &scene.view(key), pair.as_ref(), false)?;
                 }
-                // Without commits the pairs of its lists are not known.
+                // A list inside a transaction can only be checked if the history has commit events.
                 (TxnOp::List(list), TxnResult::List { pairs, more }) if self.timeline.complete => {
                     self.check_list(at, scene, list, pairs, *more)?;
                 }
                 (TxnOp::Txn(txn), TxnResult::Txn(done)) => self.check_txn(at, scene, txn, done)?,
-                // Refused as malformed.
+                // Nothing to check. Results that do not match their operation were already rejected as malformed.
                 _ => {}
             }
         }
         Ok(())
     }
 
-    /// Without commits, a view that shows a transaction's value shows which branch it took.
+    /// Checks that a transaction with an unknown outcome took the correct branch. Without commit events, the branch is
+    /// inferred from the values that reads observed.
     fn check_branch_of_unknown(&self, call: &Call<'a>, revision: u64, found: &Changes<'_>) -> Result<(), Violation> {
         let Some(expected) = effect(call, self.timeline, None, revision) else { return Ok(()) };
         let sets = |changes: &Changes<'_>| {
@@ -319,10 +324,10 @@ impl<'a> Judge<'_, 'a> {
     }
 }
 
-/// Where an answer stands.
+/// The call and revision being checked, used to report violations.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
-    /// Or a watch.
+    /// ID of the call or watch being checked.
     pub(super) call: u64,
     pub(super) revision: u64,
 }

@@ -1,8 +1,9 @@
-//! Order: which write took which revision.
+//! Determines which write created each revision. Each write has at most one revision, and each revision has at most one
+//! write.
 //!
-//! With commits, they say it: one change set per revision, the same on all nodes, none missing. Without, the answers
-//! say it, and what views show of writes whose own answer is not known; revisions of which nobody tells are *gaps*.
-//! Each write has at most one revision and each revision at most one write.
+//! If the history has commit events, they must cover every revision and agree across nodes. Otherwise, revisions are
+//! inferred from write responses and from the values that reads observed. A revision that cannot be inferred is called
+//! a *gap*.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,31 +14,32 @@ use crate::calls::{Calls, Changes, Fate, changes_of};
 use crate::history::{Event, History};
 use crate::op::{Delete, Op, Set, Txn, TxnOp};
 
-/// One revision.
+/// The write that created one revision.
 pub(super) struct Write<'a> {
-    /// From the commits; without, from the answer or, of a transaction whose answer is not known, all that the branch
-    /// may have changed.
+    /// The changes made at this revision, taken from the commit event or else from the response. For a transaction with
+    /// neither, this lists every key that its branch may have changed.
     pub(super) changes: Changes<'a>,
-    /// `None`: a commit that doesn't tell whose it is, see [`super::adoption`], or one that is nobody's.
+    /// Index of the call that made the write. `None` for an expiry, or for a commit that [`super::adoption`] has not
+    /// yet assigned to a call.
     pub(super) call: Option<usize>,
-    /// Whether it is time's: see [`super::lives`].
+    /// Whether this revision was created by a key or lease expiring. See [`super::lives`].
     pub(super) by_time: bool,
-    /// Whether nobody told whose it is, and another call might have written just that.
+    /// Whether the call behind this write had to be guessed. A different call might have made the same changes.
     pub(super) is_guess: bool,
 }
 
-/// All revisions of which something is known.
+/// Maps each known revision to the write that created it.
 pub(super) struct Ledger<'a> {
     pub(super) writes: BTreeMap<u64, Write<'a>>,
-    /// The revision of each call's write, in the order of [`Calls::list`].
+    /// The revision written by each call, indexed like [`Calls::list`].
     revisions: Vec<Option<u64>>,
-    /// Of writes and views.
+    /// The highest revision that was written or read.
     pub(super) highest: u64,
-    /// Whether there are commits, and so no gaps.
+    /// Whether the history has commit events, in which case every revision is known.
     pub(super) complete: bool,
 }
 
-/// What nodes applied at a revision.
+/// The write that a node reported applying at one revision.
 struct Applied<'a> {
     node: u64,
     changes: Changes<'a>,
@@ -62,12 +64,12 @@ impl<'a> Ledger<'a> {
         Ok(ledger)
     }
 
-    /// The revision of a call's write, if it has one and it is known.
+    /// Returns the revision written by the call at index `place`, or `None` if it is not known to have written one.
     pub(super) fn revision_of(&self, place: usize) -> Option<u64> {
         self.revisions[place]
     }
 
-    /// The calls that may have written without anybody knowing when.
+    /// Returns the indices of all write calls whose outcome and revision are both unknown.
     pub(super) fn loose(&self, calls: &Calls<'_>) -> Vec<usize> {
         let loose = |place: &usize| {
             let call = &calls.list[*place];
@@ -76,12 +78,13 @@ impl<'a> Ledger<'a> {
         (0..calls.list.len()).filter(loose).collect()
     }
 
-    /// The revisions of which nothing is known, lowest first. There may be very many, if an answer is nonsense.
+    /// Iterates over the revisions that have no known write, in ascending order. A bogus revision in a response can
+    /// make this sequence extremely long.
     pub(super) fn gaps(&self) -> impl Iterator<Item = u64> {
         (1..=self.highest).filter(|revision| !self.writes.contains_key(revision))
     }
 
-    /// Says whose write a revision is.
+    /// Attributes `revision` to the call at index `place`.
     pub(super) fn settle(&mut self, revision: u64, place: usize) {
         self.revisions[place] = Some(revision);
         if let Some(write) = self.writes.get_mut(&revision) {
@@ -91,7 +94,8 @@ impl<'a> Ledger<'a> {
 
     fn take_answers(&mut self, calls: &Calls<'a>, claims: &BTreeMap<u64, usize>) -> Result<(), Violation> {
         for (&revision, &place) in claims {
-            // Where the answer doesn't tell what was changed, those keys are special.
+            // If the response does not identify the changed keys, record no changes. Such keys are not checked without
+            // commit events.
             let changes = calls.list[place].answered().and_then(|answered| answered.changes.clone());
             self.add(calls, revision, changes.unwrap_or_default(), place)?;
         }
@@ -99,7 +103,7 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// A view that shows a value also shows which revision its write took.
+    /// Infers the revisions of writes with an unknown outcome from the reads that observed their values.
     fn take_pairs(&mut self, calls: &Calls<'a>) -> Result<(), Violation> {
         for call in &calls.list {
             for pair in call.answered().map(|answered| pairs(answered.answer)).unwrap_or_default() {
@@ -110,7 +114,8 @@ impl<'a> Ledger<'a> {
                 let Some(token) = token else { return Err(phantom(call.id, pair)) };
                 let writer = &calls.list[token.call];
                 if !writer.is_unknown() {
-                    // Whether the pair is right is decided where it is compared; here is only who else claims to be it.
+                    // The write's outcome is known, so only check that it agrees with this revision. The rest of the
+                    // pair is verified later.
                     refuse_effect(calls, token.call, pair.mod_revision)?;
                     continue;
                 }
@@ -150,7 +155,7 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Commits are complete, and the answers agree with them.
+    /// Checks that the commit events cover every revision and agree with the responses.
     fn check_commits(&self, calls: &Calls<'a>, claims: &BTreeMap<u64, usize>) -> Result<(), Violation> {
         for (&revision, &place) in claims {
             let call = &calls.list[place];
@@ -160,7 +165,8 @@ impl<'a> Ledger<'a> {
             if let Some(other) = write.call.filter(|other| *other != place) {
                 return Err(Violation::RevisionReused { revision, first: calls.list[other].id, second: call.id });
             }
-            // What an answer doesn't tell follows from what there was, and is judged with the answer.
+            // Compare the changes only if the response fully describes them. The `judge` module checks all other
+            // writes.
             let said = call.answered().and_then(|answered| answered.changes.as_ref());
             if let Some(said) = said.filter(|said| **said != write.changes) {
                 let (expected, found) = (describe(said), describe(&write.changes));
@@ -179,7 +185,8 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Whose write a commit is, by the tap's word or by a unique value. `None`: it has none.
+    /// Finds the call behind a commit, using the recorded call ID or else a unique value that it wrote. Returns `None`
+    /// if neither identifies a call.
     fn writer(
         &self,
         calls: &Calls<'a>,
@@ -192,11 +199,13 @@ impl<'a> Ledger<'a> {
         }
         let values = || changes.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
         if let Some((key, token)) = values().find_map(|(key, value)| Some((key, calls.token(value)?))) {
-            // The first to have a value is who writes it; a set that keeps the value of its key shows it again.
+            // Attribute only the first commit of a value to the call that wrote it. A later `keep_value` set commits
+            // the same value again.
             let is_kept = calls.is_special(key) && self.revisions[token.call].is_some_and(|first| first < revision);
             return Ok((!is_kept).then_some(token.call));
         }
-        // A sum is nobody's token.
+        // No set wrote these values. That is only valid for keys whose values can be computed, for example by an
+        // increment.
         match values().find(|(key, _)| !calls.is_special(key)) {
             Some(_) => Err(Violation::Nobody { revision, changes: describe(changes) }),
             None => Ok(None),
@@ -211,7 +220,7 @@ impl<'a> Ledger<'a> {
         if let Some(other) =
             self.writes.insert(revision, Write { changes, call: Some(place), by_time: false, is_guess: false })
         {
-            // Commits are added once a revision, so the other comes from a call.
+            // Each revision has only one commit, so the existing entry must belong to another call.
             let first = other.call.map_or(call, |other| calls.list[other].id);
             return Err(Violation::RevisionReused { revision, first, second: call });
         }
@@ -220,7 +229,7 @@ impl<'a> Ledger<'a> {
     }
 }
 
-/// The revisions that answers say to have taken.
+/// Maps the revision of each acknowledged write to its call. Fails if two calls report the same revision.
 fn claims(calls: &Calls<'_>) -> Result<BTreeMap<u64, usize>, Violation> {
     let mut claims = BTreeMap::new();
     for (place, call) in calls.list.iter().enumerate() {
@@ -236,7 +245,7 @@ fn claims(calls: &Calls<'_>) -> Result<BTreeMap<u64, usize>, Violation> {
     Ok(claims)
 }
 
-/// What was applied at each revision.
+/// Collects the commit and expiry events by revision. Fails if two nodes disagree about a revision.
 fn commits(history: &History) -> Result<BTreeMap<u64, Applied<'_>>, Violation> {
     let mut commits: BTreeMap<u64, Applied<'_>> = BTreeMap::new();
     for event in &history.events {
@@ -245,7 +254,7 @@ fn commits(history: &History) -> Result<BTreeMap<u64, Applied<'_>>, Violation> {
                 let changes = changes_of(*node, *revision, changes)?;
                 (node, revision, Applied { node: *node, changes, call: *call, by_time: false })
             }
-            // Leases may end without keys.
+            // Skip expiries that deleted no keys, because they do not create a revision.
             Event::Expiry { node, revision, keys, .. } if !keys.is_empty() => {
                 let changes = keys.iter().map(|key| (key.as_str(), None)).collect();
                 (node, revision, Applied { node: *node, changes, call: None, by_time: true })
@@ -271,7 +280,8 @@ fn commits(history: &History) -> Result<BTreeMap<u64, Applied<'_>>, Violation> {
     Ok(commits)
 }
 
-/// A write that can't have taken this revision: it failed, changed nothing, or took another.
+/// Checks that a call could have written `revision`. Returns a violation if the call failed, changed nothing, or
+/// reported a different revision.
 fn refuse_effect(calls: &Calls<'_>, place: usize, revision: u64) -> Result<(), Violation> {
     let call = &calls.list[place];
     match &call.fate {
@@ -287,12 +297,12 @@ fn refuse_effect(calls: &Calls<'_>, place: usize, revision: u64) -> Result<(), V
     }
 }
 
-/// Whether the pairs that it shows come without values.
+/// Returns `true` if `op` is a keys-only list.
 fn shows_no_values(op: &Op) -> bool {
     matches!(op, Op::List(list) if list.keys_only)
 }
 
-/// The pairs that an answer shows, with their values, as of its revision or within it.
+/// Returns the key-value pairs contained in a response, except those from lists inside transactions.
 pub(super) fn pairs(answer: &Answer) -> Vec<&Pair> {
     match answer {
         Answer::Set { previous, .. } | Answer::Delete { previous, .. } => previous.iter().collect(),
@@ -316,7 +326,7 @@ fn pairs_of<'a>(done: &'a TxnDone, pairs: &mut Vec<&'a Pair>) {
                 pairs.extend(pair);
             }
             TxnResult::Txn(done) => pairs_of(done, pairs),
-            // It may have left the values out.
+            // Skip list results, because they may omit the values.
             TxnResult::List { .. } | TxnResult::DeleteRange { .. } => {}
         }
     }
@@ -326,8 +336,8 @@ pub(super) fn phantom(call: u64, pair: &Pair) -> Violation {
     Violation::Phantom { call, key: pair.key.clone(), value: pair.value.clone() }
 }
 
-/// What a write changes if it takes this branch, as far as that doesn't follow from what there was. A key that it deletes is
-/// absent afterwards, whether it existed or not.
+/// Returns the changes that `op` makes if it takes `branch`, omitting those that depend on the previous state. A delete
+/// is included whether or not the key existed.
 fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
     let put = |set: &'a Set| (set.key.as_str(), Some(Cow::Borrowed(set.value.as_str())));
     match op {
@@ -336,7 +346,8 @@ fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
             let change = |op: &'a TxnOp| match op {
                 TxnOp::Set(set) => Some(put(set)),
                 TxnOp::Delete(Delete { key, .. }) => Some((key.as_str(), None)),
-                // Their keys are special.
+                // Skip range deletes and nested transactions, because their keys are only checked when commit events
+                // are available.
                 TxnOp::DeleteRange { .. } | TxnOp::Txn(_) => None,
                 TxnOp::Get { .. } | TxnOp::List(_) => None,
             };

@@ -1,10 +1,8 @@
-//! Time: which keys end, and when they and their leases may.
+//! Checks the expiry of keys and leases. This requires a history with commit events.
 //!
-//! A key ends with its lease, or when its own ttl is over; which of them it has, its last write says. Nothing ends early:
-//! a ttl counts from the call of the write at the earliest, a lease from that of its grant or of a keep-alive that was
-//! answered, by the fastest clock there is. What ends does so at one revision, with all keys that it takes along.
-//!
-//! It needs commits: without them nobody knows what there was.
+//! A key's last write determines its lease or TTL. Nothing may expire early, even by the fastest node clock. A TTL is
+//! measured from the start of the call that wrote the key. A lease is measured from the start of each acknowledged
+//! grant or keep-alive. All keys of an expired lease must be deleted in the same revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,40 +14,40 @@ use crate::calls::{Call, Calls, Changes};
 use crate::history::{Event, History};
 use crate::op::{Op, Set};
 
-/// How a key ends.
+/// The expiry settings of a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Life {
-    /// With this lease; 0: with none.
+    /// ID of the lease that the key is attached to, or 0 if there is none.
     lease: u64,
-    /// By its own ttl.
+    /// The key's own TTL, if it has one.
     ttl: Option<Ttl>,
-    /// Whether nobody knows, since nobody told whose the write is.
+    /// Whether the expiry settings are unknown because the write could not be attributed to a specific call.
     is_open: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ttl {
     call: u64,
-    /// The end of a key that was written when the call was made.
+    /// The earliest time at which the key may expire: the start of the call plus the TTL.
     until: u64,
 }
 
-/// How all keys end, by the revisions of their last writes.
+/// The expiry settings of every write, indexed by key and revision.
 pub(super) struct Lives<'a> {
     by_write: BTreeMap<(&'a str, u64), Life>,
 }
 
-/// That a lease lives, as an answer promised.
+/// A guarantee, given by an acknowledged grant or keep-alive, that a lease will not expire before `until`.
 struct Promise {
     call: u64,
-    /// When the call was made, and when it was answered.
+    /// Start time of the grant or keep-alive call. Its response arrived at `answered`.
     from: u64,
     answered: u64,
     until: u64,
     is_grant: bool,
 }
 
-/// Something ended by time, as it was told first.
+/// An expiry of keys or leases, with the earliest time at which any node reported it.
 struct Expiry<'h> {
     at: u64,
     revision: u64,
@@ -58,7 +56,7 @@ struct Expiry<'h> {
 }
 
 impl<'a> Lives<'a> {
-    /// What the writes say.
+    /// Derives the expiry settings of every write in the ledger.
     pub(super) fn of(calls: &Calls<'a>, ledger: &Ledger<'a>, timeline: &Timeline<'a>) -> Self {
         let mut lives = Self { by_write: BTreeMap::new() };
         for (&revision, write) in &ledger.writes {
@@ -78,13 +76,14 @@ impl<'a> Lives<'a> {
         lives
     }
 
-    /// The lease that a key ends with which was written at this revision; 0: none. `None`: nobody knows.
+    /// Returns the lease ID of `key` after its write at revision `written`. Returns `Some(0)` if it has no lease, and
+    /// `None` if the lease is unknown.
     pub(super) fn lease(&self, key: &str, written: u64) -> Option<u64> {
         let life = self.life(key, written);
         (!life.is_open).then_some(life.lease)
     }
 
-    /// The keys that end with a lease, in a view. `None`: that is not known.
+    /// Returns the keys attached to `lease` at `revision`, or `None` if they cannot be determined.
     pub(super) fn keys_of(&self, timeline: &Timeline<'a>, lease: u64, revision: u64) -> Option<Vec<&'a str>> {
         let mut keys = Vec::new();
         for key in timeline.keys_from("") {
@@ -103,7 +102,7 @@ impl<'a> Lives<'a> {
     }
 }
 
-/// How a key ends that this call has given this value.
+/// Returns the expiry settings of `key` after `call` wrote `value` to it. `before` holds the previous settings.
 fn life_by(calls: &Calls<'_>, call: &Call<'_>, key: &str, value: &str, before: Option<Life>) -> Life {
     let ttl = |milliseconds: u64| {
         let until = call.at + calls.clocks.least(milliseconds);
@@ -120,7 +119,7 @@ fn life_by(calls: &Calls<'_>, call: &Call<'_>, key: &str, value: &str, before: O
     }
 }
 
-/// Judges what ended by time, and what was said of leases.
+/// Checks all expiry events and all responses to lease operations.
 pub(super) fn check(
     history: &History,
     calls: &Calls<'_>,
@@ -141,10 +140,10 @@ pub(super) fn check(
     Ok(())
 }
 
-/// What time deleted had to be deleted, and all of it that belongs together.
+/// Checks that an expiry deleted only keys that were due, and that it deleted every key of each expired lease.
 fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -> Result<(), Violation> {
     let Expiry { at, revision, keys, leases } = *expiry;
-    // Without keys it takes no revision.
+    // An expiry that deletes no keys does not create a new revision.
     let before = if keys.is_empty() { revision } else { revision - 1 };
     let mut expected: BTreeSet<&str> = BTreeSet::new();
     for lease in leases {
@@ -175,7 +174,8 @@ fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -
 
 fn check_lease(expiry: &Expiry<'_>, lease: u64, promises: &BTreeMap<u64, Vec<Promise>>) -> Result<(), Violation> {
     let promises = promises.get(&lease).map_or(&[][..], Vec::as_slice);
-    // What was promised after the end is of another lease with this id, if there was one.
+    // If the lease ID was granted more than once, ignore calls that started after the expiry. They refer to the new
+    // lease.
     let is_of_another = |promise: &Promise| promise.from > expiry.at && grants(promises) > 1;
     let is_broken = |promise: &&Promise| promise.until > expiry.at && !is_of_another(promise);
     match promises.iter().find(is_broken) {
@@ -187,7 +187,8 @@ fn check_lease(expiry: &Expiry<'_>, lease: u64, promises: &BTreeMap<u64, Vec<Pro
     }
 }
 
-/// A lease is there as long as it was promised, unless somebody revokes it, and not any more after its end.
+/// Checks the response to a lease operation. The lease must exist until its TTL has passed or it is revoked, and must
+/// not exist after it has ended.
 fn check_life_of_lease(
     call: &Call<'_>,
     calls: &Calls<'_>,
@@ -220,12 +221,12 @@ fn check_life_of_lease(
     }
 }
 
-/// How many leases are known to have had this id.
+/// Returns the number of acknowledged grants among `promises`.
 fn grants(promises: &[Promise]) -> usize {
     promises.iter().filter(|promise| promise.is_grant).count()
 }
 
-/// Whether a grant may have made this lease of which nobody knows anything.
+/// Returns `true` if a grant with an unknown outcome could have created a lease with this ID.
 fn may_be_granted(calls: &Calls<'_>, lease: u64) -> bool {
     let may = |call: &Call<'_>| matches!(call.op, Op::GrantLease { lease: id, .. } if *id == 0 || *id == lease);
     calls.list.iter().any(|call| call.is_unknown() && may(call))
@@ -246,7 +247,7 @@ fn promises(calls: &Calls<'_>) -> BTreeMap<u64, Vec<Promise>> {
     promises
 }
 
-/// What ended by time, each as it was told first.
+/// Collects the distinct expiry events, keeping the earliest time at which each was reported.
 fn expiries(history: &History) -> Vec<Expiry<'_>> {
     let mut first: BTreeMap<(u64, &[String], &[u64]), u64> = BTreeMap::new();
     for event in &history.events {

@@ -1,25 +1,30 @@
-//! Checker A: judges by revisions, without a search.
+//! The revision checker, which verifies a history using the revisions in its responses.
 //!
-//! Every write has a revision of its own, and every view names the revision that it shows. So there is only one order to
-//! consider, and three questions: is it an order ([`ledger`], [`adoption`]), does it agree with real time
-//! ([`real_time`]), and does it explain every answer ([`timeline`], [`effect`], [`judge`])? A history that passes is
-//! strictly serializable in just that order; lost updates, write skew and every other anomaly are excluded at once. It
-//! takes O(n log n), and what is asked of a range as many steps as there are keys in it.
+//! Every write has a unique revision, and every read reports the revision it observed. This fixes the order of
+//! operations, so no search is needed. The checker verifies that:
 //!
-//! Two more follow: did nothing end before its time ([`lives`]), and did watchers see all of it, in order ([`watches`])?
+//! - The revisions form a valid sequence ([`ledger`], [`adoption`]).
+//! - The sequence agrees with real time ([`real_time`]).
+//! - The sequence explains every response ([`timeline`], [`effect`], [`judge`]).
+//! - No key or lease expires early ([`lives`]).
+//! - Watchers receive every event in order ([`watches`]).
 //!
-//! # With and without commits
+//! A history that passes is strictly serializable, which rules out lost updates, write skew and all other anomalies.
+//! The check takes O(n log n) time, plus one step per key for each range operation.
 //!
-//! With [commits](crate::Event::Commit) everything is decided. Without, revisions of which no answer tells are gaps, each
-//! of them some write whose fate is unknown, and the verdict is weaker, never wrong: no legal history is refused, and what
-//! is let pass is only what unknown writes, each at one gap after its call, can explain *key by key*:
+//! # With and without commit events
 //!
-//! - an unknown write that nobody saw may be taken for the reason why a key was absent, why a delete found something, why
-//!   a version was skipped, or why a compare failed, several times over;
-//! - an effect that comes twice is seen only where a view showed both or the revisions run out;
-//! - acknowledged writes that nobody read any more may be lost, as long as nobody takes their revision;
-//! - keys that anything but sets and deletes of themselves may write, or that time may delete, are not judged, nor are leases
-//!   and watches, beyond their order.
+//! With [commit events](crate::Event::Commit), the check is exact. Without them, any revision missing from the
+//! responses is assumed to come from a write with an unknown outcome. The checker still never rejects a valid history,
+//! but it considers each key separately and can miss some violations:
+//!
+//! - One unobserved write may be used to explain several anomalies, such as a missing key, a delete that found a value,
+//!   a skipped version or a failed comparison.
+//! - A write that is applied twice is detected only if reads observed both copies, or if there are more revisions than
+//!   writes.
+//! - A lost write goes unnoticed if its key is never read again and its revision is not reused.
+//! - Keys that can expire, or that are modified by anything other than plain sets and deletes, are not checked. For
+//!   leases and watches, only ordering is checked.
 
 mod adoption;
 mod effect;
@@ -40,30 +45,30 @@ use lives::Lives;
 use real_time::Floors;
 use timeline::Timeline;
 
-/// What checker A looked at.
+/// Statistics from a successful run of the revision checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RevisionReport {
-    /// All calls.
+    /// Total number of calls in the history.
     pub calls: usize,
-    /// Those that were answered.
+    /// Number of calls that received a successful response.
     pub answered: usize,
-    /// Those of which nobody knows the fate, and which may write.
+    /// Number of writes whose outcome was unknown to the client.
     pub unknown: usize,
-    /// Those of them that did write.
+    /// Number of writes with an unknown outcome that turned out to have been applied.
     pub unknown_applied: usize,
-    /// The highest revision.
+    /// The highest revision in the history.
     pub revisions: u64,
-    /// The revisions of which nothing is known.
+    /// Number of revisions for which no write is known.
     pub gaps: usize,
-    /// Whether there were commits.
+    /// Whether the history contained commit events.
     pub commits: bool,
 }
 
-/// Judges a history by its revisions.
+/// Checks a history for consistency, using the revisions in its responses.
 ///
 /// # Errors
 ///
-/// The first [`Violation`] that was found. Without one the history is legal.
+/// Returns the first [`Violation`] found.
 pub fn check_revisions(history: &History) -> Result<RevisionReport, Violation> {
     let calls = Calls::of(history)?;
     let floors = Floors::of(&calls);

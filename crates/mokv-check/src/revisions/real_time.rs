@@ -1,31 +1,33 @@
-//! Real time: what was answered before a call began lies before it.
+//! Checks that the order of revisions agrees with real time.
 //!
-//! The *floor* of a call is the highest revision that anybody had been answered when it began, by a view, a write or a
-//! watch. Three rules say all there is about time: a linearizable view shows its floor or later, one that may be so old
-//! the floor of that time or later, and a write takes a revision above its floor, also one whose fate is not known.
+//! The *floor* of a call is the highest revision that any client had received before the call started. There are three
+//! rules:
 //!
-//! The last rule also bounds views from above. A view of revision R that returned before the write of some r <= R was
-//! called for is part of that write's floor, which is then R >= r. So once each revision has its call, no view can be
-//! from the future, and no watch ahead of what had happened.
+//! - A linearizable read must observe its floor or a later revision.
+//! - A read with bounded staleness must observe at least the floor at the start of its staleness window.
+//! - A write must create a revision above its floor, even if its outcome is unknown.
+//!
+//! The last rule also catches reads and watches that see the future. If a read returns revision R before the write of
+//! some revision r <= R has started, that write's floor is at least R, which violates the rule.
 
 use super::ledger::Ledger;
 use super::violation::Violation;
 use crate::calls::{Call, Calls};
 use crate::op::{Consistency, Read};
 
-/// The highest revision that was answered before a call.
+/// The highest revision that any client had received by a given time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Floor {
     pub(super) revision: u64,
-    /// To whom: the id of a call. Of no meaning at revision 0.
+    /// ID of the call or watch that received the revision. Meaningless if the revision is 0.
     pub(super) by: u64,
 }
 
-/// All floors.
+/// Tracks the highest revision received by any client over time.
 pub(super) struct Floors {
-    /// When each of them began: after that time, in ascending order.
+    /// Each new highest revision and the time at which it was received, in ascending order.
     steps: Vec<(u64, Floor)>,
-    /// Of each call, in the order of [`Calls::list`].
+    /// For each call in [`Calls::list`], the highest revision that any client had received before the call started.
     pub(super) of_calls: Vec<Floor>,
 }
 
@@ -51,15 +53,17 @@ impl Floors {
         floors
     }
 
-    /// What had been answered before this time. A call and a return of the same microsecond may have been in either order,
-    /// so that the call does not have to know of the return.
+    /// Returns the highest revision that any client received strictly before `time`.
+    ///
+    /// Responses at exactly `time` are excluded, because events in the same microsecond could have happened in either
+    /// order.
     pub(super) fn at(&self, time: u64) -> Floor {
         let before = self.steps.partition_point(|(at, _)| *at < time);
         before.checked_sub(1).map_or_else(Floor::default, |last| self.steps[last].1)
     }
 }
 
-/// Judges all views, and all writes whose revision is known.
+/// Checks the real-time ordering of all reads, and of all writes whose revision is known.
 pub(super) fn check(calls: &Calls<'_>, floors: &Floors, ledger: &Ledger<'_>) -> Result<(), Violation> {
     for (place, (call, floor)) in calls.list.iter().zip(&floors.of_calls).enumerate() {
         if let Some(revision) = ledger.revision_of(place) {
@@ -88,7 +92,8 @@ fn check_write(call: &Call<'_>, revision: u64, floor: Floor) -> Result<(), Viola
     Ok(())
 }
 
-/// What changed nothing is a view; what might have changed something and did not is a linearizable one.
+/// Checks that a read is as fresh as its consistency level requires. A write that changed nothing is treated as a
+/// linearizable read.
 fn check_view(
     calls: &Calls<'_>,
     floors: &Floors,

@@ -1,9 +1,8 @@
-//! What each key was at each revision, as far as it is known.
+//! Reconstructs the state of each key at each revision.
 //!
-//! Each key has the list of writes that touched it, so a view of any revision is a binary search. With commits that is
-//! all there is to know. Without, a gap may be the write of any *loose* call, one whose fate and revision are unknown;
-//! a [`View`] then says what such a write may have done meanwhile, and whoever asks has to leave that open. What no loose
-//! call can have done is certain even beside a gap.
+//! Each key has a sorted list of its writes, so a lookup is a binary search. With commit events, these lists are
+//! complete. Without them, some revisions have no known write, and any call with an unknown outcome may have created
+//! them. A [`View`] reports whether such a call could have changed the key, so that the checks can allow for it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,18 +15,19 @@ use crate::answer::Answer;
 use crate::calls::{Calls, Special};
 use crate::op::{Op, Set};
 
-/// A write of a key.
+/// A put or delete of one key at one revision.
 pub(super) struct Touch<'a> {
     pub(super) revision: u64,
-    /// `None`: the key is absent from here on.
+    /// The value that was written, or `None` if the key was deleted.
     pub(super) written: Option<Written<'a>>,
 }
 
-/// What a key has.
+/// A key's value and version information after a put.
 #[derive(Clone)]
 pub(super) struct Written<'a> {
     pub(super) value: Cow<'a, str>,
-    /// `None`: it depends on a gap, and no answer told.
+    /// The key's create revision and version, or `None` if they depend on an unknown write and no response reported
+    /// them.
     pub(super) versions: Option<Versions>,
 }
 
@@ -37,40 +37,40 @@ pub(super) struct Versions {
     pub(super) version: u64,
 }
 
-/// A key at a revision.
+/// The known state of a key at one revision.
 pub(super) struct View<'t, 'a> {
-    /// The last write that is known.
+    /// The last known write to the key.
     pub(super) last: Option<&'t Touch<'a>>,
-    /// Whether a loose call may have put the key since then.
+    /// Whether a call with an unknown outcome may have set the key since its last known write.
     pub(super) may_put: bool,
-    /// Whether one may have deleted it.
+    /// Whether a call with an unknown outcome may have deleted the key since its last known write.
     pub(super) may_delete: bool,
-    /// Whether nothing is known of it.
+    /// Whether the key's state is entirely unknown and cannot be checked.
     pub(super) is_open: bool,
-    /// How many loose writes there can have been since then.
+    /// Maximum number of unknown writes that may have happened since the key's last known write.
     gaps: u64,
 }
 
-/// All keys.
+/// The reconstructed write history of every key.
 pub(super) struct Timeline<'a> {
     pub(super) keys: BTreeMap<&'a str, Vec<Touch<'a>>>,
-    /// Whether there are no gaps, and all is certain.
+    /// Whether the history has commit events, in which case every write is known.
     pub(super) complete: bool,
     gaps: Vec<u64>,
     loose: BTreeMap<&'a str, Loose>,
-    /// Keys of which nothing is known, for want of commits.
+    /// Keys that cannot be checked because the history has no commit events.
     open: Special<'a>,
 }
 
-/// The lowest floors of the loose calls that may put a key, and of those that may delete it: none of them took a
-/// revision up to there. `None`: there is no such call.
+/// The revisions after which a call with an unknown outcome could have put or deleted a key. A field is `None` if there
+/// is no such call.
 #[derive(Default)]
 struct Loose {
     put: Option<u64>,
     delete: Option<u64>,
 }
 
-/// What the first answer says that shows a write.
+/// The version information for a write, as reported by the first response that observed it.
 struct Witness {
     call: u64,
     revision: u64,
@@ -113,7 +113,7 @@ impl<'a> Timeline<'a> {
         Ok(timeline)
     }
 
-    /// The key in a view of this revision.
+    /// Returns the known state of `key` at `revision`.
     pub(super) fn view(&self, key: &str, revision: u64) -> View<'_, 'a> {
         let last = self.keys.get(key).and_then(|touches| {
             let later = touches.partition_point(|touch| touch.revision <= revision);
@@ -130,18 +130,18 @@ impl<'a> Timeline<'a> {
         view
     }
 
-    /// Whether nothing is known of a key.
+    /// Returns `true` if the key's state is entirely unknown and cannot be checked.
     pub(super) fn is_open(&self, key: &str) -> bool {
         self.open.has(key)
     }
 
-    /// The keys of which something is known, from this one on.
+    /// Iterates over all keys with at least one known write, starting at `first`.
     pub(super) fn keys_from(&self, first: &str) -> impl DoubleEndedIterator<Item = &'a str> {
         let bounds = (Bound::Included(first), Bound::Unbounded);
         self.keys.range::<str, _>(bounds).map(|(key, _)| *key)
     }
 
-    /// The number of gaps above `after` and up to `upto`.
+    /// Counts the revisions in `(after, upto]` that have no known write.
     fn gaps_between(&self, after: u64, upto: u64) -> u64 {
         let below = |revision: u64| self.gaps.partition_point(|gap| *gap <= revision);
         below(upto).saturating_sub(below(after)) as u64
@@ -157,7 +157,7 @@ impl<'a> Timeline<'a> {
         let written = match value {
             None => None,
             Some(value) => {
-                // The ledger has no write at revision 0.
+                // This subtraction cannot underflow, because no write has revision 0.
                 let before = self.view(key, revision - 1);
                 let certain = before.next_versions(revision);
                 if let (None, Some(witness)) = (certain, witness) {
@@ -170,7 +170,8 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Where versions depend on a gap, what an answer says of them is believed if some loose writes explain it.
+    /// Checks a reported create revision and version that cannot be computed exactly. They are accepted if writes with
+    /// an unknown outcome could explain them.
     fn check_witness(
         &self,
         key: &str,
@@ -185,7 +186,8 @@ impl<'a> Timeline<'a> {
         };
         let after = before.last.map_or(0, |touch| touch.revision);
         if create_revision > after {
-            // It came to be after the last known write: by this one, or by a loose one.
+            // The key was created after its last known write, either by the current write or by one with an unknown
+            // outcome.
             let absent = before.written().is_none() || before.may_delete;
             let loose = self.loose.get(key).and_then(|loose| loose.put);
             let by_loose = loose.is_some_and(|floor| create_revision > floor)
@@ -194,11 +196,11 @@ impl<'a> Timeline<'a> {
             if !absent || !(create_revision == revision || by_loose) {
                 return wrong(
                     Fact::CreateRevision,
-                    "a revision at which it can have come to be".into(),
+                    "a revision at which the key could have been created".into(),
                     create_revision,
                 );
             }
-            // This write, the one that made the key, and any number of those between them.
+            // The version counts the write that created the key, the current write, and any unknown writes in between.
             let (least, most) = match create_revision == revision {
                 true => (1, 1),
                 false => (2, 1 + self.gaps_between(create_revision - 1, revision)),
@@ -229,27 +231,27 @@ impl<'a> Timeline<'a> {
 }
 
 impl<'a> View<'_, 'a> {
-    /// What the last known write left.
+    /// Returns the key's value after its last known write, or `None` if it was deleted or never written.
     pub(super) fn written(&self) -> Option<&Written<'a>> {
         self.last.and_then(|touch| touch.written.as_ref())
     }
 
-    /// Whether that is still so.
+    /// Returns `true` if the key cannot have changed since its last known write.
     pub(super) fn is_certain(&self) -> bool {
         !self.may_put && !self.may_delete && !self.is_open
     }
 
-    /// Whether the key can be absent.
+    /// Returns `true` if the key might not exist at this revision.
     pub(super) fn may_be_absent(&self) -> bool {
         self.written().is_none() || self.may_delete || self.is_open
     }
 
-    /// Whether the key can be present.
+    /// Returns `true` if the key might exist at this revision.
     pub(super) fn may_be_present(&self) -> bool {
         self.written().is_some() || self.may_put || self.is_open
     }
 
-    /// The versions after a put right after this view, if they are certain.
+    /// Returns the create revision and version that a put at `revision` would produce, or `None` if they are uncertain.
     fn next_versions(&self, revision: u64) -> Option<Versions> {
         if !self.is_certain() {
             return None;
@@ -261,7 +263,7 @@ impl<'a> View<'_, 'a> {
     }
 }
 
-/// What answers say of the versions of each write, by revision and key.
+/// Collects the version information that responses report for each write, indexed by revision and key.
 fn witnesses<'a>(calls: &Calls<'a>) -> BTreeMap<(u64, &'a str), Witness> {
     let mut witnesses = BTreeMap::new();
     for call in &calls.list {

@@ -1,326 +1,326 @@
-//! What can be wrong with a history, as the revisions tell it.
+//! The consistency violations that the revision checker can report.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use crate::calls::{Changes, Malformed};
 
-/// Why a history can't be that of a store that keeps its promises. Calls are named by their ids.
+/// A consistency violation found in a history. Calls are identified by their IDs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    /// The recording contradicts itself: it is not the store's fault.
-    #[error("this is no history: {0}")]
+    /// The history is malformed. This indicates a bug in the recorder, not in the store.
+    #[error("malformed history: {0}")]
     Malformed(#[from] Malformed),
-    /// A write at revision 0, which is that of the empty store.
-    #[error("a write is said to have taken revision 0, but the first is 1 (call {})", OrNobody(*call))]
+    /// A write reported revision 0, which is reserved for the empty store.
+    #[error("a write reported revision 0, but revisions start at 1 (call {})", OrUnknown(*call))]
     RevisionZero {
-        /// Whose write, if anybody knows.
+        /// ID of the call that made the write, if known.
         call: Option<u64>,
     },
-    /// Two writes took one revision.
-    #[error("revision {revision} was taken twice, by the writes of call {first} and of call {second}")]
+    /// Two different writes have the same revision.
+    #[error("revision {revision} was assigned to two writes, call {first} and call {second}")]
     RevisionReused {
-        /// The revision.
+        /// The revision that was used twice.
         revision: u64,
-        /// One of the calls.
+        /// ID of the first call with this revision.
         first: u64,
-        /// The other.
+        /// ID of the second call with this revision.
         second: u64,
     },
-    /// One write took effect twice, or elsewhere than it was answered.
-    #[error("the write of call {call} has two revisions, {first} and {second}")]
+    /// A write was applied twice, or at a different revision than its response reported.
+    #[error("the write from call {call} appears at two revisions, {first} and {second}")]
     DuplicateEffect {
-        /// The call.
+        /// ID of the call that made the write.
         call: u64,
-        /// The revision that it was answered with, or that was seen first.
+        /// The revision that was acknowledged or observed first.
         first: u64,
-        /// The other.
+        /// The second revision at which the write appeared.
         second: u64,
     },
-    /// A revision that no write can have taken.
-    #[error("no write took revision {revision}, or can have, but there are later ones, up to {highest}")]
+    /// No write in the history can account for a revision.
+    #[error("no write accounts for revision {revision}, although the history reaches revision {highest}")]
     Gap {
-        /// The lowest such revision.
+        /// The lowest revision without a matching write.
         revision: u64,
-        /// The highest of the history.
+        /// The highest revision in the history.
         highest: u64,
     },
-    /// Two nodes applied different writes at one revision.
-    #[error("at revision {revision} node {first_node} applied [{first}], but node {second_node} [{second}]")]
+    /// Two nodes applied different writes at the same revision.
+    #[error("at revision {revision} node {first_node} applied [{first}], but node {second_node} applied [{second}]")]
     NodesDisagree {
-        /// The revision.
+        /// The revision on which the nodes disagree.
         revision: u64,
-        /// A node.
+        /// ID of the first node that reported the revision.
         first_node: u64,
-        /// What it applied, and for whom.
+        /// Description of the write that the first node applied.
         first: String,
-        /// Another, or the same at another time.
+        /// ID of the node that reported a different write. Equal to `first_node` if one node reported the revision
+        /// twice.
         second_node: u64,
-        /// What that applied.
+        /// Description of the write that the second node applied.
         second: String,
     },
     /// A write was acknowledged, but no node applied it.
     #[error("the write of call {call} was acknowledged at revision {revision}, but no node applied it")]
     NotCommitted {
-        /// The call.
+        /// ID of the call whose write was lost.
         call: u64,
-        /// The revision in its answer.
+        /// The revision reported in the response.
         revision: u64,
     },
-    /// A write that was said to have failed took effect.
-    #[error("call {call} was said to have failed without effect, but its write is there, at revision {revision}")]
+    /// A write was reported as failed, but was applied anyway.
+    #[error("call {call} was reported as failed, but its write was applied at revision {revision}")]
     FailedTookEffect {
-        /// The call.
+        /// ID of the call that was reported as failed.
         call: u64,
-        /// The revision of the write.
+        /// The revision at which the write was applied.
         revision: u64,
     },
-    /// A call that was answered as having changed nothing changed something.
-    #[error("call {call} was answered as having changed nothing, but its write is there, at revision {revision}")]
+    /// A call modified the store, although its response reported no change.
+    #[error("call {call} reported no change, but its write was applied at revision {revision}")]
     ViewTookEffect {
-        /// The call.
+        /// ID of the call that reported no change.
         call: u64,
-        /// The revision of the write.
+        /// The revision at which the write was applied.
         revision: u64,
     },
-    /// A commit that is no call's.
-    #[error("a node applied [{changes}] at revision {revision}, but no call can have written that")]
+    /// A node applied a write that no recorded call could have produced.
+    #[error("a node applied [{changes}] at revision {revision}, but no recorded call could have made this change")]
     Nobody {
-        /// The revision.
+        /// The revision of the unexplained write.
         revision: u64,
-        /// What was applied.
+        /// Description of the changes that were applied.
         changes: String,
     },
-    /// A write did something else than was asked.
+    /// A write made different changes than were requested.
     #[error("the write of call {call} at revision {revision} should have been [{expected}], but was [{found}]")]
     WrongChanges {
-        /// The call.
+        /// ID of the call that made the write.
         call: u64,
-        /// The revision.
+        /// The revision of the write.
         revision: u64,
-        /// What it should have changed.
+        /// Description of the expected changes.
         expected: String,
-        /// What it changed.
+        /// Description of the actual changes.
         found: String,
     },
-    /// A view with a value that nobody wrote to that key.
-    #[error("call {call} saw {key:?} = {value:?}, which nobody wrote")]
+    /// A read returned a value that was never written to that key.
+    #[error("call {call} read {key:?} = {value:?}, but that value was never written to the key")]
     Phantom {
-        /// The call that saw it.
+        /// ID of the call that read the value.
         call: u64,
-        /// The key.
+        /// The key that was read.
         key: String,
-        /// The value.
+        /// The unexpected value.
         value: String,
     },
-    /// A linearizable view is older than something that was answered before the call.
+    /// A stale read: it observed an older revision than a client had already received before the read started.
     #[error(
-        "call {call} saw revision {revision}, but revision {floor} had been answered, to call {by}, before it began"
+        "stale read: call {call} saw revision {revision}, but it started after call {by} had received revision {floor}"
     )]
     Stale {
-        /// The call.
+        /// ID of the call that made the stale read.
         call: u64,
-        /// The revision of its view.
+        /// The revision that the read observed.
         revision: u64,
-        /// The highest revision that was answered before the call.
+        /// The highest revision that any client had received before the read started.
         floor: u64,
-        /// To whom.
+        /// ID of the call that had received the newer revision.
         by: u64,
     },
-    /// A write takes effect before something that was answered before it was called for.
+    /// A write violates real-time order. A client had received the same or a later revision before the write started.
     #[error(
-        "the write of call {call} took revision {revision}, but revision {floor} had been answered, to call {by}, before it \
-         began"
+        "call {call} wrote revision {revision}, but it started after call {by} had already received revision {floor}"
     )]
     BeforeItsCall {
-        /// The call.
+        /// ID of the call that made the write.
         call: u64,
-        /// The revision of its write.
+        /// The revision of the write.
         revision: u64,
-        /// The highest revision that was answered before the call.
+        /// The highest revision that any client had received before the write started.
         floor: u64,
-        /// To whom.
+        /// ID of the earlier call that had received revision `floor`.
         by: u64,
     },
-    /// A view is older than was asked for.
-    #[error("call {call} saw revision {revision}, but asked for {min_revision} or later")]
+    /// A read observed an older revision than its `min_revision`.
+    #[error("call {call} saw revision {revision}, but requested revision {min_revision} or later")]
     BelowMinimum {
-        /// The call.
+        /// ID of the call that made the read.
         call: u64,
-        /// The revision of its view.
+        /// The revision that the read observed.
         revision: u64,
-        /// What it asked for.
+        /// The minimum revision that the read requested.
         min_revision: u64,
     },
-    /// A view of a revision that no write took.
-    #[error("call {call} saw revision {revision}, but the highest that was ever applied is {highest}")]
+    /// A read observed a revision that no node ever applied.
+    #[error("call {call} saw revision {revision}, but the highest applied revision is {highest}")]
     Future {
-        /// The call.
+        /// ID of the call that made the read.
         call: u64,
-        /// The revision of its view.
+        /// The revision that the read observed.
         revision: u64,
-        /// The highest that was applied.
+        /// The highest revision that any node applied.
         highest: u64,
     },
-    /// A view shows another revision than was asked for.
-    #[error("call {call} saw revision {revision}, but asked for {asked}")]
+    /// A read requested a specific revision, but observed a different one.
+    #[error("call {call} saw revision {revision}, but requested revision {asked}")]
     OtherRevision {
-        /// The call.
+        /// ID of the call that made the read.
         call: u64,
-        /// The revision of its view.
+        /// The revision that the read observed.
         revision: u64,
-        /// The one it asked for.
+        /// The revision that the read requested.
         asked: u64,
     },
-    /// A key ended before its ttl was over.
+    /// A key expired before its TTL had elapsed.
     #[error(
-        "{key:?} was gone at {at} us, at revision {revision}, but call {call} gave it a ttl that could not be over before \
-         {until} us"
+        "key {key:?} expired at {at} us (revision {revision}), but the TTL set by call {call} lasts until {until} us"
     )]
     KeyEndsEarly {
-        /// The key.
+        /// The key that expired early.
         key: String,
-        /// The revision at which it ended.
+        /// The revision at which the key was deleted.
         revision: u64,
-        /// The call that wrote it.
+        /// ID of the call that set the TTL.
         call: u64,
-        /// When it was known to have ended.
+        /// The time at which the expiry was observed, in microseconds.
         at: u64,
-        /// When it might have ended first.
+        /// The earliest time at which the key was allowed to expire, in microseconds.
         until: u64,
     },
-    /// What ended by time is not what had to end together.
-    #[error("at revision {revision} time should have brought about [{expected}], but did [{found}]")]
+    /// An expiry deleted the wrong set of keys.
+    #[error("the expiry at revision {revision} deleted the wrong keys: expected [{expected}], found [{found}]")]
     WrongExpiry {
-        /// The revision.
+        /// The revision of the expiry.
         revision: u64,
-        /// What had to end, as far as what did end tells.
+        /// Description of the keys that should have been deleted.
         expected: String,
-        /// What did.
+        /// Description of the keys that were actually deleted.
         found: String,
     },
-    /// A lease ended before it was over.
+    /// A lease expired before its TTL had elapsed.
     #[error(
-        "lease {lease} had ended at {at} us, revision {revision}, but was promised to call {call} until {until} us"
+        "lease {lease} expired at {at} us (revision {revision}), but call {call} granted or renewed it until {until} us"
     )]
     LeaseEndsEarly {
-        /// The lease.
+        /// ID of the lease that expired early.
         lease: u64,
-        /// The revision at which it ended.
+        /// The revision at which the lease expired.
         revision: u64,
-        /// The grant or keep-alive that was answered.
+        /// ID of the acknowledged grant or keep-alive whose TTL was violated.
         call: u64,
-        /// When it was known to have ended.
+        /// The time at which the expiry was observed, in microseconds.
         at: u64,
-        /// When it might have ended first.
+        /// The earliest time at which the lease was allowed to expire, in microseconds.
         until: u64,
     },
-    /// A lease was said not to exist while it did.
-    #[error("call {call} was told that there is no lease {lease}, which was promised to call {by} beyond that")]
+    /// A lease was reported as not found while it should still have been alive.
+    #[error("call {call} did not find lease {lease}, although the TTL from call {by} had not elapsed")]
     LeaseMissing {
-        /// The call.
+        /// ID of the call that received the "not found" response.
         call: u64,
-        /// The lease.
+        /// ID of the lease that was reported as not found.
         lease: u64,
-        /// The grant or keep-alive that was answered.
+        /// ID of the acknowledged grant or keep-alive whose TTL had not yet elapsed.
         by: u64,
     },
-    /// A lease was said to exist after its end.
-    #[error("call {call} was told that lease {lease} lives, which had ended at {ended} us")]
+    /// A lease was reported as alive after it had expired or been revoked.
+    #[error("call {call} found lease {lease} alive, although it had expired or been revoked at {ended} us")]
     LeaseLivesOn {
-        /// The call.
+        /// ID of the call that saw the lease as alive.
         call: u64,
-        /// The lease.
+        /// ID of the expired or revoked lease.
         lease: u64,
-        /// When that was known.
+        /// The time by which the lease was known to have ended, in microseconds.
         ended: u64,
     },
-    /// A watcher was not told what happened, all of it, in order, each once.
-    #[error("at revision {revision} watch {watch} should have been told [{expected}], but was [{found}]")]
+    /// A watcher missed an event, or received a duplicate or unexpected one.
+    #[error("watch {watch} received the wrong events for revision {revision}: expected [{expected}], found [{found}]")]
     WrongEvents {
-        /// The watch.
+        /// ID of the affected watch.
         watch: u64,
-        /// The first revision that is wrong.
+        /// The first revision with incorrect events.
         revision: u64,
-        /// What happened to its keys.
+        /// Description of the events that the watcher should have received.
         expected: String,
-        /// What it was told of this revision.
+        /// Description of the events that the watcher actually received.
         found: String,
     },
-    /// A watcher was told something of a revision that it had seen, or of a later one than the answer speaks of.
-    #[error("watch {watch} had seen all up to revision {progress}, and then was told of {revision}")]
+    /// A watcher received revisions out of order, or an event newer than the response that contained it.
+    #[error("watch {watch} received revision {revision} out of order, after reaching revision {progress}")]
     WatchOutOfOrder {
-        /// The watch.
+        /// ID of the affected watch.
         watch: u64,
-        /// What it was told of.
+        /// The revision that arrived out of order.
         revision: u64,
-        /// Up to where it had seen all.
+        /// The revision that the watch had already reached.
         progress: u64,
     },
-    /// An answer is not what the history makes it.
+    /// A response does not match the state reconstructed from the history.
     #[error(
-        "the answer to call {call} at revision {revision} is wrong in {fact} of {key:?}: expected {expected}, found {found}"
+        "call {call} at revision {revision} returned the wrong {fact} for key {key:?}: expected {expected}, found {found}"
     )]
     Mismatch {
-        /// The call.
+        /// ID of the call that received the incorrect response.
         call: u64,
-        /// The revision in its answer.
+        /// The revision reported in the response.
         revision: u64,
-        /// The key; for [`Fact::Branch`] that of the first compare, for [`Fact::Order`] the first that is out of order.
+        /// The affected key. For [`Fact::Branch`], this is the key of the first comparison. For [`Fact::Order`], it is
+        /// the first misplaced key.
         key: String,
-        /// What about it.
+        /// The part of the response that is incorrect.
         fact: Fact,
-        /// What follows from the writes up to then.
+        /// The expected value, derived from the preceding writes.
         expected: String,
-        /// What was answered.
+        /// The value found in the response.
         found: String,
     },
 }
 
-/// What an answer says of a key.
+/// Identifies the part of a response that failed a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fact {
-    /// Its value, or that it has none.
+    /// The key's value, or its absence.
     Value,
-    /// The revision of its last write.
+    /// The revision of the key's last write.
     ModRevision,
-    /// The revision at which it came to be.
+    /// The revision at which the key was created.
     CreateRevision,
-    /// The number of writes since then.
+    /// The number of writes since the key was created.
     Version,
-    /// Whether it existed before it was deleted.
+    /// Whether the key existed before a delete.
     Existed,
-    /// Which list of operations was done.
+    /// The branch that a transaction took.
     Branch,
-    /// Its place in a list: keys come in order, each once, of the range, no more than were asked for.
+    /// The key's position in a list. Listed keys must be sorted, unique, and within the requested range and limit.
     Order,
-    /// The lease that it ends with.
+    /// The lease that the key is attached to.
     Lease,
-    /// Whether the condition of the write held.
+    /// Whether the write's condition was met.
     Condition,
-    /// The number of keys of a range; the key is where it begins.
+    /// The number of keys in a range. The violation reports the range's start key.
     Count,
 }
 
 impl fmt::Display for Fact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Value => "the value",
+            Self::Value => "value",
             Self::ModRevision => "mod_revision",
             Self::CreateRevision => "create_revision",
-            Self::Version => "the version",
-            Self::Existed => "the existence",
-            Self::Branch => "the branch, by the compare",
-            Self::Order => "the place",
-            Self::Lease => "the lease",
-            Self::Condition => "the condition",
-            Self::Count => "the number of keys from",
+            Self::Version => "version",
+            Self::Existed => "`existed` flag",
+            Self::Branch => "transaction branch",
+            Self::Order => "list position",
+            Self::Lease => "lease",
+            Self::Condition => "condition result",
+            Self::Count => "range count",
         })
     }
 }
 
 impl Violation {
-    /// The calls that it speaks of.
+    /// Returns the IDs of the calls involved in this violation.
     pub fn calls(&self) -> Vec<u64> {
         match self {
             Self::Malformed(_)
@@ -349,7 +349,7 @@ impl Violation {
         }
     }
 
-    /// The revisions that it speaks of.
+    /// Returns the revisions involved in this violation.
     pub fn revisions(&self) -> Vec<u64> {
         match self {
             Self::Malformed(_) | Self::Phantom { .. } | Self::LeaseMissing { .. } | Self::LeaseLivesOn { .. } => {
@@ -381,7 +381,7 @@ impl Violation {
     }
 }
 
-/// Changes, for people.
+/// Formats a set of changes for use in an error message.
 pub(super) fn describe(changes: &Changes<'_>) -> String {
     if changes.is_empty() {
         return "nothing".to_owned();
@@ -393,9 +393,9 @@ pub(super) fn describe(changes: &Changes<'_>) -> String {
     changes.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-struct OrNobody(Option<u64>);
+struct OrUnknown(Option<u64>);
 
-impl fmt::Display for OrNobody {
+impl fmt::Display for OrUnknown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(call) => write!(f, "{call}"),

@@ -1,7 +1,7 @@
-//! Watches: a watcher is told of every event of its keys, in order, each once, and each revision whole.
+//! Checks that each watcher receives every event for its keys exactly once and in order.
 //!
-//! What it is told of a revision is complete when an answer says that it has seen all up to there; an answer that says that
-//! it goes on has part of its last revision, or of the list that comes first.
+//! A response normally completes all revisions up to its own. If `more` is set, its last revision or the initial list
+//! continues in the next response.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::calls::{Calls, Changes, Watching};
 use crate::op::{List, Range};
 use crate::watch::{Seen, Watch, WatchEvent, Watched};
 
-/// Judges every watch: without commits, only whether it was told things in order.
+/// Checks every watch in the history. Without commit events, only the order of the responses is checked.
 pub(super) fn check<'a>(
     calls: &Calls<'a>,
     ledger: &Ledger<'a>,
@@ -30,15 +30,15 @@ pub(super) fn check<'a>(
     Ok(())
 }
 
-/// A watcher, and what it knows by now.
+/// The checker's state while it replays the responses of one watch.
 struct Watcher<'h, 'a> {
     watching: &'h Watching<'a>,
     judge: Judge<'h, 'a>,
     ledger: &'h Ledger<'a>,
-    /// It has seen all up to here. `None`: the watch has not begun, or with a list of which there is more.
+    /// The last revision that the watcher has received in full. `None` until the initial response or list is complete.
     progress: Option<u64>,
     pairs: Vec<Pair>,
-    /// Of revisions after that.
+    /// Buffered events from revisions that have not been fully received yet.
     events: Vec<&'a WatchEvent>,
 }
 
@@ -57,7 +57,7 @@ impl<'a> Watcher<'_, 'a> {
         Ok(())
     }
 
-    /// The newest revision, and what there is, if that was asked for.
+    /// Processes an initial watch response, which carries the starting revision and, if requested, the existing keys.
     fn begin(&mut self, seen: &'a Seen) -> Result<(), Violation> {
         let (watch, revision) = (self.watching.watch, seen.revision);
         if let Some(event) = seen.events.first() {
@@ -116,7 +116,7 @@ impl<'a> Watcher<'_, 'a> {
         Ok(())
     }
 
-    /// It was told of just what happened after `progress` and up to `upto`.
+    /// Checks that the received events exactly match the changes in revisions `progress + 1..=upto`.
     fn check_events(&self, progress: u64, upto: u64, told: &[&WatchEvent]) -> Result<(), Violation> {
         let mut found: BTreeMap<u64, Vec<&WatchEvent>> = BTreeMap::new();
         for event in told {
@@ -174,7 +174,8 @@ impl<'a> Watcher<'_, 'a> {
 
     fn check_highest(&self, revision: u64) -> Result<(), Violation> {
         let highest = self.ledger.highest;
-        // It has seen all up to before a revision that there is not yet.
+        // A watch that starts at a future revision may report progress up to just before that revision, even if the
+        // store has not reached it.
         let begins_late = self.watching.watch.start_revision > revision;
         if self.ledger.complete && revision > highest && !begins_late {
             return Err(Violation::Future { call: self.watching.id, revision, highest });

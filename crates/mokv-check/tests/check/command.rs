@@ -1,4 +1,4 @@
-//! `mokv-check check`, as a script meets it.
+//! Tests the output and exit codes of the `mokv-check check` command.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -31,7 +31,7 @@ fn assert_ended(ended: &Output, code: i32, out: &str) {
 }
 
 #[test]
-fn a_legal_history_is_0() {
+fn legal_history_exits_with_0() {
     let text = lines(&[
         call(1, 0..1, set("x", "a"), wrote(1, 1, 1)),
         call(2, 2..3, get("x"), saw(1, pair("x", "a", [1, 1, 1]))),
@@ -46,19 +46,19 @@ by values: 3 calls on 1 keys in 1 steps; 0 keys of transactions left out
 }
 
 #[test]
-fn an_illegal_history_is_1_and_shows_the_events() {
+fn illegal_history_exits_with_1_and_prints_events() {
     let text = lines(&[
         call(1, 0..1, set("x", "a"), wrote(1, 1, 1)),
         call(2, 2..3, set("y", "b"), wrote(2, 2, 1)),
         call(3, 4..5, get("x"), saw_none(0)),
     ]);
     let expected = r#"ILLEGAL
-by revisions: call 3 saw revision 0, but revision 2 had been answered, to call 2, before it began
+by revisions: stale read: call 3 saw revision 0, but it started after call 2 had received revision 2
   {"event":"call","id":2,"client":2,"at":2,"op":{"op":"set","key":"y","value":"b"}}
   {"event":"return","id":2,"at":3,"result":{"outcome":"ok","answer":{"answer":"set","revision":2,"create_revision":2,"version":1}}}
   {"event":"call","id":3,"client":3,"at":4,"op":{"op":"get","key":"x","read":{"consistency":"linearizable","min_revision":0}}}
   {"event":"return","id":3,"at":5,"result":{"outcome":"ok","answer":{"answer":"get","revision":0,"pair":null}}}
-by values: no order explains the calls on "x": after the best 1 of 2 it is "a", and none of these can follow: [3]
+by values: key "x" is not linearizable: after ordering 1 of 2 calls, the value is "a" and none of the calls [3] can come next
   {"event":"call","id":3,"client":3,"at":4,"op":{"op":"get","key":"x","read":{"consistency":"linearizable","min_revision":0}}}
   {"event":"return","id":3,"at":5,"result":{"outcome":"ok","answer":{"answer":"get","revision":0,"pair":null}}}
 "#;
@@ -66,17 +66,20 @@ by values: no order explains the calls on "x": after the best 1 of 2 it is "a", 
 }
 
 #[test]
-fn a_broken_line_is_2_and_named() {
+fn invalid_line_is_reported_and_exits_with_2() {
     let mut text = lines(&[call(1, 0..1, set("x", "a"), wrote(1, 1, 1))]);
     text.extend(b"{\"event\":\"ret");
     let ended = judge(&text, &[]);
     assert_ended(&ended, 2, "");
     let error = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert!(error.starts_with("error: ") && error.contains(": line 3 is no event: EOF while parsing"), "{error}");
+    assert!(
+        error.starts_with("error: ") && error.contains(": line 3 is not a valid event: EOF while parsing"),
+        "{error}"
+    );
 }
 
 #[test]
-fn a_missing_file_is_2() {
+fn missing_file_exits_with_2() {
     let ended =
         Command::new(env!("CARGO_BIN_EXE_mokv-check")).args(["check", "/nowhere/at/all"]).output().expect("mokv-check");
     assert_ended(&ended, 2, "");
@@ -84,13 +87,13 @@ fn a_missing_file_is_2() {
 }
 
 #[test]
-fn a_contradiction_is_2() {
+fn malformed_history_exits_with_2() {
     let text = lines(&[pending(1, 0, set("x", "a")), pending(1, 1, set("x", "b"))]);
-    assert_ended(&judge(&text, &[]), 2, "no history\nby revisions: this is no history: two calls have the id 1\n");
+    assert_ended(&judge(&text, &[]), 2, "no history\nby revisions: malformed history: two calls have the id 1\n");
 }
 
 #[test]
-fn a_search_that_was_given_up_is_3() {
+fn reaching_search_limit_exits_with_3() {
     let text = lines(&[call(1, 0..1, set("x", "a"), wrote(1, 1, 1))]);
     let expected = "\
 undecided

@@ -1,4 +1,4 @@
-//! The checkers against histories whose verdict is known.
+//! Tests the checkers against histories that are known to be valid or invalid.
 
 #![allow(missing_docs)]
 

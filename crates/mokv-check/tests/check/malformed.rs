@@ -1,4 +1,4 @@
-//! Recordings that contradict themselves are no histories.
+//! Tests that internally inconsistent histories are reported as malformed.
 
 use mokv_check::{Event, Limits, Malformed, Outcome, Ruling, ValueViolation, Violation, check};
 
@@ -9,7 +9,7 @@ fn assert_malformed(parts: &[Vec<Event>], expected: &Malformed) {
     let verdict = check(&history(parts), Limits::default());
     assert_eq!(verdict.ruling(), Ruling::Malformed);
     assert_eq!(verdict.revisions, Err(Violation::Malformed(expected.clone())));
-    // Only checker A looks at commits.
+    // The value checker ignores commit events, so it does not detect every malformed history.
     if let Err(violation) = verdict.values {
         assert_eq!(violation, ValueViolation::Malformed(expected.clone()));
     }
@@ -20,7 +20,7 @@ fn returned(id: u64, at: u64, result: Outcome) -> Vec<Event> {
 }
 
 #[test]
-fn calls_and_returns_belong_together() {
+fn returns_must_match_calls() {
     let set_x = || call(1, 5..6, set("x", "a"), wrote(1, 1, 1));
     assert_malformed(&[set_x(), pending(1, 7, delete("x"))], &Malformed::DuplicateCall { call: 1 });
     assert_malformed(&[set_x(), returned(2, 7, unknown())], &Malformed::NoSuchCall { call: 2 });
@@ -30,7 +30,7 @@ fn calls_and_returns_belong_together() {
 }
 
 #[test]
-fn answers_are_of_the_kind_that_was_asked_for() {
+fn response_must_match_operation() {
     let wrong = Malformed::WrongKind { call: 1 };
     assert_malformed(&[call(1, 0..1, set("x", "a"), deleted(1))], &wrong);
     assert_malformed(&[call(1, 0..1, get("x"), saw(1, pair("y", "a", [1, 1, 1])))], &wrong);

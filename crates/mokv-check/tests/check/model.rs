@@ -1,5 +1,7 @@
-//! Legal histories, made by a store that does one call after another, each at some moment between its beginning and its
-//! end. It keeps every revision whole, and shares nothing with the checkers.
+//! Generates valid histories from a sequential model of the store.
+//!
+//! Each call takes effect at some point between its start and its return. The model keeps a full copy of every revision
+//! and is implemented independently of the checkers.
 
 use std::collections::BTreeMap;
 
@@ -12,36 +14,37 @@ use proptest::prelude::*;
 
 const CLIENTS: u64 = 4;
 const KEYS: [&str; 4] = ["a", "ab", "b", "c"];
-/// Those that only increments write.
+/// Counter keys, whose values are written only by increments.
 const NUMBERS: [&str; 2] = ["n", "na"];
 const NODES: u64 = 3;
 
-/// The nodes' clocks run so fast that something ends within a history.
+/// Speed of the fastest node clock. Clocks run much faster than real time, so that keys and leases expire within a
+/// short history.
 const FASTEST_PERCENT: u64 = 10_000;
 const SLOWEST_PERCENT: u64 = 5_000;
 
-/// A millisecond of the fastest clock, in microseconds.
+/// Real time, in microseconds, that the fastest node clock needs to advance by one millisecond.
 const MILLISECOND: u64 = 1000 * 100 / FASTEST_PERCENT;
 
 type Map = BTreeMap<String, Row>;
 
-/// A key, and when time deletes it.
+/// A key-value pair in the model, with its optional expiry time.
 #[derive(Debug, Clone)]
 struct Row {
     pair: Pair,
     deadline: Option<u64>,
 }
 
-/// One call, before it is known what is there.
+/// A randomly generated call. Arguments that depend on the store's state are chosen when the call runs.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     client: u64,
     kind: Kind,
     key: usize,
     other: usize,
-    /// Any number, for what depends on the state.
+    /// A random number used to choose the arguments that depend on the store's state.
     pick: usize,
-    /// Microseconds from the client's last return to the call, to its effect, and to its return.
+    /// Three consecutive delays, in microseconds: until the call starts, until it takes effect, and until it returns.
     waits: [u64; 3],
     fate: Planned,
 }
@@ -54,13 +57,13 @@ enum Kind {
     GetLocal,
     List,
     Txn,
-    /// A set with all its options.
+    /// A set with randomly chosen options, such as a condition, a TTL or a lease.
     SetHow,
     DeleteIf,
     DeleteRange,
     Increment,
     Count,
-    /// A read of an older revision, or of one that may be so old.
+    /// A read at an older revision, or a read with bounded staleness.
     GetOld,
     Lease,
     Watch,
@@ -70,14 +73,14 @@ enum Kind {
 enum Planned {
     Answered,
     Failed,
-    /// Unknown, and it took effect so long after its call.
+    /// The client sees an unknown outcome, but the call takes effect after this extra delay in microseconds.
     UnknownApplied(u64),
     UnknownLost,
-    /// It never returned, but took effect.
+    /// The call takes effect but never returns.
     PendingApplied,
 }
 
-/// What nodes tell.
+/// Controls whether the history has commit events, and whether they include the call ID.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Taps {
     None,
@@ -85,10 +88,10 @@ pub(crate) enum Taps {
     Named,
 }
 
-/// Which calls there are.
+/// Selects the kinds of calls to generate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Scope {
-    /// Sets, deletes, reads and transactions of them, of which the checkers know all even without commits.
+    /// Only sets, deletes, reads and simple transactions, all of which can be checked without commit events.
     Plain,
     All,
 }
@@ -114,13 +117,13 @@ fn plan(scope: Scope) -> impl Strategy<Value = Plan> {
         1 => Just(Planned::PendingApplied),
     ];
     let keys = 0..KEYS.len();
-    // Nothing takes no time at all now and then, so that events meet in one microsecond.
+    // Allow zero delays, so that some events share the same timestamp.
     let waits = [0..4_u64, 0..8, 0..8];
     (0..CLIENTS, kind, keys.clone(), keys, any::<usize>(), waits, fate)
         .prop_map(|(client, kind, key, other, pick, waits, fate)| Plan { client, kind, key, other, pick, waits, fate })
 }
 
-/// A call, and when it happens.
+/// A planned call with the times at which it starts, takes effect and returns.
 struct Timed<'a> {
     id: u64,
     plan: &'a Plan,
@@ -129,7 +132,7 @@ struct Timed<'a> {
     until: u64,
 }
 
-/// Runs the plans.
+/// Runs the planned calls against the model and returns the recorded history.
 pub(crate) fn run(plans: &[Plan], taps: Taps) -> History {
     let mut clocks = [0; CLIENTS as usize];
     let mut calls: Vec<Timed<'_>> = Vec::new();
@@ -140,7 +143,7 @@ pub(crate) fn run(plans: &[Plan], taps: Taps) -> History {
         let until = moment + plan.waits[2];
         *clock = until;
         let late = match plan.fate {
-            // What a watch is told comes at once.
+            // Never delay a watch, because its first response is recorded at the call's normal return time.
             Planned::UnknownApplied(late) if plan.kind != Kind::Watch => late,
             _ => 0,
         };
@@ -159,7 +162,7 @@ pub(crate) fn run(plans: &[Plan], taps: Taps) -> History {
     };
     for call in &calls {
         store.now = call.moment;
-        // Not always as soon as it could be.
+        // Process expiries only some of the time, so that some keys and leases expire late.
         if call.plan.pick % 3 == 0 {
             store.expire();
         }
@@ -171,9 +174,9 @@ pub(crate) fn run(plans: &[Plan], taps: Taps) -> History {
 
 struct Store {
     now: u64,
-    /// The pairs at each revision.
+    /// A full copy of the data at each revision.
     revisions: Vec<Map>,
-    /// When each came to be.
+    /// The time at which each revision was created.
     moments: Vec<u64>,
     leases: BTreeMap<u64, Lease>,
     last_lease: u64,
@@ -237,7 +240,7 @@ impl Store {
             Kind::Set => Op::set(key, value("")),
             Kind::Delete => Op::delete(key),
             Kind::Get => Op::Get { key, read },
-            // The least revision is also the one that is shown.
+            // The model serves this local read at exactly its minimum revision.
             Kind::GetLocal => Op::Get { key, read: Read::local(pick as u64 % self.revisions.len() as u64) },
             Kind::List => Op::List(self.list(pick)),
             Kind::Txn => self.txn(key, other, pick, value),
@@ -258,7 +261,7 @@ impl Store {
             }
             Kind::GetOld => Op::Get { key, read: Read { max_staleness_ms: 1 + pick as u64 % 3, ..Read::local(0) } },
             Kind::Lease => self.lease_op(pick),
-            Kind::Watch => unreachable!("it is no call"),
+            Kind::Watch => unreachable!("watches are handled separately"),
         }
     }
 
@@ -320,7 +323,7 @@ impl Store {
         Op::Txn(Txn { compare: vec![self.compare(key, pick)], then, otherwise })
     }
 
-    /// Often one that holds.
+    /// Generates a comparison on `key` that is likely to succeed.
     fn compare(&self, key: String, pick: usize) -> Compare {
         let pair = self.map().get(&key).map(|row| &row.pair);
         let near = |number: Option<u64>| number.unwrap_or(0) + u64::from(pick.is_multiple_of(7));
@@ -431,7 +434,7 @@ impl Store {
         }
     }
 
-    /// The revision that a read shows.
+    /// Chooses the revision that a read observes.
     fn revision_of(&self, read: &Read, call: &Timed<'_>, pick: usize) -> u64 {
         let newest = self.revision();
         if read.at_revision > 0 {
@@ -441,7 +444,7 @@ impl Store {
             Consistency::Linearizable | Consistency::Lease => newest,
             Consistency::Local if read.max_staleness_ms == 0 => read.min_revision,
             Consistency::Local => {
-                // The oldest that may be shown, or one after it.
+                // Pick a random revision within the read's staleness bound.
                 let from = call.from.saturating_sub(read.max_staleness_ms * 1000 * 100 / SLOWEST_PERCENT);
                 let oldest = self.moments.iter().rposition(|moment| *moment <= from).unwrap_or(0) as u64;
                 oldest + pick as u64 % (newest - oldest + 1)
@@ -466,7 +469,7 @@ impl Store {
         pair
     }
 
-    /// Deletes some keys, at one revision if there are any.
+    /// Deletes all matching keys in a single revision and returns their number. Creates no revision if nothing matches.
     fn remove(&mut self, id: u64, mut map: Map, is_one: impl Fn(&Row) -> bool) -> u64 {
         let removed: Vec<String> = map.iter().filter(|(_, row)| is_one(row)).map(|(key, _)| key.clone()).collect();
         map.retain(|key, _| !removed.contains(key));
@@ -498,13 +501,13 @@ impl Store {
                     let (pairs, more) = list(map, asked);
                     TxnResult::List { pairs, more }
                 }
-                TxnOp::DeleteRange { .. } | TxnOp::Txn(_) => unreachable!("no plan has them"),
+                TxnOp::DeleteRange { .. } | TxnOp::Txn(_) => unreachable!("these operations are never generated"),
             });
         }
         TxnDone { succeeded, results }
     }
 
-    /// Ends what is due, or one key of it.
+    /// Expires one overdue lease. If there is none, deletes all keys whose TTL has elapsed.
     fn expire(&mut self) {
         let is_due = |deadline: u64| deadline <= self.now;
         if let Some((&lease, _)) = self.leases.iter().find(|(_, lease)| is_due(lease.deadline)) {
@@ -537,7 +540,7 @@ impl Store {
         self.moments.push(self.now);
         let revision = self.revision();
         let call = (self.taps == Taps::Named).then_some(id);
-        // One node has all, the others miss some.
+        // Node 1 reports every commit. The other nodes report only some.
         let applied = |node: &u64| *node == 1 || (revision + node).is_multiple_of(3);
         if self.taps != Taps::None {
             let commit = |node| Event::Commit { node, revision, changes: changes.clone(), call };
@@ -545,7 +548,7 @@ impl Store {
         }
     }
 
-    /// Begins a watch. What it is told comes in the end.
+    /// Opens a watch and records its initial response. Its events are recorded at the end of the run.
     fn watch(&mut self, call: &Timed<'_>) {
         let Plan { client, key, pick, .. } = *call.plan;
         let keys = match pick % 2 {
@@ -581,7 +584,7 @@ impl Store {
         self.watchers.push(Watcher { id, watch, begin, pick });
     }
 
-    /// Each is told all, in some portions.
+    /// Delivers all events to each watcher, split across several responses.
     fn tell_watchers(&mut self) {
         let at = self.events.iter().map(time).max().unwrap_or(0) + 1;
         for Watcher { id, watch, begin, pick } in std::mem::take(&mut self.watchers) {
@@ -631,7 +634,7 @@ impl Store {
     }
 }
 
-/// When an event was recorded.
+/// Returns the timestamp of a client event, or 0 for other events.
 fn time(event: &Event) -> u64 {
     match event {
         Event::Call { at, .. } | Event::Return { at, .. } | Event::Seen { at, .. } | Event::Watch { at, .. } => *at,

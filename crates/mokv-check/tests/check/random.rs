@@ -1,4 +1,4 @@
-//! Legal histories are accepted; with one fact changed they are refused.
+//! Property tests that the checkers accept valid histories and reject them after a single mutation.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -23,32 +23,32 @@ proptest! {
         for taps in [Taps::None, Taps::Anonymous, Taps::Named] {
             let history = run(&plans, taps);
             if let Err(violation) = check_revisions(&history) {
-                return Err(TestCaseError::fail(format!("{taps:?}: refused by revisions: {violation}\n{}", lines(&history))));
+                return Err(TestCaseError::fail(format!("{taps:?}: rejected by the revision checker: {violation}\n{}", lines(&history))));
             }
             match check_values(&history, Limits::default()) {
                 Ok(report) => prop_assert_eq!(report.gave_up, [""; 0]),
                 Err(violation) => {
-                    return Err(TestCaseError::fail(format!("refused by values: {violation}\n{}", lines(&history))));
+                    return Err(TestCaseError::fail(format!("rejected by the value checker: {violation}\n{}", lines(&history))));
                 }
             }
         }
     }
 
     #[test]
-    fn histories_survive_the_way_through_a_file(plans in plans(20, Scope::All)) {
+    fn histories_round_trip_through_json(plans in plans(20, Scope::All)) {
         let history = run(&plans, Taps::Named);
         prop_assert_eq!(History::read(lines(&history).as_bytes()).expect("a history"), history);
     }
 }
 
-/// Every mutation on every history that has a place for it, at one of those places.
+/// Applies each mutation at a random eligible position in a valid history, and checks that the result is rejected.
 #[test]
-fn a_wrong_fact_is_refused() {
+fn mutated_history_is_rejected() {
     refuse_all(MUTATIONS, Scope::Plain, 40);
 }
 
 #[test]
-fn a_wrong_fact_of_conditions_ranges_numbers_leases_and_watches_is_refused() {
+fn mutated_history_with_advanced_operations_is_rejected() {
     let named: Vec<(&str, Mutate, Taps)> = SPECIAL.iter().map(|(name, mutate)| (*name, *mutate, Taps::Named)).collect();
     refuse_all(&named, Scope::All, 80);
 }
@@ -83,7 +83,8 @@ fn refuse_all(mutations: &[(&str, Mutate, Taps)], scope: Scope, calls_max: usize
         panic!("{failure}");
     }
     for ((name, ..), tried) in mutations.iter().zip(tried.into_inner()) {
-        // The rarest has a place in one of eight: chance is no reason to fail.
+        // Make sure that each mutation was exercised. The rarest applies to about 1 in 8 histories, so a threshold of 1
+        // in 20 is not flaky.
         assert!(tried > CASES / 20, "{name}: tried on {tried} histories only");
     }
 }
@@ -98,45 +99,47 @@ fn lines(history: &History) -> String {
     String::from_utf8(text).expect("UTF-8")
 }
 
-/// Changes one fact at a place, if it is one there that can't be otherwise.
+/// Mutates the event at the given index to make a history invalid. Returns `None` if the mutation does not apply to
+/// that event.
 type Mutate = fn(&History, usize) -> Option<History>;
 
-/// With commits that tell whose they are, nothing is left to guess, so that each of these is wrong for certain.
+/// Mutations that make a valid history invalid. Most use commit events with call IDs, so that the checker cannot find
+/// another explanation.
 const MUTATIONS: &[(&str, Mutate, Taps)] = &[
     ("a commit is missing", drop_revision, Taps::Named),
     ("a node has other changes", change_commit, Taps::Named),
     ("two revisions are exchanged", swap_revisions, Taps::Named),
-    ("a commit is of another call", change_owner, Taps::Named),
+    ("a commit names the wrong call", change_owner, Taps::Named),
     ("an answer has the next revision", next_revision, Taps::Named),
     ("a version is one more", more_versions, Taps::Named),
     ("a create_revision is one less", older_creation, Taps::Named),
-    ("a value is another's", another_value, Taps::Named),
-    ("a value is nobody's, without commits", phantom_value, Taps::None),
+    ("a read returns another write's value", another_value, Taps::Named),
+    ("a read returns an unwritten value, without commits", phantom_value, Taps::None),
     ("a pair is missing", no_pair, Taps::Named),
-    ("a delete says the opposite", opposite_delete, Taps::Named),
-    ("a transaction says the opposite", opposite_branch, Taps::Named),
-    ("a write that took effect is said to have failed", failed, Taps::Named),
+    ("a delete reports the wrong `existed` flag", opposite_delete, Taps::Named),
+    ("a transaction reports the wrong branch", opposite_branch, Taps::Named),
+    ("an applied write is reported as failed", failed, Taps::Named),
     ("a write took effect before its call", late_call, Taps::Anonymous),
     ("a read is stale", late_read, Taps::Anonymous),
 ];
 
-/// These are about what only commits tell.
+/// Mutations of watches, leases and other advanced operations. Detecting them requires commit events.
 const SPECIAL: &[(&str, Mutate)] = &[
     ("a watcher misses an event", missed_event),
-    ("a watcher is told of an event twice", doubled_event),
-    ("a watcher is told half of a revision", split_revision),
-    ("a watcher is told things in another order", swapped_events),
-    ("a watcher is said to have seen what there is not", progress_ahead),
+    ("a watcher receives an event twice", doubled_event),
+    ("a watcher receives an incomplete revision", split_revision),
+    ("a watcher receives events out of order", swapped_events),
+    ("a watch reports a future revision", progress_ahead),
     ("an event has another version", another_version_in_event),
-    ("a watch does not begin with all there is", missing_in_list_first),
+    ("a watch's initial list is incomplete", missing_in_list_first),
     ("a sum is one more", larger_sum),
     ("a number of keys is one more", larger_count),
-    ("a condition did not hold for another reason", another_reason),
+    ("a failed condition reports the wrong mod_revision", another_reason),
     ("a key has another lease", another_lease),
     ("another previous value is shown", another_previous),
-    ("a key ended early", early_expiry),
-    ("another key ended on one node", another_expiry),
-    ("nobody tells that keys have ended", expiry_not_told),
+    ("a key expired early", early_expiry),
+    ("nodes disagree about an expired key", another_expiry),
+    ("an expiry event is missing", expiry_not_told),
 ];
 
 fn with(history: &History, place: usize, event: Event) -> Option<History> {
@@ -145,7 +148,8 @@ fn with(history: &History, place: usize, event: Event) -> Option<History> {
     Some(History { events })
 }
 
-/// The history with another answer at a place, where there is one that can be changed so.
+/// Returns a copy of the history with `change` applied to the response at index `place`, or `None` if the change does
+/// not apply.
 fn with_answer(history: &History, place: usize, change: impl FnOnce(&mut Answer) -> Option<()>) -> Option<History> {
     let mut event = history.events[place].clone();
     let Event::Return { result: Outcome::Ok { answer }, .. } = &mut event else { return None };
@@ -153,7 +157,7 @@ fn with_answer(history: &History, place: usize, change: impl FnOnce(&mut Answer)
     with(history, place, event)
 }
 
-/// The pair that an answer shows first.
+/// Returns the first key-value pair in a response.
 fn pair_of(answer: &mut Answer) -> Option<&mut Pair> {
     match answer {
         Answer::Get { pair, .. } => pair.as_mut(),
@@ -188,7 +192,7 @@ fn answered(history: &History) -> BTreeSet<u64> {
     history.events.iter().filter_map(ok).collect()
 }
 
-/// Not the last, which nobody may have noticed.
+/// Removes all commit events for one revision. Skips the last revision, because its absence may be undetectable.
 fn drop_revision(history: &History, place: usize) -> Option<History> {
     let Event::Commit { revision: dropped, .. } = history.events[place] else { return None };
     commits(history).any(|(revision, ..)| revision > dropped).then_some(())?;
@@ -197,7 +201,8 @@ fn drop_revision(history: &History, place: usize) -> Option<History> {
     Some(History { events })
 }
 
-/// Every commit is told of by node 1, so there is always one that says the opposite, or the call.
+/// Turns a put into a delete, or vice versa, in one commit event. The event then contradicts either another node or the
+/// original call.
 fn change_commit(history: &History, place: usize) -> Option<History> {
     let mut event = history.events[place].clone();
     let Event::Commit { changes, .. } = &mut event else { return None };
@@ -208,7 +213,7 @@ fn change_commit(history: &History, place: usize) -> Option<History> {
     with(history, place, event)
 }
 
-/// One of an answered call, which knows its revision.
+/// Swaps the revision of an acknowledged write with the next revision in all commit events.
 fn swap_revisions(history: &History, place: usize) -> Option<History> {
     let Event::Commit { node: 1, revision: first, call: Some(call), .. } = history.events[place] else { return None };
     answered(history).contains(&call).then_some(())?;
@@ -237,7 +242,8 @@ fn change_owner(history: &History, place: usize) -> Option<History> {
     with(history, place, event)
 }
 
-/// A write has just its own revision; the highest view is then one of nothing.
+/// Increments the revision in a response. Applies only to writes and to reads of the latest revision, where the result
+/// is always invalid.
 fn next_revision(history: &History, place: usize) -> Option<History> {
     let highest = commits(history).map(|(revision, ..)| revision).max()?;
     let Event::Return { id, .. } = history.events[place] else { return None };
@@ -276,7 +282,7 @@ fn older_creation(history: &History, place: usize) -> Option<History> {
     })
 }
 
-/// Another value that was written, to whatever key.
+/// Replaces a value in a read response with a value from a different write.
 fn another_value(history: &History, place: usize) -> Option<History> {
     let values = || {
         history.events.iter().filter_map(|event| match event {
@@ -316,7 +322,8 @@ fn opposite_delete(history: &History, place: usize) -> Option<History> {
     })
 }
 
-/// To a branch that does nothing, which needs no results.
+/// Makes a successful transaction report that its comparison failed. Requires an empty `otherwise` branch, so that no
+/// results need to be invented.
 fn opposite_branch(history: &History, place: usize) -> Option<History> {
     let Event::Return { id, .. } = history.events[place] else { return None };
     let Some(Op::Txn(Txn { compare, otherwise, .. })) = op_of(history, id) else { return None };
@@ -336,7 +343,7 @@ fn failed(history: &History, place: usize) -> Option<History> {
     with(history, place, Event::Return { id, at, result: Outcome::Failed { reason: String::new() } })
 }
 
-/// The call of a set that somebody saw is moved behind everything that returned.
+/// Moves a set to the end of the history, so that another client observes its revision before the set starts.
 fn late_call(history: &History, place: usize) -> Option<History> {
     let Event::Call { id, client, op: Op::Set(Set { key, value, .. }), .. } = &history.events[place] else {
         return None;
@@ -363,7 +370,7 @@ fn late_call(history: &History, place: usize) -> Option<History> {
     Some(mutant)
 }
 
-/// A linearizable read that does not show the highest revision that was answered is moved behind its answer.
+/// Makes a linearizable read stale by moving it to the end of the history, after a newer revision was acknowledged.
 fn late_read(history: &History, place: usize) -> Option<History> {
     let Event::Return { id, result: Outcome::Ok { answer: Answer::Get { revision, .. } }, .. } = &history.events[place]
     else {
@@ -400,7 +407,8 @@ fn end(history: &History) -> u64 {
     history.events.iter().map(at).max().unwrap_or(0)
 }
 
-/// What a watcher is told at a place, where that can be changed so.
+/// Returns a copy of the history with `change` applied to the watch response at index `place`, or `None` if the change
+/// does not apply.
 fn with_seen(history: &History, place: usize, change: impl FnOnce(&mut Seen) -> Option<()>) -> Option<History> {
     let mut event = history.events[place].clone();
     let Event::Seen { seen, .. } = &mut event else { return None };
@@ -420,7 +428,7 @@ fn doubled_event(history: &History, place: usize) -> Option<History> {
     })
 }
 
-/// The rest of the revision comes in the next answer.
+/// Clears the `more` flag on a partial watch response, so that an incomplete revision appears complete.
 fn split_revision(history: &History, place: usize) -> Option<History> {
     with_seen(history, place, |seen| {
         (seen.more && !seen.events.is_empty()).then_some(())?;
@@ -513,7 +521,8 @@ fn another_previous(history: &History, place: usize) -> Option<History> {
     })
 }
 
-/// On all nodes, and not because of a lease, of which nobody may know that it lives.
+/// Moves a TTL expiry to time 0 on all nodes. Lease expiries are skipped, because the lease's grant may never have been
+/// acknowledged.
 fn early_expiry(history: &History, place: usize) -> Option<History> {
     let Event::Expiry { revision: early, ref keys, ref leases, .. } = history.events[place] else { return None };
     (leases.is_empty() && !keys.is_empty()).then_some(())?;
@@ -528,7 +537,7 @@ fn early_expiry(history: &History, place: usize) -> Option<History> {
     Some(mutant)
 }
 
-/// One node says that another key went.
+/// Changes an expired key in one node's report, so that the nodes disagree.
 fn another_expiry(history: &History, place: usize) -> Option<History> {
     let mut event = history.events[place].clone();
     let Event::Expiry { keys, .. } = &mut event else { return None };
@@ -536,7 +545,7 @@ fn another_expiry(history: &History, place: usize) -> Option<History> {
     with(history, place, event)
 }
 
-/// On no node.
+/// Removes an expiry event from the reports of all nodes, which leaves a gap in the revisions.
 fn expiry_not_told(history: &History, place: usize) -> Option<History> {
     let Event::Expiry { revision: missing, ref keys, .. } = history.events[place] else { return None };
     (!keys.is_empty() && missing < highest(history)?).then_some(())?;

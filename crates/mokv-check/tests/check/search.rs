@@ -1,4 +1,4 @@
-//! Checker B against every order there is, on histories that are as often illegal as legal.
+//! Compares the value checker with a brute-force search, using a mix of valid and invalid random histories.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ enum Action {
     Delete {
         existed: bool,
     },
-    /// Of the call at this place, if it is a set.
+    /// A read that returns the value written by the call at index `of`, or no value if that call is not a set.
     Get {
         of: usize,
     },
@@ -42,7 +42,7 @@ fn step() -> impl Strategy<Value = Step> {
     })
 }
 
-/// Tries every order.
+/// Returns `true` if the remaining steps can be linearized. Tries every ordering by brute force.
 fn has_order(steps: &[Step], done: &BTreeSet<usize>, value: Option<usize>) -> bool {
     let rest = || (0..steps.len()).filter(|place| !done.contains(place));
     if rest().all(|place| !steps[place].known) {
@@ -111,8 +111,9 @@ proptest! {
 }
 
 #[test]
-fn a_search_that_is_too_long_is_given_up() {
-    // All at once, and read in the order that is tried last.
+fn search_stops_at_step_limit() {
+    // Build a worst case: all writes are concurrent, and the reads observe them in the order that the search tries
+    // last.
     let sets = (1..=12).map(|id| call(id, 0..100, set("x", &format!("v{id}")), unknown()));
     let reads = (1..=12).map(|id| {
         let value = format!("v{}", 13 - id);
@@ -125,8 +126,8 @@ fn a_search_that_is_too_long_is_given_up() {
 }
 
 #[test]
-fn long_calls_among_very_many_find_their_place() {
-    // Two reads that last longer than 200 writes, each read at once, and saw one of those.
+fn linearizes_long_reads_overlapping_many_writes() {
+    // Two long-running reads overlap about 200 sequential writes. Each write is also read back immediately.
     let story = |seen: u64| {
         let saw_write = |id: u64| saw(id, crate::story::pair("x", &format!("v{id}"), [1, id, id]));
         let first = call(1_000, 0..2_000, get("x"), saw_write(100));
@@ -137,12 +138,12 @@ fn long_calls_among_very_many_find_their_place() {
         [first, second, before].into_iter().chain((1..=200).flat_map(|id| [write(id), read(id)])).collect::<Vec<_>>()
     };
     assert_legal(&story(150));
-    // It began when 13 had been replaced.
+    // The read started after write 13 had been overwritten, so it must not return that value.
     assert_eq!(crate::story::unordered(&story(13)), ("x".to_owned(), vec![1_001]));
 }
 
 #[test]
-fn what_transactions_write_is_left_out() {
+fn keys_written_by_transactions_are_skipped() {
     let write = crate::story::txn(&[], &[crate::story::txn_set("x", "a")], &[]);
     let done = |revision| crate::story::done(true, revision, &[crate::story::txn_wrote(1, 1)]);
     let parts = [

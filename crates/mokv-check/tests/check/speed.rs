@@ -1,4 +1,4 @@
-//! How long the judges take. `cargo test --release -p mokv-check -- --ignored --nocapture speed`
+//! Benchmarks the checkers. Run with `cargo test --release -p mokv-check -- --ignored --nocapture speed`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -9,8 +9,10 @@ const CALLS: u64 = 100_000;
 const KEYS: u64 = 100;
 const CLIENTS: u64 = 30;
 
-/// Clients that call without a pause, each call taking effect halfway: 50 % sets, 10 % deletes, 39 % gets, 1 % lists of
-/// all keys. One write in a thousand is unknown, and took effect.
+/// Generates a history of clients making back-to-back calls, each of which takes effect halfway through.
+///
+/// The mix is 50% sets, 10% deletes, 39% gets and 1% full lists. About one write in 1,000 is applied but reported as
+/// unknown.
 fn busy(with_commits: bool) -> History {
     let mut map: BTreeMap<String, Pair> = BTreeMap::new();
     let (mut events, mut revision, mut random) = (Vec::new(), 0, 1_u64);
@@ -70,8 +72,8 @@ fn busy(with_commits: bool) -> History {
 }
 
 #[test]
-#[ignore = "it measures, and says nothing without optimisation"]
-#[allow(clippy::print_stderr, reason = "the figures are for people")]
+#[ignore = "benchmark, only meaningful in a release build"]
+#[allow(clippy::print_stderr, reason = "the benchmark prints its timings")]
 fn speed() {
     for with_commits in [true, false] {
         let history = busy(with_commits);

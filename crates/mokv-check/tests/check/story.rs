@@ -1,5 +1,7 @@
-//! Small histories in few words. A test tells a story of which one fact is open: with the right one it is legal, with the
-//! wrong one it is refused.
+//! Helpers for writing small histories concisely.
+//!
+//! A typical test defines a `story` closure that builds a history from one parameter. It then checks that the correct
+//! value is accepted and a wrong value is rejected.
 
 use std::ops::Range;
 
@@ -8,18 +10,18 @@ use mokv_check::{
     TxnDone, TxnOp, TxnResult, ValueViolation, Violation, check_revisions, check_values,
 };
 
-/// A call that returned.
+/// Builds the events for a completed call.
 pub(crate) fn call(id: u64, during: Range<u64>, op: Op, result: Outcome) -> Vec<Event> {
     let began = Event::Call { id, client: id, at: during.start, op };
     vec![began, Event::Return { id, at: during.end, result }]
 }
 
-/// A call that did not return.
+/// Builds the event for a call that never returned.
 pub(crate) fn pending(id: u64, at: u64, op: Op) -> Vec<Event> {
     vec![Event::Call { id, client: id, at, op }]
 }
 
-/// A commit on node 1.
+/// Builds a commit event on node 1, without a call ID.
 pub(crate) fn commit(revision: u64, changes: &[Change]) -> Vec<Event> {
     vec![Event::Commit { node: 1, revision, changes: changes.to_vec(), call: None }]
 }
@@ -68,7 +70,7 @@ pub(crate) fn equal(key: &str, target: Target) -> Compare {
     Compare { key: key.into(), range_end: None, is: Comparison::Equal, target }
 }
 
-/// Of a set within a transaction.
+/// Builds the result of a set inside a transaction.
 pub(crate) fn txn_wrote(create_revision: u64, version: u64) -> TxnResult {
     TxnResult::Set { create_revision, version, previous: None }
 }
@@ -85,37 +87,37 @@ pub(crate) fn txn_get(key: &str) -> TxnOp {
     TxnOp::Get { key: key.into() }
 }
 
-/// To a set.
+/// Builds the response to a successful set.
 pub(crate) fn wrote(revision: u64, create_revision: u64, version: u64) -> Outcome {
     Outcome::Ok { answer: Answer::Set { revision, create_revision, version, previous: None } }
 }
 
-/// To a delete that found something.
+/// Builds the response to a delete of an existing key.
 pub(crate) fn deleted(revision: u64) -> Outcome {
     Outcome::Ok { answer: Answer::Delete { existed: true, revision, previous: None } }
 }
 
-/// To a delete that did not.
+/// Builds the response to a delete of a missing key.
 pub(crate) fn found_nothing(revision: u64) -> Outcome {
     Outcome::Ok { answer: Answer::Delete { existed: false, revision, previous: None } }
 }
 
-/// To a get.
+/// Builds the response to a get that found `pair`.
 pub(crate) fn saw(revision: u64, pair: Pair) -> Outcome {
     Outcome::Ok { answer: Answer::Get { revision, pair: Some(pair) } }
 }
 
-/// To a get of an absent key.
+/// Builds the response to a get of a missing key.
 pub(crate) fn saw_none(revision: u64) -> Outcome {
     Outcome::Ok { answer: Answer::Get { revision, pair: None } }
 }
 
-/// To a list.
+/// Builds the response to a list request.
 pub(crate) fn listed(revision: u64, pairs: &[Pair]) -> Outcome {
     Outcome::Ok { answer: Answer::List { revision, pairs: pairs.to_vec() } }
 }
 
-/// To a transaction.
+/// Builds the response to a transaction.
 pub(crate) fn done(succeeded: bool, revision: u64, results: &[TxnResult]) -> Outcome {
     Outcome::Ok { answer: Answer::Txn { revision, done: TxnDone { succeeded, results: results.to_vec() } } }
 }
@@ -128,7 +130,7 @@ pub(crate) fn unknown() -> Outcome {
     Outcome::Unknown { reason: "timeout".into() }
 }
 
-/// `versions`: create_revision, mod_revision, version.
+/// Builds a key-value pair. `versions` is `[create_revision, mod_revision, version]`.
 pub(crate) fn pair(key: &str, value: &str, versions: [u64; 3]) -> Pair {
     let [create_revision, mod_revision, version] = versions;
     Pair { key: key.into(), value: value.into(), create_revision, mod_revision, version, ..Pair::default() }
@@ -138,30 +140,30 @@ pub(crate) fn history(parts: &[Vec<Event>]) -> History {
     History::from(parts.concat())
 }
 
-/// Neither checker has anything against it.
+/// Asserts that both checkers accept the history.
 #[track_caller]
 pub(crate) fn assert_legal(parts: &[Vec<Event>]) {
     let history = history(parts);
     if let Err(violation) = check_revisions(&history) {
-        panic!("refused by revisions: {violation}");
+        panic!("rejected by the revision checker: {violation}");
     }
     match check_values(&history, Limits::default()) {
         Ok(report) => assert_eq!(report.gave_up, [""; 0]),
-        Err(violation) => panic!("refused by values: {violation}"),
+        Err(violation) => panic!("rejected by the value checker: {violation}"),
     }
 }
 
-/// What checker A has against it.
+/// Asserts that the revision checker rejects the history, and returns the violation.
 #[track_caller]
 pub(crate) fn refused(parts: &[Vec<Event>]) -> Violation {
-    check_revisions(&history(parts)).expect_err("refused by revisions")
+    check_revisions(&history(parts)).expect_err("the revision checker should reject the history")
 }
 
-/// The key and the calls that checker B can't bring into an order.
+/// Asserts that the value checker rejects the history. Returns the key and the calls that could not be linearized.
 #[track_caller]
 pub(crate) fn unordered(parts: &[Vec<Event>]) -> (String, Vec<u64>) {
     match check_values(&history(parts), Limits::default()) {
         Err(ValueViolation::NotLinearizable { key, stuck, .. }) => (key, stuck),
-        other => panic!("not refused by values: {other:?}"),
+        other => panic!("not rejected by the value checker: {other:?}"),
     }
 }

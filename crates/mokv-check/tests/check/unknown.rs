@@ -1,10 +1,10 @@
-//! Writes whose fate nobody knows: what they may explain, and what not.
+//! Tests which observations can be explained by a write with an unknown outcome.
 
 use mokv_check::{Event, Fact, RevisionReport, Violation, check_revisions};
 
 use crate::story::*;
 
-/// x = a at revision 1, with its commit.
+/// Builds the call and commit events for setting `x` to `a` at revision 1.
 fn x_is_a() -> Vec<Event> {
     [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), commit(1, &[put("x", "a")])].concat()
 }
@@ -24,14 +24,14 @@ fn an_unknown_write_may_have_happened_or_not() {
 }
 
 #[test]
-fn a_delete_is_that_of_an_unknown_call_for_the_key() {
+fn deletion_is_attributed_to_pending_delete_of_same_key() {
     let story = |key| [x_is_a(), pending(2, 2, delete(key)), commit(2, &[gone("x")])];
     assert_legal(&story("x"));
     assert_eq!(refused(&story("y")), nobody(2));
 }
 
 #[test]
-fn a_delete_is_not_that_of_a_later_call() {
+fn deletion_is_not_attributed_to_later_call() {
     let story =
         |at| [x_is_a(), commit(2, &[gone("x")]), call(2, 2..4, get("x"), saw_none(2)), pending(3, at, delete("x"))];
     assert_legal(&story(4));
@@ -54,7 +54,7 @@ fn an_unknown_delete_takes_effect_once() {
 }
 
 #[test]
-fn a_delete_of_nothing_takes_no_revision() {
+fn deleting_missing_key_creates_no_revision() {
     let story = |key| [x_is_a(), pending(2, 2, delete(key)), commit_of(2, 2, &[gone(key)])];
     assert_legal(&story("x"));
     let nothing =
@@ -63,9 +63,9 @@ fn a_delete_of_nothing_takes_no_revision() {
 }
 
 #[test]
-fn deletes_are_given_to_calls_such_that_all_find_one() {
-    // The transaction can only be the first, since later x is not "a" any more; so the delete has to be the second,
-    // though it would also do for the first.
+fn deletions_are_reassigned_until_all_match_a_call() {
+    // The transaction only fits the first deletion, while `x` is still "a". The plain delete fits both, so the checker
+    // must assign it to the second.
     let while_a = equal("x", mokv_check::Target::Value("a".into()));
     let story = |compare| {
         [
@@ -81,7 +81,7 @@ fn deletes_are_given_to_calls_such_that_all_find_one() {
 }
 
 #[test]
-fn an_unknown_transaction_does_what_its_branch_says() {
+fn unknown_txn_must_take_correct_branch() {
     let story = |value| {
         let write = txn(&[is_absent("x")], &[txn_set("y", "b")], &[txn_set("y", "c")]);
         [x_is_a(), pending(2, 2, write), commit(2, &[put("y", value)])]
@@ -93,7 +93,7 @@ fn an_unknown_transaction_does_what_its_branch_says() {
 }
 
 #[test]
-fn an_unknown_transaction_does_what_its_branch_says_as_views_show() {
+fn unknown_txn_must_take_correct_branch_without_commits() {
     let story = |value| {
         let write = txn(&[is_absent("x")], &[txn_set("y", "b")], &[txn_set("y", "c")]);
         [
@@ -185,7 +185,7 @@ fn an_unknown_delete_explains_a_new_creation() {
 }
 
 #[test]
-fn an_unknown_write_that_nobody_read_may_be_what_was_deleted() {
+fn delete_may_observe_unread_unknown_write() {
     let story = |at| {
         [pending(1, at, set("x", "a")), call(2, 0..5, delete("x"), deleted(2)), call(3, 6..7, get("x"), saw_none(2))]
     };

@@ -1,4 +1,4 @@
-//! Answers that the writes don't explain: wrong histories, each beside its legal twin.
+//! Tests that responses contradicting earlier writes are rejected. Each invalid history is paired with a valid one.
 
 use mokv_check::{Compare, Event, Fact, Pair, Target, TxnResult, Violation};
 
@@ -9,7 +9,7 @@ fn mismatch(call: u64, revision: u64, key: &str, fact: Fact, expected: &str, fou
     Violation::Mismatch { call, revision, key, fact, expected, found }
 }
 
-/// x = a, y = b, x deleted, at revisions 1, 2, 3.
+/// Builds three writes at revisions 1 to 3: set `x` to `a`, set `y` to `b`, and delete `x`.
 fn three_writes() -> Vec<Event> {
     [
         call(1, 0..1, set("x", "a"), wrote(1, 1, 1)),
@@ -35,7 +35,7 @@ fn a_read_sees_the_last_write() {
 }
 
 #[test]
-fn a_read_sees_that_nothing_was_deleted() {
+fn read_must_find_existing_key() {
     let story = |outcome| [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), call(2, 2..3, get("x"), outcome)];
     assert_legal(&story(saw(1, pair("x", "a", [1, 1, 1]))));
     assert_eq!(refused(&story(saw_none(1))), mismatch(2, 1, "x", Fact::Value, "\"a\"", "none"));
@@ -43,14 +43,14 @@ fn a_read_sees_that_nothing_was_deleted() {
 }
 
 #[test]
-fn nobody_sees_what_nobody_wrote() {
+fn read_of_unwritten_value_is_rejected() {
     let story = |value| {
         [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), call(2, 2..3, get("x"), saw(1, pair("x", value, [1, 1, 1])))]
     };
     assert_legal(&story("a"));
     assert_eq!(refused(&story("b")), Violation::Phantom { call: 2, key: "x".into(), value: "b".into() });
     assert_eq!(unordered(&story("b")), ("x".to_owned(), vec![2]));
-    // Also where commits say what was written.
+    // A value that was never written is also detected when the history has commit events.
     let with_commit = |value| [story(value).concat(), commit(1, &[put("x", "a")])];
     assert_legal(&with_commit("a"));
     assert_eq!(refused(&with_commit("b")), Violation::Phantom { call: 2, key: "x".into(), value: "b".into() });
@@ -75,7 +75,7 @@ fn versions_count_the_writes() {
 }
 
 #[test]
-fn the_creation_of_a_key_is_kept() {
+fn overwrite_keeps_create_revision() {
     let story =
         |create| [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), call(2, 2..3, set("x", "b"), wrote(2, create, 2))];
     assert_legal(&story(1));
@@ -108,7 +108,7 @@ fn a_read_shows_the_versions_of_the_write() {
 }
 
 #[test]
-fn a_delete_says_whether_the_key_existed() {
+fn delete_reports_existing_key() {
     let story = |outcome| [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), call(2, 2..3, delete("x"), outcome)];
     assert_legal(&story(deleted(2)));
     assert_eq!(refused(&story(found_nothing(1))), mismatch(2, 1, "x", Fact::Existed, "true", "false"));
@@ -116,7 +116,7 @@ fn a_delete_says_whether_the_key_existed() {
 }
 
 #[test]
-fn a_delete_of_nothing_found_nothing() {
+fn delete_reports_missing_key() {
     let story = |outcome| [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), call(2, 2..3, delete("y"), outcome)];
     assert_legal(&story(found_nothing(1)));
     assert_eq!(refused(&story(deleted(2))), mismatch(2, 2, "y", Fact::Existed, "false", "true"));
@@ -135,14 +135,14 @@ fn a_deleted_key_is_not_listed() {
 fn a_list_misses_no_key() {
     let story = |pairs: &[Pair]| [three_writes(), call(4, 0..7, list(""), listed(2, pairs))];
     let [x, y] = [pair("x", "a", [1, 1, 1]), pair("y", "b", [2, 2, 1])];
-    // A view of revision 2 after 3 was answered would be stale, but this one began before.
+    // Reading revision 2 is not stale here, because the list started before revision 3 was acknowledged.
     assert_legal(&story(&[x.clone(), y.clone()]));
     assert_eq!(refused(&story(&[x])), mismatch(4, 2, "y", Fact::Value, "\"b\"", "none"));
     assert_eq!(refused(&story(&[y])), mismatch(4, 2, "x", Fact::Value, "\"a\"", "none"));
 }
 
 #[test]
-fn a_list_shows_no_key_that_nobody_wrote() {
+fn list_with_unwritten_key_is_rejected() {
     let story = |pairs: &[Pair]| {
         let one = [call(1, 0..1, set("m", "a"), wrote(1, 1, 1)), commit(1, &[put("m", "a")])].concat();
         [one, call(2, 2..3, list(""), listed(1, pairs))]
@@ -222,7 +222,7 @@ fn there_is_no_write_skew() {
 }
 
 #[test]
-fn a_compare_that_holds_is_not_refused() {
+fn true_comparison_must_take_then_branch() {
     let story = |compare: Compare| {
         let write = txn(&[compare], &[txn_set("x", "b")], &[]);
         [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), call(2, 2..3, write, done(false, 1, &[]))]
@@ -260,7 +260,7 @@ fn a_transaction_sees_its_own_writes_and_those_before() {
 }
 
 #[test]
-fn a_transaction_is_seen_whole() {
+fn transaction_is_observed_atomically() {
     let story = |pairs: &[Pair]| {
         let both = txn(&[], &[txn_set("x", "a"), txn_set("y", "b")], &[]);
         [
@@ -274,7 +274,7 @@ fn a_transaction_is_seen_whole() {
 }
 
 #[test]
-fn a_transaction_says_what_it_deleted() {
+fn transaction_reports_deleted_keys() {
     let story = |existed, revision| {
         let clear = txn(&[], &[txn_delete("x")], &[]);
         [

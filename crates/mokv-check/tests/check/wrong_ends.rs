@@ -1,4 +1,4 @@
-//! Keys and leases that end, and reads that may be old: wrong histories, each beside its legal twin.
+//! Tests the checks for key expiry, leases and stale reads. Each invalid history is paired with a valid one.
 
 use mokv_check::{Answer, Change, Event, Op, Outcome, Pair, Read, Set, Violation};
 
@@ -25,7 +25,7 @@ fn with_lease(lease: u64) -> Set {
     Set { lease, ..Set::default() }
 }
 
-/// Lease 7 for 5 ms at 1,000 us, and x with it at revision 1.
+/// Builds a history that grants lease 7 with a 5 ms TTL at time 1,000 µs, then attaches `x` to it at revision 1.
 fn leased() -> Vec<Event> {
     [
         call(1, 1_000..1_100, Op::GrantLease { ttl_ms: 5, lease: 7 }, ok(Answer::GrantLease { lease: 7, revision: 0 })),
@@ -36,7 +36,7 @@ fn leased() -> Vec<Event> {
 }
 
 #[test]
-fn a_ttl_counts_from_the_call_of_the_write() {
+fn ttl_is_measured_from_call_start() {
     let story = |at| {
         [
             call(1, 1_000..1_500, set_with("x", "a", with_ttl(3)), wrote(1, 1, 1)),
@@ -50,7 +50,7 @@ fn a_ttl_counts_from_the_call_of_the_write() {
 }
 
 #[test]
-fn a_ttl_is_over_sooner_by_a_fast_clock() {
+fn fast_clock_allows_earlier_expiry() {
     let story = |fastest_percent| {
         [
             vec![Event::Clocks { fastest_percent, slowest_percent: 100 }],
@@ -64,7 +64,7 @@ fn a_ttl_is_over_sooner_by_a_fast_clock() {
 }
 
 #[test]
-fn a_write_takes_the_ttl_away_unless_it_is_to_stay() {
+fn overwrite_clears_ttl_unless_keep_ttl_is_set() {
     let story = |keep_ttl| {
         let again = set_with("x", "b", Set { keep_ttl, ..Set::default() });
         [
@@ -80,7 +80,7 @@ fn a_write_takes_the_ttl_away_unless_it_is_to_stay() {
 }
 
 #[test]
-fn a_lease_takes_all_its_keys_along_and_nothing_else() {
+fn lease_expiry_deletes_exactly_its_keys() {
     let story = |keys: &[&str]| {
         [
             leased(),
@@ -97,7 +97,7 @@ fn a_lease_takes_all_its_keys_along_and_nothing_else() {
 }
 
 #[test]
-fn a_lease_lives_as_long_as_it_was_promised() {
+fn lease_must_not_expire_early() {
     let story = |at, answer| {
         [leased(), call(3, 4_000..4_500, Op::KeepAlive { lease: 7 }, ok(answer)), expiry(at, 2, &["x"], &[7])]
     };
@@ -105,7 +105,7 @@ fn a_lease_lives_as_long_as_it_was_promised() {
     assert_legal(&story(9_000, alive()));
     let early = Violation::LeaseEndsEarly { lease: 7, revision: 2, call: 3, at: 8_999, until: 9_000 };
     assert_eq!(refused(&story(8_999, alive())), early);
-    // By its grant alone it would have been over.
+    // The original grant would allow expiry at 6,000 µs, but the keep-alive extended the lease.
     assert_eq!(
         refused(&story(6_000, alive())),
         Violation::LeaseEndsEarly { lease: 7, revision: 2, call: 3, at: 6_000, until: 9_000 }
@@ -113,11 +113,11 @@ fn a_lease_lives_as_long_as_it_was_promised() {
 }
 
 #[test]
-fn a_lease_is_not_missing_while_it_is_promised() {
+fn lease_must_exist_until_ttl_elapses() {
     let story = |at| [leased(), call(3, 1_200..at, Op::KeepAlive { lease: 7 }, ok(Answer::NoLease))];
     assert_legal(&story(6_000));
     assert_eq!(refused(&story(5_999)), Violation::LeaseMissing { call: 3, lease: 7, by: 1 });
-    // Unless somebody may have revoked it.
+    // A missing lease is valid if a pending call may have revoked it.
     assert_legal(&[story(5_999).concat(), pending(4, 2_000, Op::RevokeLease { lease: 7 })]);
 }
 
@@ -130,7 +130,7 @@ fn a_lease_that_has_ended_is_not_kept_alive() {
             call(3, at..9_000, Op::KeepAlive { lease: 7 }, ok(Answer::KeepAlive { ttl_ms: 5 })),
         ]
     };
-    // The call may have come before the end, but not have been answered so.
+    // The keep-alive started before the expiry and was acknowledged, so the lease expired too early.
     assert!(matches!(refused(&story(6_000)), Violation::LeaseEndsEarly { .. }));
     let revoked = |at| {
         [
@@ -162,7 +162,7 @@ fn a_revocation_deletes_the_keys_of_its_lease() {
 }
 
 #[test]
-fn a_pair_shows_the_lease_that_it_ends_with() {
+fn read_reports_attached_lease() {
     let story = |lease| {
         let pair = Pair { lease, ..pair("x", "a", [1, 1, 1]) };
         [leased(), call(3, 2_000..2_100, get("x"), saw(1, pair))]
@@ -172,7 +172,7 @@ fn a_pair_shows_the_lease_that_it_ends_with() {
 }
 
 #[test]
-fn a_local_read_is_at_most_so_old() {
+fn local_read_respects_max_staleness() {
     let story = |max_staleness_ms| {
         let read = Read { max_staleness_ms, ..Read::local(0) };
         [
@@ -186,7 +186,7 @@ fn a_local_read_is_at_most_so_old() {
 }
 
 #[test]
-fn a_read_of_a_revision_shows_that_one() {
+fn historical_read_returns_requested_revision() {
     let story = |revision, pair| {
         let read = Read { at_revision: 1, ..Read::linearizable() };
         [

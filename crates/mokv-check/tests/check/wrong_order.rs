@@ -1,4 +1,4 @@
-//! Which write took which revision: wrong histories, each beside its legal twin.
+//! Tests the checks that match writes to revisions. Each invalid history is paired with a valid one.
 
 use mokv_check::{Event, Target, TxnResult, Violation};
 
@@ -13,7 +13,7 @@ fn a_revision_is_not_used_twice() {
 }
 
 #[test]
-fn a_commit_is_of_the_call_that_was_answered_so() {
+fn commit_must_match_acknowledged_revision() {
     let story = |first, second| {
         [
             call(1, 0..5, set("x", "a"), wrote(1, 1, 1)),
@@ -56,7 +56,7 @@ fn revisions_begin_at_one() {
 }
 
 #[test]
-fn nodes_apply_the_same() {
+fn nodes_must_agree_on_changes() {
     let story = |value: &str| {
         let other = Event::Commit { node: 2, revision: 1, changes: vec![put("x", value)], call: None };
         [pending(1, 0, set("x", "a")), pending(2, 0, set("x", "b")), commit(1, &[put("x", "a")]), vec![other]]
@@ -68,7 +68,7 @@ fn nodes_apply_the_same() {
 }
 
 #[test]
-fn nodes_apply_for_the_same_call() {
+fn nodes_must_agree_on_call_id() {
     let story = |call| {
         let other = Event::Commit { node: 2, revision: 2, changes: vec![gone("x")], call: Some(call) };
         let deletes = [pending(2, 0, delete("x")), pending(3, 0, delete("x"))].concat();
@@ -95,7 +95,7 @@ fn an_acknowledged_write_does_not_vanish() {
 
 #[test]
 fn an_acknowledged_write_is_not_replaced() {
-    // A new leader that lost the write gives its revision to another.
+    // Simulate a new leader that lost an acknowledged write and reused its revision for another write.
     let story = |value| {
         [call(1, 0..1, set("x", "a"), wrote(1, 1, 1)), pending(2, 0, set("x", "b")), commit(1, &[put("x", value)])]
     };
@@ -121,7 +121,7 @@ fn a_retried_write_takes_effect_once() {
 }
 
 #[test]
-fn a_retried_write_takes_effect_once_as_views_show() {
+fn duplicate_write_is_detected_without_commits() {
     let story = |last| {
         [
             call(1, 0..9, set("x", "a"), unknown()),
@@ -191,7 +191,7 @@ fn a_transaction_is_not_split() {
 }
 
 #[test]
-fn a_write_does_what_was_asked() {
+fn commit_must_match_request() {
     let story = |key| [pending(1, 0, set("x", "a")), commit(1, &[put(key, "a")])];
     assert_legal(&story("x"));
     let elsewhere = Violation::WrongChanges {
@@ -204,7 +204,7 @@ fn a_write_does_what_was_asked() {
 }
 
 #[test]
-fn a_commit_is_somebodys() {
+fn commit_without_matching_call_is_rejected() {
     let story = |value| [pending(1, 0, set("x", "a")), commit(1, &[put("x", value)])];
     assert_legal(&story("a"));
     assert_eq!(refused(&story("b")), Violation::Nobody { revision: 1, changes: "\"x\" = \"b\"".into() });
@@ -218,11 +218,11 @@ fn a_commit_changes_something() {
 }
 
 #[test]
-fn no_view_is_of_a_revision_that_nobody_took() {
+fn read_of_nonexistent_revision_is_rejected() {
     let story = |revision| [call_and_commit_of_x(), call(2, 6..7, get("x"), saw(revision, pair("x", "a", [1, 1, 1])))];
     assert_legal(&story(1));
     assert_eq!(refused(&story(2)), Violation::Future { call: 2, revision: 2, highest: 1 });
-    // Without commits, the same by the gap that it leaves.
+    // Without commit events, a read of a nonexistent revision is reported as a gap instead.
     let story = |revision| {
         [
             call(1, 0..5, set("x", "a"), wrote(1, 1, 1)),

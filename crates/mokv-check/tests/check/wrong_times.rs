@@ -1,4 +1,4 @@
-//! What was answered before a call began lies before it: wrong histories, each beside its legal twin.
+//! Tests the real-time ordering checks. Each invalid history is paired with a valid one.
 
 use mokv_check::{Outcome, Violation};
 
@@ -34,11 +34,12 @@ fn a_delete_that_finds_nothing_is_not_stale() {
 }
 
 #[test]
-fn reads_of_two_clients_do_not_go_back() {
+fn reads_are_monotonic_across_clients() {
     let story = |second| {
         [
             call(1, 0..1, set("x", "a"), wrote(1, 1, 1)),
-            // Under way all the time: either value may be read, but not first the new one.
+            // This write overlaps both reads. Once one read has seen the new value, a later read must not see the old
+            // one.
             call(2, 2..20, set("x", "b"), wrote(2, 1, 2)),
             call(3, 3..4, get("x"), saw(2, pair("x", "b", [1, 2, 2]))),
             call(4, 5..6, get("x"), second),
@@ -60,18 +61,18 @@ fn writes_take_effect_in_real_time() {
 }
 
 #[test]
-fn a_write_is_not_seen_before_it_is_asked_for() {
+fn write_is_not_visible_before_it_starts() {
     let story = |until| {
         [call(1, 0..until, get("x"), saw(1, pair("x", "a", [1, 1, 1]))), call(2, 5..6, set("x", "a"), wrote(1, 1, 1))]
     };
-    // At the same microsecond, the clock can't tell.
+    // Events with the same timestamp may have happened in either order, so this history is valid.
     assert_legal(&story(5));
     assert_eq!(refused(&story(4)), Violation::BeforeItsCall { call: 2, revision: 1, floor: 1, by: 1 });
     assert_eq!(unordered(&story(4)), ("x".to_owned(), vec![1]));
 }
 
 #[test]
-fn an_unknown_write_is_not_seen_before_it_is_asked_for() {
+fn unknown_write_is_not_visible_before_it_starts() {
     let story = |until| {
         [call(1, 0..until, get("x"), saw(1, pair("x", "a", [1, 1, 1]))), call(2, 5..6, set("x", "a"), unknown())]
     };
@@ -81,7 +82,7 @@ fn an_unknown_write_is_not_seen_before_it_is_asked_for() {
 }
 
 #[test]
-fn an_unknown_write_is_not_applied_before_it_is_asked_for() {
+fn unknown_write_is_not_applied_before_it_starts() {
     let story = |at| {
         [
             pending(1, at, set("x", "a")),
@@ -95,7 +96,7 @@ fn an_unknown_write_is_not_applied_before_it_is_asked_for() {
 }
 
 #[test]
-fn a_local_read_may_be_old_but_not_older_than_asked_for() {
+fn local_read_respects_min_revision() {
     let story = |min| {
         let seen = saw(1, pair("x", "a", [1, 1, 1]));
         [
@@ -121,7 +122,7 @@ fn a_local_read_is_not_from_the_future() {
 }
 
 #[test]
-fn what_a_local_read_saw_is_there_for_everybody() {
+fn linearizable_read_is_not_older_than_earlier_local_read() {
     let story = |seen: Outcome| {
         [
             pending(1, 0, set("x", "a")),

@@ -1,10 +1,10 @@
-//! Watches: wrong histories, each beside its legal twin.
+//! Tests the watch checks. Each invalid history is paired with a valid one.
 
 use mokv_check::{Event, Range, Seen, Violation, Watch, WatchEvent, Watched};
 
 use crate::story::*;
 
-/// x = a, then x = b and y = c at one revision, then x deleted.
+/// Builds three revisions: set `x = a`, then set `x = b` and `y = c` in one transaction, then delete `x`.
 fn writes() -> Vec<Event> {
     let both = txn(&[], &[txn_set("x", "b"), txn_set("y", "c")], &[]);
     [
@@ -64,7 +64,7 @@ fn a_watcher_sees_every_event_once_and_in_order() {
 }
 
 #[test]
-fn a_revision_comes_whole_or_is_said_to_go_on() {
+fn partial_revision_requires_more_flag() {
     let [a, b, c, d] = all();
     let story = |part: fn(u64, u64, &[WatchEvent]) -> Vec<Event>| {
         [
@@ -80,11 +80,11 @@ fn a_revision_comes_whole_or_is_said_to_go_on() {
 }
 
 #[test]
-fn progress_is_never_ahead_of_what_happened() {
+fn watch_progress_is_never_ahead_of_store() {
     let story = |revision| [writes(), watch(6, from(4)), told(7, revision, &[])];
     assert_legal(&story(3));
     assert_eq!(refused(&story(4)), Violation::Future { call: 9, revision: 4, highest: 3 });
-    // Nor of what had happened by then.
+    // A watch must not report a revision before the write that creates it has started.
     let early = |revision| [writes(), watch(0, from(1)), told(2, revision, &all()[..revision as usize])];
     assert_legal(&early(1));
     let ahead = [writes(), watch(0, from(1)), told(3, 3, &all())];
@@ -99,7 +99,7 @@ fn progress_does_not_go_back() {
 }
 
 #[test]
-fn a_watch_from_now_begins_with_what_was_acknowledged() {
+fn new_watch_starts_after_acknowledged_writes() {
     let story = |local, begin| {
         let watched = Watch { local, ..Watch::default() };
         let rest: Vec<WatchEvent> = all().into_iter().filter(|event| event.revision > begin).collect();
@@ -111,7 +111,7 @@ fn a_watch_from_now_begins_with_what_was_acknowledged() {
 }
 
 #[test]
-fn a_watcher_is_told_of_its_keys_and_kinds_only() {
+fn watch_respects_key_and_event_filters() {
     let story = |watched: Watch, events: &[WatchEvent]| [writes(), watch(6, watched), told(7, 3, events)];
     let [a, b, c, d] = all();
     let y = || Watch { keys: Watched::Key("y".into()), ..from(1) };
@@ -126,7 +126,7 @@ fn a_watcher_is_told_of_its_keys_and_kinds_only() {
 }
 
 #[test]
-fn what_there_was_comes_first_and_whole() {
+fn initial_list_must_match_store() {
     let story = |pairs: &[mokv_check::Pair]| {
         let watched = Watch { list_first: true, ..Watch::default() };
         let seen = Seen { revision: 3, pairs: pairs.to_vec(), ..Seen::default() };
@@ -140,7 +140,7 @@ fn what_there_was_comes_first_and_whole() {
 }
 
 #[test]
-fn an_event_shows_what_was_there_before() {
+fn event_includes_previous_value() {
     let story = |previous: Option<mokv_check::Pair>| {
         let watched = Watch { previous: true, keys: Watched::Key("x".into()), ..from(3) };
         let event = WatchEvent { previous, ..is_gone("x", 3) };
