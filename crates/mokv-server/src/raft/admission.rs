@@ -1,10 +1,13 @@
-//! What a follower lets into its log. A storage error is final for consensus, so what has no room on the disk is refused
-//! before consensus sees it: the stream of appends ends, and the leader tries again later. Heartbeats go on.
+//! Admission control for a follower's log.
 //!
-//! Two bounds make sure that what is let in fits into what the log has reserved. Of each stream, no more is under way than
-//! the reserve holds when it turns out that the disk is full; and then only that goes on without which nobody could lead:
-//! the first entry of a new leader, and what it has from the terms before, as long as the log's allowance lasts. What the
-//! log has already takes no room.
+//! openraft stops permanently after a storage error, so entries that do not fit on disk are rejected before they reach
+//! it. A rejection closes the append stream, and the leader retries later. Heartbeats are not affected.
+//!
+//! Two limits ensure that admitted entries fit in the log's reserved disk space:
+//!
+//! - The bytes in flight on each stream never exceed the reserve.
+//! - Once the disk is full, only entries that a new leader needs are admitted: its first entry, and entries from
+//!   earlier terms. These count against a fixed allowance, unless they are already in the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,34 +19,35 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::raft::log::{ENTRY_OVERHEAD_BYTES, Log};
 
-/// Looks at the requests of one stream. Cheap to clone; clones look at the same stream.
+/// Admission control for one stream of append requests. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Admission {
     log: Log,
     free: Arc<Semaphore>,
     bytes_max: u32,
-    /// What the requests that have no answer yet take, oldest first.
+    /// Semaphore permits held by in-flight requests, oldest first.
     under_way: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>>,
 }
 
 impl Admission {
-    /// For a new stream of appends to `log`.
+    /// Creates the admission state for a new stream of append requests to `log`.
     pub fn new(log: Log) -> Self {
         let bytes_max = u32::try_from(log.reserve_bytes()).unwrap_or(u32::MAX);
         let free = Arc::new(Semaphore::new(bytes_max as usize));
         Self { log, free, bytes_max, under_way: Arc::default() }
     }
 
-    /// The oldest request has its answer: its entries are on the disk, or were refused by consensus.
+    /// Releases the permit of the oldest in-flight request. Call this once its entries are persisted or rejected.
     pub fn answered(&self) {
         self.under_way.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
     }
 
-    /// The request, or as much of it as there is room for, as soon as there is; and whether that is all of it. `None` if it is
-    /// nothing.
+    /// Waits for in-flight capacity, then trims `request` to the entries that fit on disk.
+    ///
+    /// Returns the request and a flag that is `true` if no entries were removed. Returns `None` if no entry fits.
     pub async fn admit(&self, mut request: AppendRequest) -> Option<(AppendRequest, bool)> {
         let bytes: u64 = request.entries.iter().map(bytes_of).sum();
-        // One that is larger than the reserve goes alone.
+        // Cap the number of permits, so that an oversized request runs alone instead of waiting forever.
         let share = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes_max);
         let permit = self.free.clone().acquire_many_owned(share).await.ok()?;
         self.under_way.lock().unwrap_or_else(PoisonError::into_inner).push_back(permit);
@@ -51,10 +55,12 @@ impl Admission {
             return Some((request, true));
         }
         let (term, whole) = (request.vote.as_ref().map_or(0, |vote| vote.term), request.entries.len());
-        // Beside its entries, an append brings a record of what is committed, and perhaps one of what is dropped.
+        // Charge the first entry extra, because each append also writes a commit record and possibly a truncation
+        // record.
         let mut first = ENTRY_OVERHEAD_BYTES;
         let is_affordable = |entry: &&Entry| {
-            // To find out what a follower has, a new leader sends what it may have: that takes no room.
+            // Entries that are already in the log need no disk space. A new leader resends such entries while probing
+            // the follower's log.
             let is_there = entry.log_id.is_some_and(|at| self.log.has(at.term, at.index));
             is_there
                 || is_needed_to_lead(entry, term)
@@ -62,19 +68,20 @@ impl Admission {
         };
         let affordable = request.entries.iter().take_while(is_affordable).count();
         if affordable < whole {
-            tracing::warn!("entries refused: no room on the disk");
+            tracing::warn!("rejected log entries from the leader because the disk is full");
             request.entries.truncate(affordable);
         }
         (affordable > 0).then_some((request, affordable == whole))
     }
 }
 
-/// What an entry takes on the disk, at most.
+/// Returns an upper bound on the size of `entry` on disk, in bytes.
 fn bytes_of(entry: &Entry) -> u64 {
     entry.encoded_len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
-/// Whether a leader can't commit the first entry of its term without this one. Writes of its own term come after it.
+/// Returns `true` if a new leader may have to replicate `entry` to establish its leadership. This covers everything
+/// except client writes from the leader's own `term`.
 fn is_needed_to_lead(entry: &Entry, term: u64) -> bool {
     let is_earlier = entry.log_id.is_some_and(|log_id| log_id.term < term);
     is_earlier || !matches!(entry.payload, Some(Payload::Batch(_)))

@@ -1,7 +1,7 @@
-//! What members hear of commits: with the next entries, if those come soon.
+//! Piggybacks commit index updates on the next append request that carries entries.
 //!
-//! openraft sends each new commit index at once, in a request without entries if there are none to send. Under a steady load of writes,
-//! half of all requests would carry nothing but a commit index.
+//! openraft sends every new commit index immediately, using an empty request if it has no entries to send. Under a
+//! steady write load, half of all requests would be empty.
 
 use std::time::Duration;
 
@@ -11,11 +11,15 @@ use tokio::time::{Instant, timeout_at};
 
 use super::types::TypeConfig;
 
-/// How long such news waits. Members show a write so much later than the leader if no other follows. A linearizable read does not wait
-/// for it, because the round that confirms the read says the same.
+/// Maximum time to delay a commit index update while waiting for entries to send with it.
+///
+/// When writes stop, followers see the last write this much later than the leader. Linearizable reads are not delayed,
+/// because their quorum round also carries the commit index.
 const WAIT: Duration = Duration::from_millis(1);
 
-/// The requests, without those that the next one makes superfluous. openraft takes an answer for one of all requests before, too.
+/// Filters out empty append requests that are superseded by another request within `WAIT`.
+///
+/// This is safe because openraft treats a response as acknowledging all earlier requests too.
 pub(super) fn with_entries<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin,
@@ -40,7 +44,7 @@ mod tests {
     use super::*;
     use crate::raft::types::log_id;
 
-    /// One with the entry of this index, or with none, that says what is committed.
+    /// Builds an append request with commit index `committed` and an optional blank entry at index `entry`.
     fn request(entry: Option<u64>, committed: u64) -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
@@ -54,7 +58,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn news_goes_with_the_next_entry_or_after_a_moment() {
+    async fn commit_index_is_sent_with_next_entry_or_after_delay() {
         let (requests, sent) = mpsc::unbounded_channel();
         let sent = Box::pin(stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) }));
         let mut received = Box::pin(with_entries(sent));
@@ -66,17 +70,17 @@ mod tests {
         assert_eq!(next().await, Some((1, Some(log_id(1, 0)))));
         send(request(None, 1));
         send(request(Some(2), 1));
-        assert_eq!(next().await, Some((1, Some(log_id(1, 1)))), "the entry alone says it");
+        assert_eq!(next().await, Some((1, Some(log_id(1, 1)))), "the commit index should be sent with the next entry");
         assert_eq!(began.elapsed(), Duration::ZERO);
 
         send(request(None, 2));
         send(request(None, 3));
-        assert_eq!(next().await, Some((0, Some(log_id(1, 3)))), "no entry came, and the last news is enough");
+        assert_eq!(next().await, Some((0, Some(log_id(1, 3)))), "only the latest commit index should be sent");
         assert!(began.elapsed() >= WAIT);
 
         send(request(None, 4));
         drop(requests);
-        assert_eq!(next().await, Some((0, Some(log_id(1, 4)))), "the last is not lost");
+        assert_eq!(next().await, Some((0, Some(log_id(1, 4)))), "the final commit index should be sent");
         assert_eq!(next().await, None);
     }
 }

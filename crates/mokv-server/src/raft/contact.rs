@@ -1,5 +1,7 @@
-//! Whether the leader reaches this node. That this node reaches the leader says little: the leader may still have an old address for
-//! it, and then it gets no entries.
+//! Tracks whether the leader can reach this node.
+//!
+//! Connectivity can be one-way. If the leader has a stale address for this node, the node can still call the leader but
+//! receives no log entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,11 +9,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// When the leader called last.
+/// Tracks when this node last received a request from the leader.
 #[derive(Debug, Clone)]
 pub struct LeaderContact {
     last: Arc<watch::Sender<Option<Instant>>>,
-    /// A leader calls several times in this.
+    /// Contact with the leader is considered lost after this long without a request. Spans several heartbeat intervals.
     within: Duration,
 }
 
@@ -20,7 +22,7 @@ impl LeaderContact {
         Self { last: Arc::default(), within }
     }
 
-    /// The leader calls.
+    /// Records that a request from the leader has just arrived.
     pub(super) fn note(&self) {
         self.last.send_if_modified(|last| {
             let had_contact = self.is_recent(*last);
@@ -29,17 +31,17 @@ impl LeaderContact {
         });
     }
 
-    /// Whether the leader called lately.
+    /// Returns `true` if a request from the leader arrived recently.
     pub fn is_there(&self) -> bool {
         self.is_recent(*self.last.borrow())
     }
 
-    /// Whether the leader called after this moment.
+    /// Returns `true` if a request from the leader arrived after `moment`.
     pub fn was_after(&self, moment: Instant) -> bool {
         self.last.borrow().is_some_and(|last| last > moment)
     }
 
-    /// Changes when the leader calls after it had not for a while.
+    /// Returns a receiver that is notified when contact with the leader is established or restored.
     pub fn comes_back(&self) -> watch::Receiver<Option<Instant>> {
         self.last.subscribe()
     }
@@ -54,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_first_call_is_news() {
+    async fn notifies_only_when_contact_is_established() {
         let contact = LeaderContact::new(Duration::from_secs(1));
         let news = contact.comes_back();
         assert!(!contact.is_there());

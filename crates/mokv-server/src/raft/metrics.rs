@@ -1,4 +1,4 @@
-//! What consensus counts as it goes: plain atomics, read at any time.
+//! Metrics for Raft proposals, snapshots and heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::environment::histogram::{Histogram, HistogramSnapshot, latencies};
 use crate::raft::types::NodeId;
 
-/// From one small write to a batch that holds up all others.
+/// Histogram buckets for the time to apply an entry, ranging from one small write to a very large batch.
 const APPLY_BOUNDS: &[Duration] = &[
     Duration::from_micros(5),
     Duration::from_micros(25),
@@ -23,7 +23,7 @@ const APPLY_BOUNDS: &[Duration] = &[
     Duration::from_millis(250),
 ];
 
-/// From a small store to one of many gigabytes.
+/// Histogram buckets for the time to write a snapshot, ranging from a small store to many gigabytes.
 const SNAPSHOT_BOUNDS: &[Duration] = &[
     Duration::from_millis(10),
     Duration::from_millis(100),
@@ -35,10 +35,10 @@ const SNAPSHOT_BOUNDS: &[Duration] = &[
     Duration::from_secs(300),
 ];
 
-/// With each heartbeat, the shortest one counts as longer by this part.
+/// Aging rate of the minimum round-trip time. The estimate grows by `1 / NEAREST_PART` with each heartbeat.
 const NEAREST_PART: u64 = 64;
 
-/// A node's counters since it started.
+/// Raft metrics collected since the node started.
 #[derive(Debug)]
 pub struct ConsensusMetrics {
     proposed: AtomicU64,
@@ -48,7 +48,7 @@ pub struct ConsensusMetrics {
     applies: Histogram,
     snapshots: Histogram,
     round_trips: Mutex<BTreeMap<NodeId, Duration>>,
-    /// The shortest that a heartbeat has taken lately, there and back, in nanoseconds; 0: none was answered yet.
+    /// Shortest recent heartbeat round-trip time in nanoseconds, or 0 before the first response.
     nearest: AtomicU64,
 }
 
@@ -58,7 +58,7 @@ impl Default for ConsensusMetrics {
             proposed: AtomicU64::new(0),
             settled: AtomicU64::new(0),
             failed: AtomicU64::new(0),
-            // From one disk nearby to a majority that is hardly there.
+            // The buckets range from a single fast local disk to a barely responsive quorum.
             commits: Histogram::new(latencies(Duration::from_micros(250), Duration::from_millis(2500))),
             applies: Histogram::new(APPLY_BOUNDS),
             snapshots: Histogram::new(SNAPSHOT_BOUNDS),
@@ -68,27 +68,27 @@ impl Default for ConsensusMetrics {
     }
 }
 
-/// What was counted.
+/// A point-in-time copy of the Raft metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConsensusStats {
-    /// Writes that this node has proposed.
+    /// Number of writes proposed by this node.
     pub proposed: u64,
-    /// Those whose end is not known yet.
+    /// Number of proposed writes that are still in flight.
     pub pending: u64,
-    /// Those that were not known to be committed.
+    /// Number of proposed writes that were rejected or ended with an unknown outcome.
     pub failed: u64,
-    /// From the proposal of a batch of writes until it was committed and applied.
+    /// Latency from proposing a batch of writes until it is committed and applied.
     pub commits: HistogramSnapshot,
-    /// How long each entry held the store.
+    /// Time taken to apply each entry to the store.
     pub applies: HistogramSnapshot,
-    /// How long each snapshot took to be written.
+    /// Time taken to write each snapshot.
     pub snapshots: HistogramSnapshot,
-    /// How long the last heartbeat to each member took, there and back.
+    /// Round-trip time of the latest heartbeat to each member.
     pub round_trips: BTreeMap<NodeId, Duration>,
 }
 
 impl ConsensusMetrics {
-    /// So many writes are proposed now, in one batch: returned is what is to be told of its end.
+    /// Records the proposal of a batch of writes. Returns a guard that tracks the batch's outcome.
     pub(crate) fn propose(&self, writes: usize) -> Proposed<'_> {
         self.proposed.fetch_add(writes as u64, Ordering::Relaxed);
         Proposed { metrics: self, writes: writes as u64, began: Instant::now(), is_applied: false }
@@ -107,20 +107,20 @@ impl ConsensusMetrics {
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1);
         let nearest = match self.nearest.load(Ordering::Relaxed) {
             0 => took,
-            // Forgotten bit by bit: a network may become slower.
+            // Let the minimum drift upward, so that the estimate adapts if the network becomes slower.
             before => took.min(before.saturating_add(before / NEAREST_PART + 1)),
         };
         self.nearest.store(nearest, Ordering::Relaxed);
     }
 
-    /// How far the nearest member is, there and back, as far as the network goes. `None`: nobody has answered yet.
+    /// Returns the estimated round-trip time to the nearest member, or `None` before the first heartbeat response.
     pub fn nearest(&self) -> Option<Duration> {
         Some(self.nearest.load(Ordering::Relaxed)).filter(|nearest| *nearest > 0).map(Duration::from_nanos)
     }
 
-    /// What was counted so far.
+    /// Returns the current values of all metrics.
     pub fn stats(&self) -> ConsensusStats {
-        // In this order: what is settled was proposed.
+        // Load `settled` before `proposed`, so that every settled write is also counted as proposed.
         let settled = self.settled.load(Ordering::Relaxed);
         let proposed = self.proposed.load(Ordering::Relaxed);
         ConsensusStats {
@@ -135,7 +135,7 @@ impl ConsensusMetrics {
     }
 }
 
-/// A batch that was proposed. Unless it is said to be applied, it has failed when this is dropped.
+/// Guard that tracks a proposed batch. Dropping it without calling `applied` counts the batch as failed.
 #[derive(Debug)]
 pub(crate) struct Proposed<'a> {
     metrics: &'a ConsensusMetrics,
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_proposed_is_pending_until_it_has_an_end() {
+    fn proposals_are_pending_until_applied_or_dropped() {
         let metrics = ConsensusMetrics::default();
         let counts = || {
             let stats = metrics.stats();

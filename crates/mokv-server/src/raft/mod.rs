@@ -1,10 +1,13 @@
-//! Consensus: the one place that drives openraft.
+//! Raft consensus, built on openraft.
 //!
-//! The rest of the server knows these verbs: propose, read index, members and their changes, transfer of leadership,
-//! status, shutdown. openraft's types stay below this module; only [`types`] are shared with the log and the snapshots.
+//! This module provides proposals, read indexes, membership changes, leadership transfer, status and shutdown. It hides
+//! openraft's API from the rest of the server. Only the definitions in [`types`] are shared with the log and snapshot
+//! code.
 //!
-//! Owns the log, the snapshots and the store's writing side. Promises: a proposal that is answered is on disk on a
-//! majority and applied here; a read index covers every write acknowledged before it was asked for.
+//! The module owns the log, the snapshots and all writes to the store. It guarantees that:
+//!
+//! - A successful proposal is durable on a quorum and has been applied on this node.
+//! - A read index covers every write that was acknowledged before the index was requested.
 
 pub mod admission;
 mod commit_news;
@@ -53,23 +56,25 @@ use crate::store::Store;
 use crate::store::command::{Batch, Outcome};
 use crate::types::units::millis;
 
-/// Entries that one message to a follower carries at most; bytes are bounded by the log's reader.
+/// Maximum number of entries in one append request. The log reader separately limits the size in bytes.
 const APPEND_ENTRIES_MAX: u64 = 1024;
 
-/// If the leader has not called for this many election timeouts, it can't reach this node.
+/// Number of election timeouts without a request from the leader before contact is considered lost.
 const CONTACT_TIMEOUTS: u32 = 2;
 
-/// How consensus behaves.
+/// Timing configuration for Raft.
 #[derive(Debug, Clone)]
 pub struct RaftOptions {
-    /// How often a leader tells its followers that it lives.
+    /// Interval at which the leader sends heartbeats to its followers.
     pub heartbeat_interval: Duration,
-    /// A follower that heard nothing for the lease (`election_timeout_max`) and a random time between the two stands for
-    /// election.
+    /// Lower bound of the randomized election timeout.
+    ///
+    /// A follower that loses contact with the leader first waits for the leader lease (`election_timeout_max`) to
+    /// expire. It then waits for the election timeout before starting an election.
     pub election_timeout_min: Duration,
-    /// See `election_timeout_min`.
+    /// Upper bound of the randomized election timeout. Also used as the duration of the leader lease.
     pub election_timeout_max: Duration,
-    /// Deadlines of the calls between members.
+    /// Timeouts for RPCs between members.
     pub network: NetworkOptions,
 }
 
@@ -93,16 +98,19 @@ impl RaftOptions {
             election_timeout_max: millis(self.election_timeout_max),
             install_snapshot_timeout: millis(Duration::from_secs(24 * 3600)),
             max_payload_entries: APPEND_ENTRIES_MAX,
-            // Snapshots and purging follow the bytes of the log, not its entries: see `node::compaction`.
+            // Disable openraft's count-based snapshots and purging. `node::compaction` triggers both based on the log's
+            // size in bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // A partial partition must not keep a leader alive that can't commit (openraft #2080).
+            // Detect quorum loss, so that a partially partitioned leader that cannot commit gets replaced (openraft
+            // #2080).
             quorum_loss_probe_interval: Some(2 * millis(self.election_timeout_max)),
             enable_pre_vote: Some(true),
-            // A node asks the others before its first vote, and that may be the one for itself: see `rejoin_check`.
+            // Start with elections disabled. A node must check its state with its peers before it votes, even for
+            // itself (see `rejoin_check`).
             enable_elect: false,
-            // A restarted leader stands for election like everybody else. If it led on in its old term, it would write
-            // new entries where its followers have ones that it had sent, but not yet synced.
+            // Require a restarted leader to win a new election. It may have lost entries that it had replicated but not
+            // yet synced. If it resumed its old term, it could write different entries with the same log IDs.
             enable_leader_restore: Some(mutant!(LeaderRestored)),
             ..Config::default()
         }
@@ -110,23 +118,23 @@ impl RaftOptions {
     }
 }
 
-/// What a node is in its cluster.
+/// The Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Follows without a vote, or is in no cluster.
+    /// The node is a non-voting member, or has not joined a cluster.
     Learner,
-    /// Follows a leader and votes.
+    /// The node is a voting member that follows a leader.
     Follower,
-    /// Stands for election.
+    /// The node is campaigning to become leader.
     Candidate,
-    /// Leads.
+    /// The node is the leader.
     Leader,
-    /// Consensus has ended.
+    /// Raft has shut down or failed on this node.
     Stopped,
 }
 
 impl Role {
-    /// The name, as the status shows it.
+    /// Returns the name of the role as shown in status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Learner => "learner",
@@ -138,40 +146,40 @@ impl Role {
     }
 }
 
-/// Who leads, as far as this node knows.
+/// This node's view of the cluster's leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leadership {
-    /// What this node is.
+    /// This node's current role.
     pub role: Role,
-    /// The leader and where it answers.
+    /// ID and address of the current leader, if known.
     pub leader: Option<(NodeId, MemberInfo)>,
-    /// The term that this node knows of.
+    /// The latest term that this node has seen.
     pub term: u64,
-    /// How often this node saw another leader than before, since it started.
+    /// Number of leader changes observed since this node started.
     pub leader_changes: u64,
-    /// Why consensus ended for this node: the process must stop.
+    /// The fatal error that stopped Raft, if any. The process must exit when this is set.
     pub failure: Option<String>,
 }
 
-/// Who leads, as seen by one node.
+/// The current leader, from this node's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leader {
-    /// This node.
+    /// This node is the leader.
     ThisNode,
-    /// Another one.
+    /// Another node is the leader.
     Other(NodeId, MemberInfo),
-    /// None is known.
+    /// No leader is currently known.
     Unknown,
 }
 
 impl Leadership {
-    /// Whether this node leads.
+    /// Returns `true` if this node is the leader.
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
 }
 
-/// Completes when another node leads than `from`, or none is known to.
+/// Waits until node `from` is no longer the known leader.
 pub async fn leader_changed(mut leadership: watch::Receiver<Leadership>, from: NodeId) {
     let changed = leadership.wait_for(|now| now.leader.as_ref().map(|(id, _)| *id) != Some(from));
     if changed.await.is_err() {
@@ -182,181 +190,186 @@ pub async fn leader_changed(mut leadership: watch::Receiver<Leadership>, from: N
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its identity.
+    /// The member's node ID.
     pub node_id: NodeId,
-    /// Its name and address.
+    /// The member's name and address.
     pub info: MemberInfo,
-    /// Whether it votes.
+    /// `true` for a voter, `false` for a learner.
     pub is_voter: bool,
-    /// Entries that it lacks; only the leader knows.
+    /// Number of log entries by which the member is behind. Only available on the leader.
     pub lag: Option<u64>,
-    /// How long ago the leader heard from it; only the leader knows.
+    /// Time since the member last responded. Only available on the leader.
     pub last_heard: Option<Duration>,
-    /// Whether the leader knows of an entry that it has. A member of which it knows none may lack all, a snapshot
-    /// included: then a small lag only says that the log is short.
+    /// Whether the member has acknowledged any log entry to the leader.
+    ///
+    /// If not, the member may still need a full snapshot, even when its `lag` is small.
     pub has_entries: bool,
 }
 
-/// A learner votes when it lacks at most this many entries; what is missing then arrives within a round or two.
+/// Maximum lag, in entries, at which a learner can be promoted to voter. A gap of this size closes within one or two
+/// round trips.
 pub(crate) const PROMOTE_LAG_MAX: u64 = 64;
 
 impl Member {
-    /// Whether its node has ever been in the cluster. Members can be added before their nodes run; these have no name yet.
+    /// Returns `true` if the member's node has ever joined the cluster. A member that is added in advance has no name
+    /// until its node starts.
     pub fn has_started(&self) -> bool {
         !self.info.name.is_empty()
     }
 
-    /// Whether it has so much of the log that it may vote. Only the leader knows.
+    /// Returns `true` if the member has replicated enough of the log to become a voter. Only meaningful on the leader.
     pub fn has_caught_up(&self) -> bool {
         self.has_entries && self.lag.is_some_and(|lag| lag <= PROMOTE_LAG_MAX)
     }
 
-    /// Whether the leader heard from it within this time. Only the leader knows.
+    /// Returns `true` if the member last responded less than `limit` ago. Only meaningful on the leader.
     pub fn was_heard_within(&self, limit: Duration) -> bool {
         self.last_heard.is_some_and(|ago| ago < limit)
     }
 }
 
-/// The latest membership in a node's log, and which one it is: what [`Raft::change_members`] is decided on.
+/// The latest membership in a node's log. [`Raft::change_members`] uses it to detect concurrent changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// The members.
+    /// All voters and learners.
     pub members: Vec<Member>,
-    /// Whether it can be relied on, and built on.
+    /// Whether the membership is committed or a change is still in progress.
     pub state: MembersState,
-    /// The entry that brought it.
+    /// ID of the log entry that contains this membership.
     log_id: Option<types::LogId>,
 }
 
-/// How far a membership is.
+/// The progress of the latest membership change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum MembersState {
-    /// It is committed, and no change is under way.
+    /// The membership is committed and no change is in progress.
     #[default]
     Settled,
-    /// It may yet be undone. Until it is committed a node may seem to have a vote, or to be gone.
+    /// The membership is not committed yet, so its promotions and removals may still be rolled back.
     Uncommitted,
-    /// It is in the middle of a change: two sets of voters have to agree.
+    /// The cluster is in joint consensus. Decisions need a quorum of both the old and the new voters.
     Joint {
-        /// Voters of the old set alone: they lose their votes when the change is finished.
+        /// Nodes that will stop being voters when the membership change completes.
         leaving: BTreeSet<NodeId>,
     },
 }
 
 impl Members {
-    /// A membership that is in no log.
+    /// Creates a membership without a log ID, for tests.
     #[cfg(test)]
     pub(crate) fn of(members: Vec<Member>, state: MembersState) -> Self {
         Self { members, state, log_id: None }
     }
 
-    /// The member of this identity.
+    /// Returns the member with the given node ID.
     pub fn get(&self, node_id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.node_id == node_id)
     }
 
-    /// Those that vote.
+    /// Returns an iterator over the voting members.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.is_voter)
     }
 
-    /// The index of the entry that brought it; 0 before there is a cluster.
+    /// Returns the log index of this membership, or 0 if the cluster is not initialized.
     pub fn index(&self) -> u64 {
         self.log_id.map_or(0, |log_id| log_id.index)
     }
 }
 
-/// One change of the membership.
+/// A change to the cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembersChange {
-    /// A node begins to copy the data, without a vote.
+    /// Adds a node as a learner, which replicates the data but does not vote.
     AddLearner(NodeId, MemberInfo),
-    /// A member has another name or address.
+    /// Updates a member's name or address.
     SetInfo(NodeId, MemberInfo),
-    /// Learners get votes and voters lose theirs, all in one joint change.
+    /// Adds and removes voters atomically, using joint consensus.
     Voters {
-        /// Learners that get a vote.
+        /// Learners to promote to voters.
         add: BTreeSet<NodeId>,
-        /// Voters that lose theirs.
+        /// Nodes to remove from the set of voters.
         remove: BTreeSet<NodeId>,
-        /// Whether these stay as learners.
+        /// Whether removed voters remain in the cluster as learners.
         keep_removed: bool,
     },
-    /// A learner is no member any more.
+    /// Removes a learner from the cluster.
     RemoveLearner(NodeId),
-    /// A change that was interrupted between its two steps is finished.
+    /// Completes a membership change that was interrupted during joint consensus.
     Finish {
-        /// Whether the voters that lose their votes stay as learners.
+        /// Whether removed voters remain in the cluster as learners.
         keep_removed: bool,
     },
 }
 
-/// Where this node stands in the log.
+/// This node's current positions in the Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The last entry in the log.
+    /// Index of the last entry in the log.
     pub last_log: u64,
-    /// The last entry known to be committed.
+    /// Index of the last entry known to be committed.
     pub committed: u64,
-    /// Whether a leader has said since the start what is committed. Until then, `committed` is only what the disk knows.
+    /// Whether this node has received a commit index from a leader since startup. Until then, `committed` is the value
+    /// recovered from disk.
     pub is_told: bool,
-    /// The last entry that a snapshot covers.
+    /// Index of the last entry included in a snapshot.
     pub snapshot: u64,
-    /// The last entry that was dropped from the log.
+    /// Index of the last entry purged from the log.
     pub purged: u64,
 }
 
-/// Why a batch was not applied.
+/// An error from proposing a batch of writes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This node does not lead, or can't reach a majority. The batch had no effect.
-    #[error("this node does not lead")]
+    /// This node is not the leader or cannot reach a quorum. The batch had no effect.
+    #[error("this node is not the leader")]
     NotLeader,
-    /// The batch may take effect yet.
+    /// The outcome is unknown. The batch may still be committed.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// Why there is no read index.
+/// An error from requesting a read index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
-    /// This node does not lead.
-    #[error("this node does not lead")]
+    /// This node is not the leader.
+    #[error("this node is not the leader")]
     NotLeader,
-    /// No majority confirmed in time that this node still leads.
-    #[error("no majority confirmed the leader: {0}")]
+    /// A quorum did not confirm this node's leadership in time.
+    #[error("could not confirm leadership with a quorum: {0}")]
     NoQuorum(String),
 }
 
-/// Why the membership did not change.
+/// An error from changing the cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This node does not lead. No effect.
-    #[error("this node does not lead")]
+    /// This node is not the leader. The change had no effect.
+    #[error("this node is not the leader")]
     NotLeader,
-    /// Another change is under way, or the membership is another than that which was decided on. No effect.
-    #[error("another change of the membership is under way")]
+    /// Another change is in progress, or the membership has changed since the caller read it. The request had no
+    /// effect.
+    #[error("another membership change is in progress")]
     InProgress,
-    /// The change makes no sense now. No effect.
+    /// The change is invalid for the current membership and had no effect.
     #[error("{0}")]
     Refused(String),
-    /// The change may take effect yet.
+    /// The outcome is unknown. The change may still be committed.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// Why consensus did not start.
+/// An error from starting Raft.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The timeouts don't fit together.
+    /// The configured timeouts are inconsistent.
     #[error("invalid consensus options: {0}")]
     Options(#[from] openraft::ConfigError),
     /// The log or a snapshot could not be read.
-    #[error("consensus could not start: {0}")]
+    #[error("failed to start Raft: {0}")]
     Storage(String),
 }
 
-/// The consensus of one node. Cheap to clone.
+/// Handle to a node's Raft instance. Cheap to clone.
 #[derive(Clone)]
 pub struct Raft {
     node_id: NodeId,
@@ -364,21 +377,21 @@ pub struct Raft {
     leadership: watch::Receiver<Leadership>,
     transfer_retry: Duration,
     contact: LeaderContact,
-    /// Taken while this node makes a change of the membership, so that it doesn't finish its own as an interrupted one.
-    /// Nobody waits for it.
+    /// Held during a membership change, so that this node does not mistake its own running change for an interrupted
+    /// one. Only acquired with `try_lock`.
     changing: Arc<tokio::sync::Mutex<()>>,
     counters: Arc<ConsensusMetrics>,
-    /// The last term in which this node was to hand leadership over.
+    /// The last term in which this node started a leadership transfer.
     handed_over: Arc<AtomicU64>,
 }
 
 impl Raft {
-    /// Starts consensus on what the log and the snapshots hold: when this returns, the store has everything that this
-    /// node knew to be committed.
+    /// Starts Raft from the existing log and snapshots. On return, all entries known to be committed have been applied
+    /// to the store.
     ///
     /// # Errors
     ///
-    /// See [`StartError`]. Nothing was started.
+    /// Returns a [`StartError`] if the options are invalid or storage cannot be read. Nothing is left running.
     pub async fn start(
         caller: Caller,
         options: &RaftOptions,
@@ -413,15 +426,15 @@ impl Raft {
         })
     }
 
-    /// Whether the leader reaches this node.
+    /// Returns the tracker that records when the leader last contacted this node.
     pub fn leader_contact(&self) -> &LeaderContact {
         &self.contact
     }
 
-    /// Applies the log up to `committed`, an entry that the leader has applied, without waiting for the leader's next append request.
-    /// Entries that this node does not have yet are applied when they arrive.
+    /// Applies the log up to `committed` without waiting for the leader's next append request. The leader must already
+    /// have applied that entry. Missing entries are applied when they arrive.
     ///
-    /// Does nothing unless this node follows the leader of the entry's term: only then is its log known to agree with that leader's.
+    /// Does nothing unless this node follows the leader of `committed.term`, because the two logs might not match.
     pub fn learn_commit(&self, committed: &internal::LogId) {
         let (vote, applied) = {
             let metrics = self.raft.metrics();
@@ -432,8 +445,10 @@ impl Raft {
         if !is_follower || vote.leader_id.term != committed.term {
             return;
         }
-        // The same as a heartbeat of the leader. What openraft answers is meant for the leader, and comes only after the next sync.
-        // If this call were cancelled during a shutdown, openraft would never stop. So it runs in a task of its own, which is never aborted.
+        // Pass the commit index to openraft as a synthetic heartbeat. The response is not needed and would only arrive
+        // after the next sync.
+        //
+        // The call runs in a detached task, because cancelling it during shutdown would make openraft hang.
         let leader_commit = Some(log_id_from_proto(committed));
         let heartbeat = AppendEntriesRequest { vote, prev_log_id: applied, entries: Vec::new(), leader_commit };
         let raft = self.raft.clone();
@@ -441,54 +456,53 @@ impl Raft {
         tokio::spawn(async move { drop(raft.append_entries(heartbeat).await) });
     }
 
-    /// What was counted since the start.
+    /// Returns the Raft metrics collected since startup.
     pub fn counters(&self) -> &ConsensusMetrics {
         &self.counters
     }
 
-    /// Whether this node has ever been in a cluster.
+    /// Returns `true` if this node has ever been part of a cluster.
     pub async fn is_initialized(&self) -> bool {
         self.raft.is_initialized().await.unwrap_or(false)
     }
 
-    /// Gives this node the first membership of its cluster, all of them voters. Each of them may be given it, as long as it is
-    /// the same.
+    /// Initializes a new cluster with `members` as its voters. Several nodes may call this, provided that they all pass
+    /// the same members.
     ///
     /// # Errors
     ///
-    /// The node is in a cluster already, or its log failed.
+    /// Fails if this node is already in a cluster or its log has failed.
     pub async fn initialize(&self, members: BTreeMap<NodeId, MemberInfo>) -> Result<(), ChangeError> {
         self.raft.initialize(members).await.map_err(|error| ChangeError::Refused(error.to_string()))
     }
 
-    /// From now on this node may stand for election.
+    /// Allows this node to start elections.
     pub fn allow_elections(&self) {
         self.raft.runtime_config().elect(true);
     }
 
-    /// The term that this node knows of.
+    /// Returns the latest term that this node has seen.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().vote.leader_id.term
     }
 
-    /// The leader of the newest term that this node knows of, if one was elected and made itself known: whoever it acknowledged
-    /// last.
+    /// Returns the leader that this node has acknowledged in its current term, if any.
     pub fn acknowledged_leader(&self) -> Option<NodeId> {
         let vote = self.raft.metrics().borrow_watched().vote;
         vote.committed.then_some(vote.leader_id.voted_for)
     }
 
-    /// Who leads; changes are seen as they come.
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// Whether this node leads.
+    /// Returns `true` if this node is the leader.
     pub fn is_leader(&self) -> bool {
         self.leadership.borrow().is_leader()
     }
 
-    /// Where a call for the leader has to go.
+    /// Returns the current leader, for routing requests.
     pub fn leader(&self) -> Leader {
         match &self.leadership.borrow().leader {
             None => Leader::Unknown,
@@ -497,12 +511,13 @@ impl Raft {
         }
     }
 
-    /// Replicates and applies a batch; with a term only if this node still leads in that one. The proposal is queued when this
-    /// is first polled: futures polled in turn propose in that order.
+    /// Replicates and applies `batch`. If `term` is given, this node must still be the leader in that term.
+    ///
+    /// The proposal is queued when the future is first polled, so the polling order determines the log order.
     ///
     /// # Errors
     ///
-    /// See [`ProposeError`].
+    /// Returns a [`ProposeError`] if this node is not the leader or the outcome is unknown.
     pub async fn propose(&self, batch: Batch, term: Option<u64>) -> Result<Vec<Outcome>, ProposeError> {
         let (responder, result) = ProgressResponder::complete_only();
         let write = self.raft.write(batch).responder(responder);
@@ -519,12 +534,13 @@ impl Raft {
         }
     }
 
-    /// An index such that a state that has applied it reflects every write acknowledged before this was called.
-    /// Confirmed by a round to a majority.
+    /// Confirms leadership with a quorum and returns the read index for a linearizable read.
+    ///
+    /// Once the store has applied this index, it reflects every write acknowledged before this call.
     ///
     /// # Errors
     ///
-    /// See [`ReadIndexError`].
+    /// Returns a [`ReadIndexError`] if this node is not the leader or cannot reach a quorum.
     pub async fn read_index(&self) -> Result<internal::LogId, ReadIndexError> {
         if mutant!(ReadIndexUnconfirmed) {
             let metrics = self.raft.metrics();
@@ -538,14 +554,14 @@ impl Raft {
         }
     }
 
-    /// The members, as the latest membership in this node's log has them.
+    /// Returns the current members, excluding any whose node has never started.
     pub fn members(&self) -> Vec<Member> {
         let mut members = self.membership().members;
         members.retain(Member::has_started);
         members
     }
 
-    /// The latest membership in this node's log.
+    /// Returns the latest membership in this node's log, which may be uncommitted.
     pub fn membership(&self) -> Members {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -584,7 +600,7 @@ impl Raft {
             .collect()
     }
 
-    /// Where this node stands in the log.
+    /// Returns this node's current positions in the Raft log.
     pub fn progress(&self) -> Progress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -598,12 +614,12 @@ impl Raft {
         }
     }
 
-    /// Changes the membership, if it is still `on`, the one that the caller decided on. Answers with the index of the
-    /// entry that completed the change.
+    /// Applies `change` if the current membership is still `on`. Returns the index of the log entry that completed the
+    /// change.
     ///
     /// # Errors
     ///
-    /// See [`ChangeError`].
+    /// Returns a [`ChangeError`] if the change was rejected or its outcome is unknown.
     pub async fn change_members(&self, on: &Members, change: MembersChange) -> Result<u64, ChangeError> {
         let Ok(_alone) = self.changing.try_lock() else { return Err(ChangeError::InProgress) };
         let ids = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<NodeId>>();
@@ -622,7 +638,7 @@ impl Raft {
             Ok(done) => Ok(done.log_id.index),
             Err(RaftError::APIError(error)) => Err(match error {
                 ClientWriteError::ForwardToLeader(_) if self.membership().log_id != on.log_id => {
-                    ChangeError::Unknown("leadership changed between two steps of the change: call again".into())
+                    ChangeError::Unknown("the leader changed during the membership change; retry the request".into())
                 }
                 ClientWriteError::ForwardToLeader(_) => ChangeError::NotLeader,
                 ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
@@ -634,52 +650,53 @@ impl Raft {
         }
     }
 
-    /// Starts handing leadership to `to`; [`Raft::leadership`] shows whether it worked. No effect unless this node leads.
+    /// Starts transferring leadership to node `to`. Does nothing if this node is not the leader. Watch
+    /// [`Raft::leadership`] for the result.
     ///
-    /// From here on the leader proposes nothing and sends no heartbeats, whatever becomes of it. The member is asked once: it
-    /// may not get the question, or not have its log on the disk in time. So whoever wants it to work asks again, this member
-    /// or another one, after a moment; a member that stands for election already ignores that.
+    /// The leader stops proposing entries and sending heartbeats, even if the transfer fails. The request is only sent
+    /// once, and the target may miss it or not sync its log in time. Callers should therefore retry after a short
+    /// delay. A target that is already campaigning ignores the retry.
     pub async fn transfer_leader(&self, to: NodeId) {
         self.handed_over.store(self.term(), Ordering::Relaxed);
         if let Err(fatal) = self.raft.trigger().transfer_leader(to).await {
-            tracing::warn!(%fatal, "leadership can't be handed over");
+            tracing::warn!(%fatal, "could not start a leadership transfer");
         }
     }
 
-    /// Whether this node was asked to hand leadership over in this term.
+    /// Returns `true` if this node started a leadership transfer in `term`.
     pub fn has_handed_over(&self, term: u64) -> bool {
         self.handed_over.load(Ordering::Relaxed) == term
     }
 
-    /// Stands for election now, if the others would have it.
+    /// Starts an election immediately, beginning with a pre-vote.
     pub async fn stand_for_election(&self) {
         if let Err(fatal) = self.raft.trigger().elect(true).await {
             tracing::warn!(%fatal, "could not start an election");
         }
     }
 
-    /// Stands for election now: the others were asked.
+    /// Starts an election without a pre-vote. The caller must already have checked that the other voters agree.
     pub async fn stand_for_election_at_once(&self) {
         if let Err(fatal) = self.raft.trigger().elect(false).await {
             tracing::warn!(%fatal, "could not start an election");
         }
     }
 
-    /// Starts a snapshot in the background.
+    /// Starts building a snapshot in the background.
     pub async fn start_snapshot(&self) {
         if let Err(fatal) = self.raft.trigger().snapshot().await {
             tracing::warn!(%fatal, "could not start a snapshot");
         }
     }
 
-    /// Drops log entries up to `index` that a snapshot covers.
+    /// Purges log entries up to `index`. Entries that are not yet in a snapshot are kept.
     pub async fn purge(&self, index: u64) {
         if let Err(fatal) = self.raft.trigger().purge_log(index).await {
-            tracing::warn!(%fatal, "the log was not purged");
+            tracing::warn!(%fatal, "could not purge the Raft log");
         }
     }
 
-    /// Ends consensus on this node. The log is the caller's to close.
+    /// Shuts down Raft on this node. The caller is responsible for closing the log.
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
@@ -687,13 +704,17 @@ impl Raft {
     }
 }
 
-/// What other members ask of this node's consensus.
+/// Handlers for Raft RPCs from other members.
 impl Raft {
-    /// Takes a stream of appends; the answers come when the entries are on disk.
+    /// Handles a stream of append requests. Each request is acknowledged once its entries are on disk.
     pub fn append(&self, requests: MessageStream<internal::AppendRequest>) -> AnswerStream<internal::AppendResponse> {
-        // A request that makes no sense ends the stream, as a broken connection would.
+        // End the stream at the first malformed request, as if the connection had dropped.
         let requests = requests.map(network::append_from_proto).scan((), |(), request| {
-            std::future::ready(request.inspect_err(|error| tracing::warn!(%error, "an append was ignored")).ok())
+            std::future::ready(
+                request
+                    .inspect_err(|error| tracing::warn!(%error, "closing the append stream after a malformed request"))
+                    .ok(),
+            )
         });
         let contact = self.contact.clone();
         let requests = requests.inspect(move |_| contact.note());
@@ -704,9 +725,12 @@ impl Raft {
         answers.boxed()
     }
 
-    /// Votes, or says whether it would.
+    /// Handles a vote or pre-vote request.
     pub async fn vote(&self, request: internal::VoteRequest) -> Result<internal::VoteResponse, tonic::Status> {
-        let vote = request.vote.as_ref().ok_or_else(|| tonic::Status::invalid_argument("no vote"))?;
+        let vote = request
+            .vote
+            .as_ref()
+            .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
         let question = VoteRequest {
             vote: vote_from_proto(vote),
             last_log_id: request.last_log_id.as_ref().map(log_id_from_proto),
@@ -721,7 +745,8 @@ impl Raft {
         })
     }
 
-    /// What the member `asking`, which has just started, may have forgotten.
+    /// Returns this node's vote and the last entry known to be replicated to member `asking`. A restarted member uses
+    /// this response to detect whether it has lost data.
     pub fn greeting(&self, asking: NodeId) -> internal::GreetResponse {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -733,12 +758,15 @@ impl Raft {
         }
     }
 
-    /// Takes over leadership, if the log is complete.
+    /// Handles a leadership transfer request. This node only takes over if its log is up to date.
     pub async fn take_over(
         &self,
         request: internal::LeaderTransferRequest,
     ) -> Result<internal::LeaderTransferResponse, tonic::Status> {
-        let from = request.from_leader.as_ref().ok_or_else(|| tonic::Status::invalid_argument("no leader"))?;
+        let from = request
+            .from_leader
+            .as_ref()
+            .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `from_leader` field"))?;
         let last_log_id = request.last_log_id.as_ref().map(log_id_from_proto);
         let request = TransferLeaderRequest::new(vote_from_proto(from), request.to_node_id, last_log_id);
         let answer = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
@@ -746,18 +774,21 @@ impl Raft {
         Ok(internal::LeaderTransferResponse { refused })
     }
 
-    /// The answer to a snapshot that is installed, or need not be.
+    /// Builds the response to a snapshot request when the snapshot is already installed or not needed.
     pub fn snapshot_taken(&self) -> internal::SnapshotResponse {
         internal::SnapshotResponse { vote: Some(vote_to_proto(&self.raft.metrics().borrow_watched().vote)) }
     }
 
-    /// Installs a snapshot that was received whole.
+    /// Installs a snapshot that has been fully received from the leader.
     pub async fn install_snapshot(
         &self,
         header: internal::SnapshotHeader,
         info: SnapshotInfo,
     ) -> Result<internal::SnapshotResponse, tonic::Status> {
-        let vote = header.vote.as_ref().ok_or_else(|| tonic::Status::invalid_argument("no vote"))?;
+        let vote = header
+            .vote
+            .as_ref()
+            .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
         let membership = stored_membership_from_proto(header.membership.unwrap_or_default())
             .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
         let last_log_id = header.last_log_id.as_ref().map(log_id_from_proto);
@@ -768,20 +799,20 @@ impl Raft {
     }
 }
 
-/// Drops the end of a log that contradicts the newest snapshot.
+/// Truncates uncommitted log entries that conflict with the latest snapshot.
 ///
-/// A leader's snapshot is complete on the disk before openraft hears of it and drops the entries that it overrules. If the
-/// process ends in between, both are there, and openraft would refuse them for ever.
+/// A snapshot from the leader is saved to disk before openraft removes the conflicting entries. A crash between these
+/// steps leaves both on disk, and openraft would then refuse to start.
 pub(crate) async fn drop_overruled(log: &mut Log, snapshots: &Snapshots) -> std::io::Result<()> {
     let Some(snapshot) = snapshots.latest().map(|info| log_id_from_proto(&info.last_log_id)) else { return Ok(()) };
-    // Of two logs with an entry in the snapshot's last place, the one of an older term never had the snapshot's.
+    // The log conflicts with the snapshot if it reaches the snapshot's index but ends in an older term.
     let is_overruled = log.last().is_some_and(|last| last < snapshot && last.index >= snapshot.index);
     if !is_overruled {
         return Ok(());
     }
-    // What was committed is in the snapshot, and can't have been overruled.
+    // Keep committed entries, because they can never conflict with a snapshot.
     let kept = log.read_committed().await?.max(log.purged());
-    tracing::info!(last = ?log.last(), ?snapshot, ?kept, "dropping the end of the log: the snapshot has overruled it");
+    tracing::info!(last = ?log.last(), ?snapshot, ?kept, "truncating uncommitted log entries that conflict with the latest snapshot");
     log.truncate_after(kept).await
 }
 
@@ -791,7 +822,7 @@ fn stopped(error: impl std::fmt::Display) -> tonic::Status {
 
 async fn publish_leadership(raft: openraft::Raft<TypeConfig, StateMachine>, publish: watch::Sender<Leadership>) {
     let mut metrics = raft.metrics();
-    // A term has one leader.
+    // Count at most one leader change per term, since a term has at most one leader.
     let mut last_led = None;
     loop {
         let mut now = leadership(&metrics.borrow_watched());
@@ -841,9 +872,10 @@ mod tests {
     use crate::store::ClusterTime;
     use crate::store::command;
 
-    /// A clock that was set in an earlier term may be ahead of cluster time.
+    /// A batch prepared in an earlier term must be rejected, because its timestamp may be ahead of the current cluster
+    /// time.
     #[tokio::test(start_paused = true)]
-    async fn what_is_proposed_for_a_term_is_refused_in_another_one() {
+    async fn rejects_proposal_for_stale_term() {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let environment = Environment {
             tasks: tasks.clone(),
@@ -861,9 +893,9 @@ mod tests {
         assert_eq!(node.store().get(b"key").record.expect("key").version, 1);
     }
 
-    /// Each of these costs data or liveness without, and openraft's default is the other value.
+    /// Checks the settings that override openraft's defaults. Reverting any of them risks data loss or unavailability.
     #[test]
-    fn what_safety_rests_on_is_set() {
+    fn config_overrides_unsafe_defaults() {
         let options = RaftOptions { election_timeout_max: Duration::from_millis(1000), ..RaftOptions::default() };
         let config = options.config().expect("valid");
         assert_eq!(config.enable_leader_restore, Some(false));

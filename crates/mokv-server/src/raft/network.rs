@@ -1,9 +1,13 @@
-//! openraft's network over [`Peer`]: conversions, deadlines, and nothing that decides.
+//! Implements openraft's network traits on top of [`Peer`].
 //!
-//! Log entries, heartbeats and snapshots go over connections of their own. openraft asks for a stream for each heartbeat, and a
-//! round of linearizable reads is one; they go over one stream that stays open. Every call is bounded: a stream of appends fails
-//! when its oldest unanswered request is older than [`NetworkOptions::append_timeout`], a snapshot when it makes no
-//! progress for [`NetworkOptions::snapshot_idle_timeout`], everything else by openraft's own time to live.
+//! Log entries, heartbeats and snapshots use separate connections. openraft requests a new stream for every heartbeat,
+//! including those that confirm linearizable reads. This module sends them over one long-lived stream instead.
+//!
+//! Every RPC has a timeout:
+//!
+//! - An append stream fails when its oldest pending request exceeds [`NetworkOptions::append_timeout`].
+//! - A snapshot transfer fails when it stalls for [`NetworkOptions::snapshot_idle_timeout`].
+//! - All other RPCs use the timeout supplied by openraft.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -35,13 +39,14 @@ use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, Pe
 use crate::raft::metrics::ConsensusMetrics;
 use crate::raft::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
 
-/// How long calls may take.
+/// Timeouts for Raft RPCs.
 #[derive(Debug, Clone, Copy)]
 pub struct NetworkOptions {
-    /// For one append to be on the follower's disk. Longer than any sync that is worth waiting for, shorter than an
-    /// operator's patience.
+    /// Timeout for a follower to persist and acknowledge one append request. Should exceed the slowest sync of a
+    /// healthy disk.
     pub append_timeout: Duration,
-    /// Between two chunks of a snapshot, and for the follower to load it in the end.
+    /// Timeout between two chunks of a snapshot transfer. Also limits the time for the follower to load the received
+    /// snapshot.
     pub snapshot_idle_timeout: Duration,
 }
 
@@ -49,13 +54,13 @@ impl Default for NetworkOptions {
     fn default() -> Self {
         Self {
             append_timeout: Duration::from_secs(2),
-            // Loading a snapshot of some gigabytes takes less.
+            // One minute is enough to load a snapshot of several gigabytes.
             snapshot_idle_timeout: Duration::from_secs(60),
         }
     }
 }
 
-/// Makes the clients through which openraft reaches the other members.
+/// Factory for the clients that openraft uses to reach other members.
 #[derive(Clone)]
 pub struct Network {
     caller: Caller,
@@ -66,8 +71,10 @@ pub struct Network {
     counters: Arc<ConsensusMetrics>,
 }
 
-/// Index of the address at which each member is called. 0 is the address in the membership. After a failed call, the next one goes to the next
-/// address. Shared by all clients, because openraft makes new ones for each election.
+/// Tracks which of each member's addresses to try next. Index 0 is the address in the membership, and a failed RPC
+/// advances the index.
+///
+/// All clients share this state, because openraft creates new clients for every election.
 #[derive(Clone, Default)]
 struct Detours(Arc<Mutex<BTreeMap<NodeId, usize>>>);
 
@@ -78,7 +85,7 @@ impl Detours {
 }
 
 impl Network {
-    /// A network for the node `caller`.
+    /// Creates a network that sends RPCs on behalf of the node `caller`.
     pub fn new(
         caller: Caller,
         peers: Arc<dyn PeerNetwork>,
@@ -124,41 +131,42 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One member, over connections of one class.
+/// Raft RPC client for one member and one connection class.
 pub struct MemberClient {
     node_id: NodeId,
     target: NodeId,
-    /// What the membership said when this was made. openraft makes no new one when it says something else.
+    /// The member's address when this client was created. It may be stale, because openraft keeps the client when the
+    /// address changes.
     address: String,
     detours: Detours,
-    /// Index of the address of the last call.
+    /// Index of the address used for the most recent RPC.
     detour: AtomicUsize,
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
     class: ConnectionClass,
-    /// Whether the last attempt succeeded.
+    /// Whether the last connection attempt succeeded, or `None` before the first attempt.
     reachable: Option<bool>,
-    /// The stream of the last heartbeat, if that was answered.
+    /// The open heartbeat stream, kept for reuse if the last heartbeat succeeded.
     heartbeats: Mutex<Option<Heartbeats>>,
     snapshots: Snapshots,
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
 }
 
-/// A stream on which every heartbeat so far was answered.
+/// A reusable stream for sending heartbeats, one at a time.
 struct Heartbeats {
     requests: mpsc::Sender<internal::AppendRequest>,
     answers: AnswerStream<internal::AppendResponse>,
 }
 
 impl Heartbeats {
-    /// Opens a stream with its first heartbeat.
+    /// Opens a heartbeat stream, sends `request` and waits for the response.
     async fn open(
         peer: &dyn Peer,
         request: internal::AppendRequest,
     ) -> Result<(Self, internal::AppendResponse), Status> {
         let (requests, sent) = mpsc::channel(1);
-        // There is room for one.
+        // This send cannot fail, because the new channel has capacity for one request.
         drop(requests.try_send(request));
         let sent = stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });
         let answers = peer.append(sent.boxed()).await?;
@@ -173,7 +181,7 @@ impl Heartbeats {
     async fn answer(mut self) -> Result<(Self, internal::AppendResponse), Status> {
         match self.answers.next().await {
             Some(answer) => Ok((self, answer?)),
-            None => Err(Status::unavailable("the stream of heartbeats broke")),
+            None => Err(Status::unavailable("the heartbeat stream closed unexpectedly")),
         }
     }
 }
@@ -181,7 +189,7 @@ impl Heartbeats {
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 impl MemberClient {
-    /// The member, where it answered last.
+    /// Returns a connection to the member at its currently selected address.
     fn peer(&self) -> Arc<dyn Peer> {
         let detour = self.detours.lock().get(&self.target).copied().unwrap_or(0);
         self.detour.store(detour, Ordering::Relaxed);
@@ -190,15 +198,16 @@ impl MemberClient {
         self.peers.peer(&self.caller, &Target { node_id: Some(self.target), rpc_addr }, self.class)
     }
 
-    /// After a call that failed: the next one goes to the next address, if there is one.
+    /// Switches to the member's next address after a failed RPC, wrapping around after the last one.
     fn turn(&self) {
-        // Of several calls that failed at one address each says the same.
+        // Advance from the index that this client used, so that concurrent failures at one address do not skip the next
+        // address.
         let next = self.detour.load(Ordering::Relaxed) + 1;
         let has_next = next < self.peers.all_addresses_of(self.target, &self.address).len();
         self.detours.lock().insert(self.target, if has_next { next } else { 0 });
     }
 
-    /// Awaits a unary call for as long as openraft lets it.
+    /// Awaits a unary RPC, applying the timeout that openraft supplied in `option`.
     async fn call<T>(
         &self,
         action: RPCTypes,
@@ -213,14 +222,18 @@ impl MemberClient {
         answer.inspect_err(|_| self.turn())
     }
 
-    /// Logs when a member's connection for log entries breaks or works again, and not once for every attempt.
+    /// Logs when the replication connection to the member fails or recovers. Repeated failures are only logged once.
     fn note_reachable(&mut self, error: Option<&Status>) {
         if self.class != ConnectionClass::Log || self.reachable == Some(error.is_none()) {
             return;
         }
         match error {
-            Some(status) => tracing::warn!(member = self.target, error = status.message(), "a member can't be reached"),
-            None if self.reachable.is_some() => tracing::info!(member = self.target, "the member is reached again"),
+            Some(status) => {
+                tracing::warn!(member = self.target, error = status.message(), "cluster member is unreachable")
+            }
+            None if self.reachable.is_some() => {
+                tracing::info!(member = self.target, "cluster member is reachable again")
+            }
             None => {}
         }
         self.reachable = Some(error.is_none());
@@ -243,16 +256,22 @@ impl MemberClient {
             pre_vote,
         };
         let answer = self.call(RPCTypes::Vote, option, self.peer().vote(message)).await?;
-        let vote = answer.vote.as_ref().map(vote_from_proto).ok_or_else(|| malformed("a vote without a vote"))?;
+        let vote = answer
+            .vote
+            .as_ref()
+            .map(vote_from_proto)
+            .ok_or_else(|| malformed("the vote response is missing the `vote` field"))?;
         Ok(VoteResponse::new(vote, answer.last_log_id.as_ref().map(log_id_from_proto), answer.granted))
     }
 
-    /// Sends a heartbeat. The stream is kept only if this ends, and with a match: after anything else the follower ends it.
+    /// Sends a heartbeat and waits for the response. The stream is only reused after a success, because the follower
+    /// closes it after a rejection.
     async fn heartbeat(&mut self, request: internal::AppendRequest) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let (limit, began) = (self.options.append_timeout, Instant::now());
         let kept = self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let asked = async {
-            // That a stream broke meanwhile, as when the follower was started again, shows only now.
+            // Try the existing stream first and fall back to a new one. The stream may have broken while idle, for
+            // example if the follower restarted.
             if let Some(kept) = kept
                 && let Ok(answered) = kept.ask(request.clone()).await
             {
@@ -273,7 +292,8 @@ impl MemberClient {
         Ok(result)
     }
 
-    /// The chunks of a snapshot file. `progress` counts the bytes that the connection has taken.
+    /// Returns a stream of the snapshot's header followed by its data chunks. Reports the number of bytes sent through
+    /// `progress`.
     fn snapshot_chunks(
         header: internal::SnapshotHeader,
         reader: SnapshotReader,
@@ -287,9 +307,10 @@ impl MemberClient {
                     Some((internal::SnapshotChunk { part: Some(Part::Data(data)) }, (reader, progress)))
                 }
                 Ok(None) => None,
-                // The receiver sees fewer bytes than the header said and gives up; so does the sender then.
+                // End the stream early on a read error. The receiver then detects the missing bytes and fails the
+                // transfer.
                 Err(error) => {
-                    tracing::error!(%error, "reading a snapshot to send failed");
+                    tracing::error!(%error, "failed to read the snapshot while sending it to a follower");
                     None
                 }
             }
@@ -310,7 +331,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let mut answers = self.stream_append(requests, option).await?;
         match answers.next().await {
             Some(answer) => Ok(answer?.into()),
-            None => Err(malformed("an append without an answer")),
+            None => Err(malformed("the append stream closed without a response")),
         }
     }
 
@@ -341,8 +362,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let mut requests = requests.boxed();
         let limit = self.options.append_timeout;
         async move {
-            // The first request is taken before the connection is tried: openraft waits between two attempts inside its
-            // stream of requests.
+            // Wait for the first request before connecting. openraft applies its retry backoff inside the request
+            // stream, so connecting first would retry in a busy loop.
             let requests = match mutant!(BusyRetry) {
                 true => requests,
                 false => {
@@ -351,7 +372,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 }
             };
             let opening = timeout(limit, self.peer().append(requests)).await;
-            let opened = opening.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer in {limit:?}"))));
+            let opened =
+                opening.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
             self.note_reachable(opened.as_ref().err());
             let answers = opened.inspect_err(|_| self.turn()).map_err(unreachable)?;
             let this = &*self;
@@ -359,12 +381,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 let (mut answers, unanswered) = state?;
                 let result = match next_answer(&mut answers, &unanswered, limit).await {
                     Ok(Some(answer)) => append_result(answer),
-                    // All that was asked is answered: openraft ended the stream.
+                    // The stream ended with no requests pending, which means that openraft closed it normally.
                     Ok(None) if unanswered.oldest().is_none() => return None,
-                    Ok(None) => Err(unreachable(Status::unavailable("the stream of appends broke"))),
+                    Ok(None) => Err(unreachable(Status::unavailable("the append stream closed unexpectedly"))),
                     Err(AppendTimedOut) => Err(this.timed_out(RPCTypes::AppendEntries, limit).into()),
                 };
-                // After an error, or a refusal, openraft starts a new stream.
+                // End the stream after an error or a rejection. openraft will open a new one.
                 let goes_on = matches!(result, Ok(Ok(_)));
                 Some((result, goes_on.then_some((answers, unanswered))))
             });
@@ -413,7 +435,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             Either::Left((Either::Left((answer, _)), _)) => {
                 let answer = answer.inspect_err(|_| self.turn()).map_err(unreachable)?;
                 let vote = answer.vote.as_ref().map(vote_from_proto);
-                Ok(SnapshotResponse::new(vote.ok_or_else(|| malformed("a snapshot's answer without a vote"))?))
+                Ok(SnapshotResponse::new(
+                    vote.ok_or_else(|| malformed("the snapshot response is missing the `vote` field"))?,
+                ))
             }
             Either::Left((Either::Right(_), _)) => Err(self.timed_out(RPCTypes::InstallSnapshot, idle).into()),
             Either::Right((closed, _)) => Err(closed.into()),
@@ -434,12 +458,13 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         if answer.refused.is_empty() {
             return Ok(Ok(()));
         }
-        // openraft only logs the reason; the text says more than its two variants.
+        // Return the rejection as a generic RPC error to preserve its message. openraft only logs the reason, so the
+        // error type does not matter.
         Err(unreachable(Status::aborted(answer.refused)))
     }
 }
 
-/// When the requests of a stream that have no answer yet were sent, oldest first.
+/// Send times of the requests that are still awaiting a response, oldest first.
 #[derive(Clone, Default)]
 struct Unanswered(Arc<Mutex<VecDeque<Instant>>>);
 
@@ -457,10 +482,11 @@ impl Unanswered {
     }
 }
 
-/// The oldest request of a stream had no answer in time.
+/// Error returned when the oldest pending request on an append stream times out.
 struct AppendTimedOut;
 
-/// The next answer. A stream on which nothing is asked may be silent for ever.
+/// Waits for the next append response. Times out only if a request has been pending for `limit`, so an idle stream
+/// stays open.
 async fn next_answer(
     answers: &mut AnswerStream<internal::AppendResponse>,
     unanswered: &Unanswered,
@@ -484,9 +510,10 @@ async fn next_answer(
     }
 }
 
-/// Completes when the number has not changed for `idle`.
+/// Completes when `progress` has not changed for the `idle` duration.
 async fn stalled(mut progress: tokio::sync::watch::Receiver<u64>, idle: Duration) {
-    // All chunks are handed over: what is left is the receiver's loading.
+    // Wait until the transfer stalls or all chunks are sent. After the last chunk, give the receiver another `idle`
+    // period to load the snapshot.
     while timeout(idle, progress.changed()).await.is_ok_and(|changed| changed.is_ok()) {}
     if progress.has_changed().is_err() {
         tokio::time::sleep(idle).await;
@@ -502,13 +529,17 @@ fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> internal::Appe
     }
 }
 
-/// Decodes an append as openraft takes it.
+/// Converts an append request from protobuf to openraft's type.
 pub(super) fn append_from_proto(
     request: internal::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, types::Malformed> {
     let entries: Result<Vec<_>, _> = request.entries.into_iter().map(types::entry_from_proto).collect();
     Ok(AppendEntriesRequest {
-        vote: request.vote.as_ref().map(vote_from_proto).ok_or(types::Malformed("an append without a vote"))?,
+        vote: request
+            .vote
+            .as_ref()
+            .map(vote_from_proto)
+            .ok_or(types::Malformed("the append request is missing the `vote` field"))?,
         prev_log_id: request.prev_log_id.as_ref().map(log_id_from_proto),
         entries: entries?,
         leader_commit: request.leader_commit.as_ref().map(log_id_from_proto),
@@ -522,11 +553,11 @@ fn append_result(answer: Result<internal::AppendResponse, Status>) -> RpcResult<
         Some(AppendResult::Conflict(at)) if mutant!(ConflictTakenForMatch) => Ok(Ok(Some(log_id_from_proto(&at)))),
         Some(AppendResult::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(log_id_from_proto(&at)))),
         Some(AppendResult::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote_from_proto(&vote)))),
-        None => Err(malformed("an empty answer to an append")),
+        None => Err(malformed("the append response is missing the `result` field")),
     }
 }
 
-/// Encodes openraft's answer to an append.
+/// Converts openraft's append result to a protobuf response.
 pub(super) fn append_result_to_proto(result: StreamAppendResult<TypeConfig>) -> internal::AppendResponse {
     use internal::append_response::Result as AppendResult;
     let answer = match result {
@@ -537,7 +568,7 @@ pub(super) fn append_result_to_proto(result: StreamAppendResult<TypeConfig>) -> 
     internal::AppendResponse { result: Some(answer) }
 }
 
-/// A call that did not succeed: openraft waits a little before it tries again.
+/// Converts a failed RPC into an `Unreachable` error, which makes openraft back off before retrying.
 fn unreachable(status: Status) -> RPCError<TypeConfig> {
     Unreachable::from_string(format!("{:?}: {}", status.code(), status.message())).into()
 }

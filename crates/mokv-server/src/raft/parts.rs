@@ -1,4 +1,4 @@
-//! [`Parts`]: what the tasks of a node work with.
+//! Defines [`Parts`], the components shared by a node's background tasks.
 
 use std::sync::Arc;
 
@@ -9,21 +9,21 @@ use crate::raft::Raft;
 use crate::raft::log::Log;
 use crate::store::Store;
 
-/// What every part of a started node can use. Cheap to clone.
+/// Handles to the shared components of a running node. Cheap to clone.
 #[derive(Clone)]
 pub struct Parts {
-    /// Tasks and random numbers.
+    /// Task spawner and source of random numbers.
     pub tasks: Tasks,
-    /// This node, as it calls others.
+    /// The identity that this node presents in RPCs to its peers.
     pub caller: Caller,
-    /// The identity.
+    /// The data directory, which stores the node's identity.
     pub data_dir: DataDir,
-    /// The log.
+    /// The Raft log.
     pub log: Log,
-    /// The state.
+    /// The in-memory key-value store.
     pub store: Store,
-    /// Consensus.
+    /// The node's Raft instance.
     pub raft: Raft,
-    /// Reaches other nodes.
+    /// The network used to call other nodes.
     pub peers: Arc<dyn PeerNetwork>,
 }

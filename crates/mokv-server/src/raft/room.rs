@@ -1,10 +1,11 @@
-//! Whether there is room for what is written: on this node's disk, and while it leads, on the disks and in the memory of the other
-//! voters. How long they take to answer says something of the network, too.
+//! Monitors disk space and memory across the cluster.
 //!
-//! Each node looks for room on its own disk again and again. A leader asks the others, too: where most voters have none,
-//! nothing can be committed, and a write is better refused than accepted and never answered. A leader without room hands
-//! over, but only to a voter that has some, and only if most have: otherwise the next one could do no more than this one,
-//! and until it leads nobody could read.
+//! A node whose disk is full periodically retries allocating log space. The leader also polls the other voters for
+//! their disk and memory status, and uses the response times to detect a slow network. If too many disks are full to
+//! form a quorum, writes are rejected instead of being left to hang.
+//!
+//! A leader whose own disk is full transfers leadership to a voter with free space, but only if a quorum has free
+//! space. Without such a quorum, the new leader could not commit either, and the transfer would only interrupt reads.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,39 +21,40 @@ use crate::raft::slow_network::SlowNetwork;
 use crate::raft::types::NodeId;
 use crate::raft::{Member, Parts};
 
-/// How often room is looked for, and others are asked. When a disk has room again, its node finds out within one of these,
-/// and its leader within another one.
+/// Interval for checking local disk space and polling the other voters. The leader notices freed space on a follower
+/// within two intervals.
 const TICK: Duration = Duration::from_millis(400);
 
-/// A node that has not answered by then is asked again with the next tick.
+/// Timeout for polling a voter's status. A voter that times out is polled again on the next tick.
 const ASK_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// A leader that can't write hands over at most this often.
+/// Minimum interval between leadership transfers caused by a full disk.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(10);
 
-/// What voters lack.
+/// Resource shortages reported by the voters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Shortage {
-    /// Most of them have no room on their disks.
+    /// `true` if too many voters have a full disk for the rest to form a quorum.
     pub of_disk: bool,
-    /// Bytes that the store of one has, and may have: it can take no more.
+    /// Memory usage and quota, in bytes, of a voter that has reached its memory quota.
     pub of_memory: Option<(u64, u64)>,
 }
 
-/// What the voters say. Those that don't answer are in neither set.
+/// The result of polling all voters for their resource status. Voters that did not respond are in neither `with_room`
+/// nor `full`.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Survey {
     voters: usize,
     with_room: BTreeSet<NodeId>,
     full: BTreeSet<NodeId>,
-    /// See [`Shortage::of_memory`].
+    /// Memory usage and quota, in bytes, of a voter that has reached its memory quota.
     of_memory: Option<(u64, u64)>,
-    /// The longest time that an answer took.
+    /// The slowest response time among the voters.
     longest: Duration,
 }
 
 impl Survey {
-    /// Too few are left that could write.
+    /// Returns `true` if too many voters have a full disk for the rest to form a quorum.
     fn is_majority_full(&self) -> bool {
         self.voters - self.full.len() < self.majority()
     }
@@ -66,7 +68,8 @@ impl Survey {
     }
 }
 
-/// Starts looking. The watch tells what the voters lack, while this node leads.
+/// Spawns the resource monitoring tasks. The returned receiver reports shortages on the voters while this node is the
+/// leader.
 pub fn start(parts: &Parts, heartbeat_interval: Duration) -> watch::Receiver<Shortage> {
     let (publish, shortage) = watch::channel(Shortage::default());
     parts.tasks.spawn(reserve(parts.log.clone()));
@@ -74,7 +77,8 @@ pub fn start(parts: &Parts, heartbeat_interval: Duration) -> watch::Receiver<Sho
     shortage
 }
 
-/// A loop of its own: nothing that it has to wait for keeps the node from going on when there is room.
+/// Periodically retries allocating log space while the disk is full. Runs as a separate task so that slow peers cannot
+/// delay recovery.
 async fn reserve(log: Log) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -86,7 +90,7 @@ async fn reserve(log: Log) {
     }
 }
 
-/// Asks the voters while this node leads.
+/// Periodically polls the voters for their disk and memory status while this node is the leader.
 async fn survey_voters(parts: Parts, publish: watch::Sender<Shortage>, mut network: SlowNetwork) {
     let mut leadership = parts.raft.leadership();
     let mut ticks = interval(TICK);
@@ -95,7 +99,7 @@ async fn survey_voters(parts: Parts, publish: watch::Sender<Shortage>, mut netwo
     loop {
         tokio::select! {
             biased;
-            // A new leader has to know at once.
+            // Wake up on leadership changes, so that a new leader polls the voters immediately.
             changed = leadership.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {}
         }
@@ -108,13 +112,13 @@ async fn survey_voters(parts: Parts, publish: watch::Sender<Shortage>, mut netwo
         if network.measured(survey.longest, Instant::now()) {
             tracing::warn!(
                 round_trip = ?survey.longest,
-                "other nodes answer so late that leaders may be replaced without need: set heartbeat-interval to twice this time or more, \
+                "high latency between nodes may cause unnecessary elections: set heartbeat-interval to at least twice the round-trip time, \
                  and the election timeouts to ten times as much"
             );
         }
         let recently = last_hand_over.is_some_and(|at| at.elapsed() < HAND_OVER_PAUSE);
         if !parts.log.has_room() && survey.has_majority_room() && !recently {
-            tracing::warn!("no room on the disk for the log: another node shall lead");
+            tracing::warn!("the disk is full; transferring leadership to another node");
             last_hand_over = Some(Instant::now());
             let raft = parts.raft.clone();
             parts.tasks.spawn(async move {
@@ -125,7 +129,7 @@ async fn survey_voters(parts: Parts, publish: watch::Sender<Shortage>, mut netwo
     }
 }
 
-/// Asks all voters at once.
+/// Polls all voters concurrently for their disk and memory status.
 async fn ask(parts: &Parts) -> Survey {
     let voters: Vec<Member> = parts.raft.members().into_iter().filter(|member| member.is_voter).collect();
     let mut survey = Survey { voters: voters.len(), ..Survey::default() };
@@ -140,18 +144,18 @@ async fn ask(parts: &Parts) -> Survey {
     survey
 }
 
-/// What a voter says of itself, and how long that took.
+/// Polls one voter. Returns its ID, its response (if any) and the round-trip time.
 async fn ask_one(parts: &Parts, voter: Member) -> (NodeId, Option<IdentifyResponse>, Duration) {
     let (node_id, began) = (voter.node_id, Instant::now());
     if node_id == parts.caller.node_id {
-        // Of its own memory the node knows more than this.
+        // Report only the disk status for the local node. Its memory quota is checked separately on the write path.
         let own = IdentifyResponse { disk_full: !parts.log.has_room(), ..IdentifyResponse::default() };
         return (node_id, Some(own), Duration::ZERO);
     }
     let target = Target { node_id: Some(node_id), rpc_addr: voter.info.rpc_addr };
     let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
     let answer = timeout(ASK_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok().and_then(Result::ok);
-    // Another node may have its address by now.
+    // Check the node ID in the response, because a different node may have taken over the address.
     (node_id, answer.filter(|answer| answer.node_id == node_id), began.elapsed())
 }
 
@@ -168,9 +172,9 @@ mod tests {
         }
     }
 
-    /// Nobody may take silence for an answer: neither to refuse writes nor to hand over.
+    /// A voter that does not respond must not count towards rejecting writes or towards transferring leadership.
     #[test]
-    fn who_does_not_answer_is_neither_full_nor_has_room() {
+    fn unresponsive_voters_count_as_neither_full_nor_free() {
         for (survey, is_majority_full, has_majority_room) in [
             (survey(1, &[1], &[]), false, true),
             (survey(1, &[], &[1]), true, false),

@@ -1,16 +1,18 @@
-//! Notices in time that the settings are too tight for the network: a heartbeat has to be answered before the next one is due.
+//! Detects when the heartbeat interval is too short for the network's latency. Each heartbeat must complete before the
+//! next one is due.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// One answer may be late for any reason, so many in a row are the network's.
+/// Number of consecutive slow round trips that trigger a warning. A single slow response does not indicate a slow
+/// network.
 const IN_A_ROW: u32 = 5;
 
-/// How soon it is said again.
+/// Minimum interval between repeated warnings about a slow network.
 const TOLD_AGAIN: Duration = Duration::from_secs(600);
 
-/// What the round trips to the other voters say of the interval of heartbeats.
+/// Detects a slow network by comparing round-trip times with the heartbeat interval.
 #[derive(Debug)]
 pub(super) struct SlowNetwork {
     heartbeat_interval: Duration,
@@ -23,9 +25,9 @@ impl SlowNetwork {
         Self { heartbeat_interval, slow: 0, told: None }
     }
 
-    /// Takes in the longest of the round trips that were measured at one time. Whether it is time to warn.
+    /// Records the slowest round-trip time of one polling round. Returns `true` if the caller should log a warning.
     pub(super) fn measured(&mut self, longest: Duration, now: Instant) -> bool {
-        // The other half is for the disk of the one who answers.
+        // Allow the network only half of the heartbeat interval, leaving the rest for the follower's disk.
         self.slow = if longest > self.heartbeat_interval / 2 { self.slow + 1 } else { 0 };
         let is_due = self.slow >= IN_A_ROW && self.told.is_none_or(|told| now - told >= TOLD_AGAIN);
         if is_due {
@@ -40,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_network_is_named_now_and_then_and_a_slow_answer_is_not() {
+    fn warns_periodically_only_about_sustained_latency() {
         let (mut network, begin) = (SlowNetwork::new(Duration::from_millis(150)), Instant::now());
         let mut told = |millis, count, at| {
             (0..count)
@@ -49,7 +51,7 @@ mod tests {
         };
         assert_eq!(told(200, IN_A_ROW - 1, 0), 0);
         assert_eq!(told(20, 1, 0), 0);
-        assert_eq!(told(200, IN_A_ROW - 1, 0), 0, "it was fast in between");
+        assert_eq!(told(200, IN_A_ROW - 1, 0), 0, "a fast response should reset the count");
         assert_eq!(told(200, 100, 1), 1);
         assert_eq!(told(200, 100, 601), 1);
     }

@@ -1,7 +1,7 @@
-//! openraft's state machine over the [`Store`]: live entries, replay after a start and snapshots all go through here.
+//! Implements openraft's state machine on top of the [`Store`]. Handles new entries, replay at startup and snapshots.
 //!
-//! Decides nothing: it decodes a batch, applies it, and answers with the outcomes. What can't be decoded stops the node,
-//! because applying anything after it would make this node differ from the others.
+//! An entry that cannot be decoded stops the node, because skipping it would make this node diverge from the rest of
+//! the cluster.
 
 use std::io;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use crate::raft::snapshot::{SnapshotError, SnapshotInfo, Snapshots};
 use crate::store::command::{Outcome, Outcomes};
 use crate::store::{Position, Store};
 
-/// How long a snapshot that found no room on the disk waits before it tries again.
+/// Delay before retrying a snapshot that failed because the disk was full.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotInfo>;
 
-/// The store, as openraft drives it. Cheap to clone.
+/// Adapter that exposes the store as an openraft state machine. Cheap to clone.
 #[derive(Clone)]
 pub struct StateMachine {
     store: Store,
@@ -40,8 +40,7 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// A state machine whose state is `store` and whose snapshots are kept in `snapshots`, under the name of the
-    /// cluster.
+    /// Creates a state machine backed by `store`. Snapshots are tagged with `cluster_id` and saved in `snapshots`.
     pub fn new(
         store: Store,
         snapshots: Snapshots,
@@ -60,7 +59,8 @@ impl StateMachine {
         Ok(Snapshot { meta, snapshot: info })
     }
 
-    /// One attempt. Each takes a fresh view, so that waiting for room holds no old versions.
+    /// Makes one attempt to write a snapshot. Each attempt takes a new checkpoint, so no old values are pinned between
+    /// retries.
     async fn take_snapshot(&self) -> Result<SnapshotInfo, SnapshotError> {
         let Some(checkpoint) = self.store.checkpoint() else { return Err(SnapshotError::Cancelled) };
         let cluster_id = self.cluster_id.borrow().clone().unwrap_or_default();
@@ -71,7 +71,7 @@ impl StateMachine {
     }
 }
 
-/// Decodes a membership as the store has it.
+/// Decodes a membership from the protobuf bytes kept in the store.
 pub(crate) fn decode_membership(encoded: &[u8]) -> io::Result<StoredMembership> {
     let stored = internal::StoredMembership::decode(encoded).map_err(io::Error::other)?;
     stored_membership_from_proto(stored).map_err(io::Error::other)
@@ -81,11 +81,11 @@ fn position(id: &LogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
-/// Applies a committed entry. The same code does it on leaders and followers, after a restart, and when a backup is restored.
+/// Applies a committed entry to `store`. Used on leaders and followers, during replay, and when restoring a backup.
 ///
 /// # Errors
 ///
-/// This release does not know the entry.
+/// Fails if this release cannot decode the entry or does not support one of its commands.
 pub(crate) fn apply_entry(store: &Store, entry: &Entry, is_follower: bool) -> io::Result<Vec<Outcome>> {
     let at = position(&entry.log_id);
     match &entry.payload {
@@ -154,13 +154,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotInfo;
 
-    /// A full disk puts the snapshot off.
+    /// Builds a snapshot, retrying for as long as the disk is full.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         loop {
             match self.take_snapshot().await {
                 Ok(info) => return self.describe(info).await,
                 Err(SnapshotError::DiskFull) => {
-                    tracing::warn!(retry = ?DISK_FULL_RETRY, "no room for a snapshot: free some disk");
+                    tracing::warn!(retry = ?DISK_FULL_RETRY, "cannot write a snapshot because the disk is full; free up disk space");
                     tokio::time::sleep(DISK_FULL_RETRY).await;
                 }
                 Err(error) => return Err(io::Error::other(error)),

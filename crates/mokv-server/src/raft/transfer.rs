@@ -1,4 +1,4 @@
-//! Handing leadership over.
+//! Leadership transfer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,15 +9,18 @@ use tokio::time::{Instant, timeout_at};
 use super::types::{NodeId, TypeConfig, log_id_to_proto};
 use super::{Member, Raft};
 
-/// A voter is fit to take over if it lacks at most this many entries; fewer are sent while it is asked.
+/// Maximum lag, in entries, for the target of a leadership transfer. The target can close a gap of this size during the
+/// transfer.
 const HAND_OVER_LAG_MAX: u64 = 1000;
 
-/// How long a node that is shutting down waits for the new leader's first entry.
+/// Maximum time to wait for the new leader's first entry during shutdown.
 const SUCCESSOR_MAX: Duration = Duration::from_secs(1);
 
 impl Raft {
-    /// Hands leadership to another voter that `may_lead`, the fittest first, and waits until one leads, or for `grace`. No
-    /// effect unless this node leads and there is such a voter.
+    /// Transfers leadership to a voter that satisfies `may_lead`, trying the most up-to-date voter first. Waits up to
+    /// `grace` for a new leader.
+    ///
+    /// Does nothing if this node is not the leader or no voter is eligible.
     pub async fn hand_over(&self, may_lead: impl Fn(&Member) -> bool, grace: Duration) {
         let mut leadership = self.leadership();
         if !self.is_leader() {
@@ -32,14 +35,18 @@ impl Raft {
             let taken = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id));
             match timeout_at(deadline.min(Instant::now() + self.transfer_retry), taken).await {
                 Ok(_) => return tracing::info!(to, "leadership handed over"),
-                Err(_) if Instant::now() < deadline => tracing::debug!(to, "the member has not taken over yet"),
+                Err(_) if Instant::now() < deadline => {
+                    tracing::debug!(to, "the leadership transfer has not completed yet; retrying")
+                }
                 Err(_) => return tracing::warn!(to, ?grace, "no other node took over leadership in time"),
             }
         }
     }
 
-    /// Waits until a new leader's first entry is here. From then on its connection for log entries is open, so this node goes on getting them
-    /// after it has closed its port. Without them, reads here would wait until the process ends.
+    /// Waits until this node has applied an entry from the new leader.
+    ///
+    /// This ensures that the leader has opened its replication connection before this node stops listening. Without
+    /// that connection, pending reads would block until the process exits.
     pub async fn follow_successor(&self) {
         if self.is_leader() {
             return;
@@ -50,7 +57,7 @@ impl Raft {
         };
         let metrics = self.raft.wait(Some(SUCCESSOR_MAX));
         if metrics.metrics(has_entry, "an entry of the new leader").await.is_err() {
-            tracing::warn!("the new leader has sent no entry in time");
+            tracing::warn!("timed out waiting for the first log entry from the new leader");
         }
     }
 }

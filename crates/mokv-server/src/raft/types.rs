@@ -1,4 +1,4 @@
-//! openraft's type parameters, and the conversions between its values and ours on disk and on the wire.
+//! Type configuration for openraft, and conversions between openraft's types and our protobuf messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,26 +11,26 @@ use crate::store::command::{Batch, Outcomes};
 
 pub use crate::types::NodeId;
 
-/// What the membership says of a node.
+/// The name and addresses stored for each node in the membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// The node's name, for people.
+    /// Human-readable name of the node.
     pub name: String,
-    /// Where it answers, host:port. Names are resolved on each connection.
+    /// The node's RPC address as `host:port`. Host names are resolved on every connection attempt.
     pub rpc_addr: String,
-    /// Where an operator has said that it will answer next. Empty if nobody has.
+    /// The RPC address that the node is about to move to, as set by an operator. Empty if no move is planned.
     pub next_rpc_addr: String,
 }
 
 impl MemberInfo {
-    /// A member at this address.
+    /// Creates a `MemberInfo` with the given name and RPC address.
     pub fn new(name: String, rpc_addr: String) -> Self {
         Self { name, rpc_addr, next_rpc_addr: String::new() }
     }
 }
 
 openraft::declare_raft_types!(
-    /// openraft's types as mökv uses them: the Raft of the paper, with one leader a term.
+    /// Type configuration for openraft. Uses standard Raft semantics, with at most one leader per term.
     pub TypeConfig:
         D = Batch,
         R = Outcomes,
@@ -41,52 +41,52 @@ openraft::declare_raft_types!(
         AsyncRuntime = NodeRuntime,
 );
 
-/// A vote, or a leadership that was granted.
+/// A Raft vote. A committed vote identifies an elected leader.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
-/// A position in the log.
+/// The term and index of a log entry.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// A log entry.
+/// An entry in the Raft log.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// Voters, and nodes that follow without a vote.
+/// The voters and learners of a cluster.
 pub type Membership = openraft::Membership<NodeId, MemberInfo>;
-/// A membership and the entry that brought it.
+/// A membership together with the ID of the log entry that contains it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
-/// What a snapshot is of.
+/// Snapshot metadata: the last included log ID and the membership.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
-/// A message that decoded as protobuf but says nothing that Raft could mean.
+/// Error for a message that is valid protobuf but not a valid Raft message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed Raft message: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// A log position from its parts.
+/// Creates a log ID from a term and an index.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(leader_id_std::LeaderId::<u64, u64>::new(term, 0).to_committed(), index)
 }
 
-/// Encodes a log position.
+/// Converts a log ID to protobuf.
 pub fn log_id_to_proto(id: &LogId) -> internal::LogId {
     internal::LogId { term: id.leader_id.term, index: id.index }
 }
 
-/// Decodes a log position.
+/// Converts a log ID from protobuf.
 pub fn log_id_from_proto(id: &internal::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 
-/// Encodes a vote.
+/// Converts a vote to protobuf.
 pub fn vote_to_proto(vote: &Vote) -> internal::Vote {
     internal::Vote { term: vote.leader_id.term, node_id: vote.leader_id.voted_for, committed: vote.committed }
 }
 
-/// Decodes a vote.
+/// Converts a vote from protobuf.
 pub fn vote_from_proto(vote: &internal::Vote) -> Vote {
     let mut decoded = Vote::new(vote.term, vote.node_id);
     decoded.committed = vote.committed;
     decoded
 }
 
-/// Encodes a membership.
+/// Converts a membership to protobuf.
 pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
     let configs = membership.get_joint_config().iter();
     internal::Membership {
@@ -103,13 +103,13 @@ pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
     }
 }
 
-/// Decodes a membership.
+/// Converts a membership from protobuf.
 ///
 /// # Errors
 ///
-/// A voter is not among the nodes, or there are more than two sets of voters.
+/// Fails if a voter is missing from the node list, or if there are more than two voter sets.
 pub fn membership_from_proto(membership: internal::Membership) -> Result<Membership, Malformed> {
-    // Before there is a cluster.
+    // The membership is empty until the cluster is initialized.
     if membership.configs.is_empty() && membership.nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -123,12 +123,12 @@ pub fn membership_from_proto(membership: internal::Membership) -> Result<Members
     let configs: Vec<BTreeSet<NodeId>> =
         membership.configs.into_iter().map(|voters| voters.node_ids.into_iter().collect()).collect();
     if configs.len() > 2 {
-        return Err(Malformed("more than two sets of voters"));
+        return Err(Malformed("the membership has more than two voter sets"));
     }
-    Membership::new(configs, nodes).map_err(|_| Malformed("a voter that is not a node"))
+    Membership::new(configs, nodes).map_err(|_| Malformed("a voter is missing from the membership's node list"))
 }
 
-/// Encodes a membership with its position.
+/// Converts a membership and its log ID to protobuf.
 pub fn stored_membership_to_proto(stored: &StoredMembership) -> internal::StoredMembership {
     internal::StoredMembership {
         log_id: stored.log_id().as_ref().map(log_id_to_proto),
@@ -136,17 +136,17 @@ pub fn stored_membership_to_proto(stored: &StoredMembership) -> internal::Stored
     }
 }
 
-/// Decodes a membership with its position.
+/// Converts a membership and its log ID from protobuf.
 ///
 /// # Errors
 ///
-/// As [`membership_from_proto`].
+/// Returns the same errors as [`membership_from_proto`].
 pub fn stored_membership_from_proto(stored: internal::StoredMembership) -> Result<StoredMembership, Malformed> {
     let log_id = stored.log_id.as_ref().map(log_id_from_proto);
     Ok(StoredMembership::new(log_id, membership_from_proto(stored.membership.unwrap_or_default())?))
 }
 
-/// Encodes a log entry.
+/// Converts a log entry to protobuf.
 pub fn entry_to_proto(entry: &Entry) -> internal::Entry {
     use internal::entry::Payload;
     internal::Entry {
@@ -161,14 +161,14 @@ pub fn entry_to_proto(entry: &Entry) -> internal::Entry {
     }
 }
 
-/// Decodes a log entry.
+/// Converts a log entry from protobuf.
 ///
 /// # Errors
 ///
-/// It has no position, or a membership that is none.
+/// Fails if the entry has no log ID or contains an invalid membership.
 pub fn entry_from_proto(entry: internal::Entry) -> Result<Entry, Malformed> {
     use internal::entry::Payload;
-    let log_id = entry.log_id.ok_or(Malformed("an entry without a position"))?;
+    let log_id = entry.log_id.ok_or(Malformed("the entry has no log ID"))?;
     Ok(Entry {
         log_id: log_id_from_proto(&log_id),
         payload: match entry.payload {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_as_they_were() {
+    fn entries_round_trip() {
         let nodes: BTreeMap<NodeId, MemberInfo> = (1..=4).map(|n| (n, node(n))).collect();
         let joint = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4])];
         let membership = Membership::new(joint, nodes).expect("membership");
@@ -208,14 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn votes_come_back_as_they_were() {
+    fn votes_round_trip() {
         for vote in [Vote::new(3, 7), Vote::new_committed(4, 9)] {
             assert_eq!(vote_from_proto(&vote_to_proto(&vote)), vote);
         }
     }
 
     #[test]
-    fn no_membership_comes_back_as_it_was() {
+    fn empty_membership_round_trips() {
         let none = StoredMembership::default();
         assert_eq!(stored_membership_from_proto(stored_membership_to_proto(&none)).expect("decode"), none);
         assert_eq!(stored_membership_from_proto(internal::StoredMembership::default()).expect("decode"), none);

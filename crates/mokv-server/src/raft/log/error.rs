@@ -1,4 +1,4 @@
-//! Why a log could not be opened, and why an open one can't go on.
+//! Errors from opening or writing the Raft log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,73 +6,75 @@ use std::sync::Arc;
 
 use super::record::Damage;
 
-/// What to do about a log that lost something. Its node promised to have it, so it may not go on without.
+/// Recovery advice appended to errors about lost log data. A node must not keep running without entries that it has
+/// acknowledged.
 const REMEDY: &str = "If the rest of the cluster is up, stop this node, move its data directory away and let it join as a \
-                      new one: the others have its data. Keep the directory until it has caught up";
+                      new node. It will copy the data from the other members. Keep the old directory until the node has caught up";
 
-/// A log that was not opened. Nothing was changed on the disk.
+/// An error from opening the log. The log's contents are left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk failed. Try again once it works.
+    /// A disk operation failed. Opening the log can be retried once the disk works again.
     #[error("could not {doing} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed, such as "read".
         doing: &'static str,
-        /// With which file.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 
-    /// Bytes that were durable have changed.
+    /// Data that was previously synced to disk is corrupt.
     #[error("{} is damaged at offset {offset}: {damage}. {REMEDY}", .path.display())]
     Damaged {
-        /// The file.
+        /// Path of the corrupt file.
         path: PathBuf,
-        /// Where in it the damaged part begins.
+        /// Byte offset at which the corruption starts.
         offset: u64,
-        /// What is wrong.
+        /// Description of the corruption.
         damage: String,
     },
 
-    /// Records that were durable are not there: the log was cut, or files were replaced by older ones.
+    /// Previously synced records are missing. Either the log was truncated or its files were replaced with older
+    /// copies.
     #[error(
-        "{} went back in time: the log ends there at offset {offset} with record {last}, but record {known} was durable. {REMEDY}",
+        "{} went back in time: the log ends at record {last} (offset {offset}), but records up to {known} had been synced. {REMEDY}",
         .path.display()
     )]
     WentBack {
-        /// The file with the last record.
+        /// Path of the segment file that contains the last record.
         path: PathBuf,
-        /// Where the next record should be.
+        /// Byte offset at which the next record was expected.
         offset: u64,
-        /// The last record that is there.
+        /// Sequence number of the last record found on disk.
         last: u64,
-        /// The last record that is known to have been durable.
+        /// Sequence number of the last record known to have been synced.
         known: u64,
     },
 
-    /// A file of the log is not there.
+    /// A required log file is missing.
     #[error("{} is missing. {REMEDY}", .path.display())]
     Missing {
-        /// The file.
+        /// Path of the missing file.
         path: PathBuf,
     },
 
-    /// The file is of a later version of mökv. Start that one.
+    /// The file was written by a newer version of mökv and cannot be read by this version.
     #[error(
-        "{} was written by a newer mökv, in format version {version}: this one can't read it. Start the newer one",
+        "{} was written by a newer mökv, in format version {version}. Upgrade mökv to read it",
         .path.display()
     )]
     NewerVersion {
-        /// The file.
+        /// Path of the unsupported file.
         path: PathBuf,
-        /// Its version.
+        /// Format version found in the file.
         version: u32,
     },
 }
 
 impl LogError {
-    /// For `map_err` of a disk call.
+    /// Returns a closure for `map_err` that adds the operation and path to an I/O error.
     pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { doing, path: path.to_path_buf(), source }
     }
@@ -85,21 +87,23 @@ impl LogError {
     }
 }
 
-/// Why an open log stopped for good. What it had acknowledged is durable; of the rest nothing is known. The process
-/// should end: only a restart finds out what the disk has.
+/// A fatal I/O error that stopped the log.
+///
+/// Acknowledged writes are durable, but the state of all other writes is unknown. The process should exit, so that
+/// recovery can determine what is on disk.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the log can't go on: could not {doing} {}: {source}", .path.display())]
+#[error("the Raft log has failed: could not {doing} {}: {source}", .path.display())]
 pub struct LogFailure {
-    /// What was tried.
+    /// The operation that failed, such as "sync".
     pub doing: &'static str,
-    /// With which file.
+    /// The file or directory being accessed.
     pub path: PathBuf,
-    /// What the disk said.
+    /// The underlying I/O error.
     pub source: Arc<io::Error>,
 }
 
 impl LogFailure {
-    /// For `map_err` of a disk call.
+    /// Returns a closure for `map_err` that adds the operation and path to an I/O error.
     pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { doing, path: path.to_path_buf(), source: Arc::new(source) }
     }
@@ -111,7 +115,7 @@ impl From<&LogFailure> for io::Error {
     }
 }
 
-/// Whether the disk has no room, which is no fault of its.
+/// Returns `true` if `error` means that the disk is full or a disk quota is exceeded.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

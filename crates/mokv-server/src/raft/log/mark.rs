@@ -1,8 +1,8 @@
-//! The mark: where the log begins, and which record it reaches at least.
+//! The mark file, which stores the log's first segment and its last known durable record.
 //!
-//! A log that is cut at a record's boundary, or whose last segment is gone, looks like a shorter log. The mark tells: it
-//! has the last record that is known to be durable. That only says what is already true, so it may lag behind the log;
-//! the closer it follows, the more damage is noticed rather than taken for the unfinished write of a crash.
+//! A log that was truncated at a record boundary, or lost its last segment, looks like a valid shorter log. Recovery
+//! detects such a loss by comparing the log with the mark. The mark is a lower bound, so it may safely lag behind the
+//! log. The less it lags, the less likely corruption is to be mistaken for a torn write.
 //!
 //! ```text
 //! the file `mark`: two slots, at 0 and 4096, zeros between and after them
@@ -17,8 +17,8 @@
 //!     48     16  the position up to which entries were purged: term, index
 //! ```
 //!
-//! A slot is rewritten only while the other one is durable, and it lies within one sector, which a device writes as a
-//! whole. So one damaged slot loses nothing: the other has an earlier, still true, mark.
+//! A slot is only overwritten while the other slot is durable. Each slot fits in one sector, which the device writes
+//! atomically. If one slot is corrupt, the other still holds an older but valid mark.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,27 +32,27 @@ use crate::raft::types::{self, LogId};
 const MAGIC: [u8; 8] = *b"mokvmark";
 const FORMAT_VERSION: u32 = 1;
 const SLOT_BYTES: usize = 64;
-/// Slots are apart by what the largest common sector has.
+/// File offsets of the two slots. They are 4 KiB apart so that they never share a disk sector.
 const SLOTS_AT: [u64; 2] = [0, 4096];
 const FILE_BYTES: usize = 8192;
 
-/// Where the log begins, and which record it reaches at least.
+/// The known bounds of the log. Recovery uses them to detect lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// Segments before this one are not needed any more.
+    /// Sequence number of the first live segment. Earlier segments can be deleted.
     pub(super) first_segment: u64,
-    /// The last record that is known to be durable; 0 for none.
+    /// Sequence number of the last record known to be durable, or 0 if there is none.
     pub(super) last_record: u64,
-    /// Entries up to this one were purged.
+    /// ID of the last purged log entry.
     pub(super) purged: Option<LogId>,
 }
 
-/// The file that holds the mark.
+/// Handle to the `mark` file, which stores the known bounds of the log.
 pub(super) struct MarkFile {
     path: PathBuf,
     file: Arc<dyn File>,
     generation: u64,
-    /// The slot to write: the other one is durable.
+    /// Index of the slot to write next. The file's other slot holds the last synced value.
     slot: usize,
 }
 
@@ -65,7 +65,7 @@ impl MarkFile {
         &self.path
     }
 
-    /// Creates the file, durably.
+    /// Creates the mark file in `dir` and syncs it to disk.
     pub(super) async fn create(disk: &dyn Disk, dir: &Path, mark: Mark) -> Result<Self, LogError> {
         let path = Self::path_in(dir);
         let mut bytes = encode(1, mark);
@@ -75,7 +75,7 @@ impl MarkFile {
         Ok(Self { path, file, generation: 1, slot: 1 })
     }
 
-    /// Reads the file. `None` if there is none.
+    /// Opens the mark file and reads the newest valid mark. Returns `None` if the file does not exist.
     pub(super) async fn open(disk: &dyn Disk, dir: &Path) -> Result<Option<(Self, Mark)>, LogError> {
         let path = Self::path_in(dir);
         let file = match disk.open(&path, OpenMode::ReadWrite).await {
@@ -92,7 +92,7 @@ impl MarkFile {
                 Ok(_) => {}
                 Err(Damage::NewerVersion(version)) => return Err(LogError::NewerVersion { path, version }),
                 Err(_) => {
-                    tracing::warn!(path = %path.display(), offset = at, "a mark of the log is damaged; its twin is used")
+                    tracing::warn!(path = %path.display(), offset = at, "one slot of the log's mark file is corrupt; falling back to the other slot")
                 }
             }
         }
@@ -100,20 +100,21 @@ impl MarkFile {
         Ok(Some((Self { path, file, generation, slot: 1 - slot }, mark)))
     }
 
-    /// Writes the mark, to become durable at some time.
+    /// Writes `mark` to the current slot without syncing the file.
     pub(super) async fn write(&mut self, mark: Mark) -> io::Result<()> {
         self.generation += 1;
         self.file.write_at(SLOTS_AT[self.slot], &encode(self.generation, mark)).await
     }
 
-    /// Makes what was written durable.
+    /// Syncs the file and switches slots, so that the next write does not overwrite the synced value.
     pub(super) async fn sync(&mut self) -> io::Result<()> {
         self.file.sync().await?;
         self.slot = 1 - self.slot;
         Ok(())
     }
 
-    /// Writes the mark to both slots, durably: after that none has an earlier one, whose files may go.
+    /// Writes and syncs `mark` to both slots. Afterwards, neither slot refers to older segments, so those segments can
+    /// be deleted.
     pub(super) async fn replace(&mut self, mark: Mark) -> io::Result<()> {
         for _ in SLOTS_AT {
             self.write(mark).await?;
@@ -137,7 +138,7 @@ fn encode(generation: u64, mark: Mark) -> Vec<u8> {
     bytes
 }
 
-/// The generation and the mark of a slot; `None` if it was never written.
+/// Decodes a slot into its generation and mark. Returns `None` if the slot was never written.
 fn decode(bytes: &[u8]) -> Result<Option<(u64, Mark)>, Damage> {
     let slot = bytes.get(..SLOT_BYTES).ok_or(Damage::Mark)?;
     if slot.iter().all(|byte| *byte == 0) {
@@ -181,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_mark_comes_back_and_a_changed_byte_is_noticed(
+        fn mark_round_trips_and_detects_corruption(
             generation: u64,
             numbers: (u64, u64),
             purged: Option<(u64, u64)>,
@@ -200,9 +201,9 @@ mod tests {
         }
     }
 
-    /// Changing these bytes means changing the format: give it a new version, and keep reading this one.
+    /// Pins the on-disk format. If these bytes change, bump the format version and keep support for reading version 1.
     #[test]
-    fn the_bytes_are_those_of_version_1() {
+    fn encoding_matches_format_version_1() {
         let mark = Mark { first_segment: 2, last_record: 40, purged: Some(types::log_id(3, 17)) };
         let numbers = [5_u64, 2, 40, 1, 3, 17].map(u64::to_le_bytes).concat();
         let expected = [&b"mokvmark"[..], &[1, 0, 0, 0, 0xc0, 0x75, 0xa9, 0x25], &numbers];
@@ -219,7 +220,7 @@ mod tests {
             file.write(mark(n)).await.expect("write");
             file.sync().await.expect("sync");
             assert_eq!(read(&disk.crash(|_| false)).await.expect("mark"), mark(n));
-            // Overwriting what is not durable yet must leave the durable one alone.
+            // Repeated writes without a sync must not overwrite the last synced mark.
             for _ in 0..2 {
                 file.write(mark(n + 1)).await.expect("write");
                 assert_eq!(read(&disk.crash(|_| false)).await.expect("mark"), mark(n));
@@ -229,7 +230,7 @@ mod tests {
         for (damaged, left) in SLOTS_AT.into_iter().zip([6, 5]) {
             let disk = disk.crash(|_| true);
             disk.edit(&MarkFile::path_in(Path::new(DIR)), |bytes| bytes[damaged as usize + 30] ^= 1);
-            assert_eq!(read(&disk).await.expect("the twin"), mark(left));
+            assert_eq!(read(&disk).await.expect("the other slot should be intact"), mark(left));
         }
         disk.edit(&MarkFile::path_in(Path::new(DIR)), |bytes| bytes.fill(1));
         assert!(matches!(read(&disk).await, Err(LogError::Damaged { .. })));

@@ -1,11 +1,11 @@
-//! What the log counts, for the metrics page: plain atomics, read at any time.
+//! Metrics for the Raft log. All values are atomics and can be read at any time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::environment::histogram::{Histogram, HistogramSnapshot, latencies};
 
-/// The log's counters since it was opened.
+/// Metrics collected since the log was opened.
 #[derive(Debug)]
 pub struct LogMetrics {
     syncs: Histogram,
@@ -16,7 +16,7 @@ pub struct LogMetrics {
 impl LogMetrics {
     pub(super) fn new() -> Self {
         Self {
-            // From a fast device to one that is about to cost an election.
+            // The buckets range from a fast disk to one that is slow enough to trigger an election.
             syncs: Histogram::new(latencies(Duration::from_micros(100), Duration::from_millis(2500))),
             entries_written: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
@@ -35,17 +35,17 @@ impl LogMetrics {
         self.entries_written.fetch_add(entries as u64, Ordering::Relaxed);
     }
 
-    /// How long each sync took; its count is the number of syncs.
+    /// Returns the histogram of sync latencies, with one sample per sync.
     pub fn syncs(&self) -> HistogramSnapshot {
         self.syncs.snapshot()
     }
 
-    /// Entries that were made durable.
+    /// Returns the number of entries written and synced to disk.
     pub fn entries_written(&self) -> u64 {
         self.entries_written.load(Ordering::Relaxed)
     }
 
-    /// Bytes written to segments and the mark.
+    /// Returns the number of bytes of records written to segment files.
     pub fn bytes_written(&self) -> u64 {
         self.bytes_written.load(Ordering::Relaxed)
     }

@@ -1,17 +1,20 @@
-//! The Raft log on disk, with the vote and the committed position.
+//! On-disk storage for the Raft log, the vote and the commit position.
 //!
-//! Owns the log's directory: segment files of records (`record`) and the mark (`mark`). Promises: what was
-//! acknowledged survives a crash and a loss of power; what was not acknowledged is there or is not, in order; a log that
-//! lost something acknowledged is refused when it is opened, not repaired (`recovery`). Leaves to others: what entries
-//! mean, when to take snapshots and purge, and to refuse requests while there is no room.
+//! The log directory contains segment files (see `record`) and a small file with the log's known bounds (see `mark`).
+//! The log guarantees that:
 //!
-//! Everything is appended: entries, truncations, votes and committed positions are records in one sequence. So one sync
-//! makes a group of requests durable, whatever they are; recovery reads the sequence to the point where it stops; and
-//! nothing on the disk is ever overwritten that a reader or a crash could still need. Only what has to be known without
-//! reading the sequence is in a second file, the mark: where the log begins and how far it reaches at least.
+//! - Acknowledged writes survive a crash or power loss.
+//! - Unacknowledged writes may be lost, but are never reordered.
+//! - A log that has lost acknowledged data fails to open and is not repaired (see `recovery`).
 //!
-//! One task writes (`writer`), one reads what is no longer in memory (`reader`). All that is in memory is in one
-//! place (`tail`), behind a lock that is held for moments.
+//! The caller interprets entries, decides when to snapshot and purge, and rejects requests while the disk is full.
+//!
+//! Entries, truncations, votes and commit positions are all appended to a single sequence of records. One sync can
+//! therefore persist any mix of requests, and recovery simply replays the sequence. Data that a reader or recovery may
+//! still need is never overwritten.
+//!
+//! One task performs all writes (`writer`), and another reads entries that are no longer cached (`reader`). All
+//! in-memory state is in `tail`, behind a briefly held lock.
 
 use std::fmt;
 use std::io;
@@ -50,29 +53,30 @@ use reader::ReadRequest;
 use tail::Tail;
 use writer::{FlushDone, Request, Shared, UNDER_WAY_SHARE, Writer};
 
-/// Requests that wait for the writer; who has more to ask waits. More than openraft has under way in common.
+/// Capacity of the writer's request queue. Senders wait when it is full, but openraft rarely has this many requests in
+/// flight.
 const REQUESTS_MAX: usize = 4096;
 
-/// Readings that wait for the reader: there is about one reader for each peer.
+/// Capacity of the queue of disk reads. Each peer typically has at most one read pending.
 const READS_MAX: usize = 64;
 
-/// What is read for one message to a peer, or for one step of replaying: large enough that the message costs little, small
-/// enough that heartbeats don't wait behind it.
+/// Maximum number of bytes to read for one replication message or one replay batch. Large enough to amortize
+/// per-message overhead, but small enough not to delay heartbeats.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 
-/// Segments are at least this large: their header takes 512 bytes.
+/// Minimum segment size in bytes. The segment header alone takes 512 bytes.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 
-/// Segments are at most this large: recovery reads them as a whole.
+/// Maximum segment size in bytes. The size is limited because recovery loads a whole segment into memory.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// Settings of a log.
+/// Configuration for the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
-    /// The size of a segment in bytes, from 4 KiB to 1 GiB; what is outside is taken as the nearest. Takes effect with the
-    /// next new segment.
+    /// Size of each segment file in bytes, clamped to between 4 KiB and 1 GiB. A change only affects new segments.
     pub segment_bytes: u64,
-    /// How many bytes of durable entries are kept in memory. What is not yet durable always is.
+    /// Maximum size of the entry cache in bytes. Entries that are not yet synced stay in memory regardless of this
+    /// limit.
     pub cache_bytes_max: u64,
 }
 
@@ -82,17 +86,19 @@ impl Default for LogOptions {
     }
 }
 
-/// Whether the log can go on.
+/// The health of the log: whether it has disk space and whether it has failed.
 #[derive(Debug, Clone)]
 pub struct LogStatus {
-    /// Whether the next segment has its room on the disk. While it has not, proposals and appends from the leader have to
-    /// be refused before the log sees them; see [`Log::reserve_bytes`] and [`Log::take_allowance`].
+    /// `false` if the disk is too full to allocate the next segment.
+    ///
+    /// While the disk is full, callers must reject proposals and append requests before they reach the log. See
+    /// [`Log::reserve_bytes`] and [`Log::take_allowance`].
     pub has_room: bool,
-    /// Why the log stopped for good, if it did.
+    /// The fatal error that stopped the log, if any.
     pub failure: Option<LogFailure>,
 }
 
-/// The log of one node. Cheap to clone; clones are the same log.
+/// Handle to a node's Raft log. Clones are cheap and refer to the same log.
 #[derive(Clone)]
 pub struct Log {
     reader: LogReader,
@@ -100,7 +106,7 @@ pub struct Log {
     reserve_bytes: u64,
 }
 
-/// Reads the log. Cheap to clone.
+/// Read-only handle to the Raft log. Cheap to clone.
 #[derive(Clone)]
 pub struct LogReader {
     shared: Arc<Shared>,
@@ -116,13 +122,15 @@ impl fmt::Debug for Log {
 }
 
 impl Log {
-    /// Opens the log in `dir`, which is created with an empty log if there is none. Only one may be open at a time: the
-    /// caller holds the lock of the data directory.
+    /// Opens the log in `dir`, creating an empty log if none exists.
+    ///
+    /// The caller must hold the data directory lock, because a log must not be opened twice.
     ///
     /// # Errors
     ///
-    /// The log lost something, is of a newer version, or the disk failed; then nothing was changed, except that an
-    /// unfinished last write may have been cleared. A full disk is no error: see [`LogStatus::has_room`].
+    /// Fails if the log has lost data, uses a newer format, or hits an I/O error. The log is left unchanged, except
+    /// that a torn final write may have been cleared. An existing log opens even if the disk is full (see
+    /// [`LogStatus::has_room`]).
     pub async fn open(
         tasks: &Tasks,
         disk: Arc<dyn Disk>,
@@ -137,7 +145,7 @@ impl Log {
         let mut recovered = tasks.run_disk("log-open", recovery).await.map_err(LogError::io("open", &dir))??;
 
         let tail = std::mem::replace(&mut recovered.tail, Tail::new(0));
-        let current = &recovered.segments.back().expect("there is always one").segment;
+        let current = &recovered.segments.back().expect("the log always has at least one segment").segment;
         let left = current.size.saturating_sub(recovered.offset);
         if recovered.spare.is_none() {
             tracing::warn!(dir = %dir.display(), "{}", writer::FULL);
@@ -146,7 +154,8 @@ impl Log {
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let (reads, asked) = mpsc::channel(READS_MAX);
         let reserve_bytes = UNDER_WAY_SHARE.of(options.segment_bytes);
-        // Members have segments of the same size: a message that is larger than the reserve could not be waited with.
+        // Keep each replication message small enough to fit in a follower's reserved disk space. This assumes that all
+        // members use the same segment size.
         let batch_bytes_max = BATCH_BYTES_MAX.min(reserve_bytes / 2);
         let writer = Writer::new(shared.clone(), tasks, disk, dir.clone(), options, requested, recovered);
         tasks.spawn_disk("log", writer.run().boxed()).map_err(LogError::io("open", &dir))?;
@@ -154,87 +163,93 @@ impl Log {
         Ok(Self { reader: LogReader { shared, reads, batch_bytes_max }, requests, reserve_bytes })
     }
 
-    /// Follows whether the log can go on. When it has failed, the process should end.
+    /// Subscribes to the log's status. The process should exit if the status reports a failure.
     pub fn status(&self) -> watch::Receiver<LogStatus> {
         self.reader.shared.status.subscribe()
     }
 
-    /// Whether the next segment has its room on the disk: see [`LogStatus::has_room`].
+    /// Returns `false` if the disk is too full to allocate the next segment. See [`LogStatus::has_room`].
     pub fn has_room(&self) -> bool {
         self.reader.shared.status.borrow().has_room
     }
 
-    /// How long the disk has been at one write: a moment, unless it hangs.
+    /// Returns how long the current disk write has been running, or zero if idle. A large value indicates a stalled
+    /// disk.
     pub fn writing_for(&self) -> Duration {
         self.reader.shared.writing_for()
     }
 
-    /// Asks the writer to try again to get the room that is missing. [`LogStatus::has_room`] tells the outcome.
+    /// Retries allocating the next segment in the background. The result is reported through [`LogStatus::has_room`].
     pub fn try_reserve(&self) {
-        // If the queue is full there is no need to ask: something is written.
+        // This request is best effort. Drop it if the writer is busy and its queue is full.
         drop(self.requests.try_send(Request::Reserve));
     }
 
-    /// How many bytes of entries may be under way, appended and not yet durable, so that all of them have room in the
-    /// moment when [`LogStatus::has_room`] turns false. An entry counts with its batch and [`ENTRY_OVERHEAD_BYTES`]. Who
-    /// has more under way risks that a full disk ends the process.
+    /// Returns the number of bytes of unsynced entries that are guaranteed to fit if the disk fills up.
+    ///
+    /// Each entry counts as its payload size plus [`ENTRY_OVERHEAD_BYTES`]. If more is in flight when
+    /// [`LogStatus::has_room`] becomes `false`, the log may fail and stop the process.
     pub fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
     }
 
-    /// Whether the entry in this position is in the log, durable or not, or was purged.
+    /// Returns `true` if the log contains the given entry (synced or not), or if `index` has already been purged.
     pub fn has(&self, term: u64, index: u64) -> bool {
         self.tail().has(term, index)
     }
 
-    /// Takes so many bytes, counted as for [`Log::reserve_bytes`] and with another [`ENTRY_OVERHEAD_BYTES`] for each append,
-    /// for entries without which nobody can lead. While there is no room, they may be appended if this returns true. The
-    /// allowance is whole again when there is room.
+    /// Claims `bytes` of the emergency space set aside for a new leader's entries. Returns `true` if the entries may be
+    /// appended even though the disk is full.
+    ///
+    /// Compute `bytes` as described in [`Log::reserve_bytes`], plus one [`ENTRY_OVERHEAD_BYTES`] per append. The
+    /// allowance is refilled when disk space becomes available.
     pub fn take_allowance(&self, bytes: u64) -> bool {
         self.reader.shared.take_allowance(bytes)
     }
 
-    /// The position of the last entry, durable or not; the purged one if there is no entry.
+    /// Returns the ID of the last entry, even if it is not yet synced. If the log is empty, returns the last purged ID.
     pub fn last(&self) -> Option<LogId> {
         self.tail().last()
     }
 
-    /// The index up to which the log is durable or purged.
+    /// Returns the highest index that has been synced to disk or purged.
     pub fn durable_index(&self) -> Option<u64> {
         self.tail().durable_end().checked_sub(1)
     }
 
-    /// The position up to which entries were purged.
+    /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.tail().purged()
     }
 
-    /// The cluster time of the first entry, or less than a second before it; where it has none, of the last before it that has
-    /// one. None if there is no entry.
+    /// Returns the approximate timestamp of the oldest entry, or `None` if the log is empty.
+    ///
+    /// The result may be up to one second early. An entry without a timestamp inherits one from the preceding entries.
     pub fn oldest_time(&self) -> Option<ClusterTime> {
         self.tail().oldest_time()
     }
 
-    /// Bytes of the entries after this index, about as they are on the disk.
+    /// Returns the approximate on-disk size, in bytes, of all entries after `index`.
     pub fn bytes_since(&self, index: u64) -> u64 {
         self.tail().bytes_since(index)
     }
 
-    /// The last index up to which entries can be dropped so that at least `bytes` of them stay; 0 if there are fewer.
+    /// Returns the highest index that can be purged while retaining at least `bytes` of entries, or 0 if the log is too
+    /// small.
     pub fn droppable_keeping(&self, bytes: u64) -> u64 {
         self.tail().droppable_keeping(bytes)
     }
 
-    /// What the log has counted since it was opened.
+    /// Returns the metrics collected since the log was opened.
     pub fn metrics(&self) -> &LogMetrics {
         &self.reader.shared.metrics
     }
 
-    /// Waits until all that was requested is durable, and ends the log: later requests fail.
+    /// Syncs all pending writes and closes the log. Any later request fails.
     ///
     /// # Errors
     ///
-    /// The log has failed, or was closed before.
+    /// Returns an error if the log has failed or is already closed.
     pub async fn close(&self) -> io::Result<()> {
         self.ask(|done| Request::Close { done }).await
     }
@@ -243,14 +258,14 @@ impl Log {
         self.reader.shared.tail()
     }
 
-    /// Has a request done by the writer.
+    /// Sends a request to the writer task and waits for the result.
     async fn ask(&self, request: impl FnOnce(FlushDone) -> Request) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
         self.requests.send(request(done)).await.map_err(|_| self.ended())?;
         outcome.await.map_err(|_| self.ended())?
     }
 
-    /// Why the writer doesn't answer.
+    /// Returns the error to report after the writer task has stopped.
     fn ended(&self) -> io::Error {
         match &self.reader.shared.status.borrow().failure {
             Some(failure) => failure.into(),
@@ -278,7 +293,8 @@ impl RaftLogStorage<TypeConfig> for Log {
         Ok(())
     }
 
-    /// Only notes the position. It becomes durable with the next group, once its entry is.
+    /// Records the commit position in memory. A later write persists the position once the committed entry itself is
+    /// durable.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.tail().committed = committed;
         Ok(())
@@ -295,7 +311,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let queue = self.requests.reserve().await.map_err(|_| self.ended())?;
-        // Queued under the lock: the writer gets entries in the order in which the tail has them.
+        // Enqueue the request while holding the lock, so that the writer receives entries in log order.
         let mut tail = self.tail();
         for entry in &entries {
             tail.append(entry.clone()).map_err(io::Error::other)?;
@@ -309,7 +325,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.ask(|done| Request::Truncate { from, done }).await
     }
 
-    /// The entries are gone when this returns; their segments go later.
+    /// Purges entries up to and including `upto`. Their segment files are deleted in the background.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let queue = self.requests.reserve().await.map_err(|_| self.ended())?;
         let mut tail = self.tail();
@@ -329,13 +345,13 @@ impl RaftLogReader<TypeConfig> for LogReader {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start..end, self.batch_bytes_max).await?;
-        // openraft sends what it gets. If the first of them were purged meanwhile, there would be a gap in what a follower
-        // is told to append, and no follower goes on from that. Nothing makes it wait, and send a snapshot in the end.
+        // Return nothing if the start of the range was purged concurrently, because openraft would otherwise send the
+        // follower entries with a gap. On an empty result, openraft waits and eventually sends a snapshot.
         let is_whole = entries.first().is_some_and(|first| first.log_id.index == start);
         Ok(if is_whole { entries } else { Vec::new() })
     }
 
-    /// Reads as the stream is consumed: a restart replays more than should be in memory at once.
+    /// Streams the entries in `range` lazily, so that replay after a restart does not load the whole log into memory.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend,
@@ -350,7 +366,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
             }
             let batch = reader.read(range.clone(), BATCH_BYTES_MAX).await?;
             if batch.first().is_none_or(|entry| entry.log_id.index != range.start) {
-                let error = format!("entry {} was dropped while it was about to be read", range.start);
+                let error = format!("log entry {} was removed before it could be read", range.start);
                 return Err(io::Error::other(error));
             }
             let rest = range.start + batch.len() as u64..range.end;
@@ -365,13 +381,14 @@ impl RaftLogReader<TypeConfig> for LogReader {
 }
 
 impl LogReader {
-    /// The entries of a range that are there, as they are at this moment, up to `bytes_max`, but at least one.
+    /// Reads the entries in `range`, up to a total of `bytes_max`. The first entry is returned even if it exceeds the
+    /// limit.
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let reading = self.shared.tail().read(range, bytes_max);
         if reading.on_disk.is_empty() {
             return Ok(reading.cached);
         }
-        let ended = || io::Error::new(io::ErrorKind::BrokenPipe, "the log's reader has ended");
+        let ended = || io::Error::new(io::ErrorKind::BrokenPipe, "the log reader task has stopped");
         let (done, outcome) = oneshot::channel();
         let request = ReadRequest { entries: reading.on_disk, done };
         self.reads.send(request).await.map_err(|_| ended())?;

@@ -1,7 +1,7 @@
-//! Reads entries back from the disk, on a task of its own, for those that are no longer in memory.
+//! Background task that reads log entries from disk after they have been evicted from the cache.
 //!
-//! Records are never overwritten while they belong to the log, and an open file outlives its name: what a reading was
-//! told the places of stays readable, whatever is appended, truncated or purged meanwhile.
+//! Reads are safe during concurrent appends, truncations and purges. Records are never overwritten, and an open file
+//! stays readable after it is deleted.
 
 use std::io;
 
@@ -11,19 +11,19 @@ use super::record::{self, Content};
 use super::tail::Located;
 use crate::raft::types::Entry;
 
-/// Neighbouring records are read together, up to this many bytes.
+/// Maximum size in bytes of a disk read that combines adjacent records.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// Entries to read, and whom to give them to.
+/// A request to read entries from disk, with a channel for the result.
 pub(super) struct ReadRequest {
     pub(super) entries: Vec<Located>,
     pub(super) done: oneshot::Sender<io::Result<Vec<Entry>>>,
 }
 
-/// Reads until nobody is left to ask.
+/// Serves read requests until all senders are dropped.
 pub(super) async fn run(mut requests: mpsc::Receiver<ReadRequest>) {
     while let Some(ReadRequest { entries, done }) = requests.recv().await {
-        // Who asked may have gone.
+        // Ignore a send error, because the caller may have cancelled the read.
         drop(done.send(read(&entries).await));
     }
 }
@@ -47,7 +47,7 @@ fn are_neighbours(one: &Located, next: &Located) -> bool {
     one.place.segment.sequence == next.place.segment.sequence && one.place.end() == u64::from(next.place.offset)
 }
 
-/// Reads records that lie side by side.
+/// Reads adjacent records in a single disk operation and appends the decoded entries to `entries`.
 async fn read_neighbours(located: &[Located], entries: &mut Vec<Entry>) -> io::Result<()> {
     let (Some(first), Some(last)) = (located.first(), located.last()) else { return Ok(()) };
     let segment = &first.place.segment;
@@ -61,7 +61,7 @@ async fn read_neighbours(located: &[Located], entries: &mut Vec<Entry>) -> io::R
                 entries.push(found);
                 continue;
             }
-            Ok(_) => "another record is there".to_owned(),
+            Ok(_) => "found a different record at this offset".to_owned(),
             Err(damage) => damage.to_string(),
         };
         let (path, offset, index) = (segment.path.display(), entry.place.offset, entry.log_id.index);

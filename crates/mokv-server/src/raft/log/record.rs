@@ -1,6 +1,6 @@
-//! The bytes of a log segment: writer and reader of the format.
+//! Encoding and decoding of log segment files.
 //!
-//! All numbers are little-endian. A segment is a file of a fixed size that was filled with zeros before its first use:
+//! A segment is a fixed-size file that is zero-filled before use. All integers are little-endian.
 //!
 //! ```text
 //! offset  bytes  segment header, alone in the first 512 bytes
@@ -23,7 +23,8 @@
 //!     48         payload, then zeros up to a multiple of 8
 //! ```
 //!
-//! The payload of an entry is a protobuf `mokv.internal.v1.Entry`, that of a truncation is empty, that of a state is:
+//! An entry's payload is a `mokv.internal.v1.Entry` protobuf message. A truncation has no payload. A state record has
+//! this payload:
 //!
 //! ```text
 //!      0      8  flags: 1 there is a vote, 2 it is a committed one, 4 there is a committed position
@@ -31,20 +32,21 @@
 //!     24     16  committed position: term, index
 //! ```
 //!
-//! The segment header keeps this form in all versions to come. Records end where 48 zeros follow, or where fewer than 48 bytes are left.
+//! The segment header layout is fixed for all future versions. The records end at an all-zero header, or when fewer
+//! than 48 bytes remain.
 //!
-//! The salt keeps values that clients store from being mistaken for records, when recovery looks for records behind a
-//! damaged place: nobody outside knows it.
+//! Recovery scans for valid records after a corrupt region. Clients do not know the salt, so a value that they store
+//! cannot be mistaken for a record during this scan.
 
 use mokv_proto::internal;
 use prost::Message;
 
 use crate::raft::types::{self, Entry, LogId, Malformed, Vote};
 
-/// Where the records begin.
+/// Byte offset of the first record in a segment.
 pub(super) const RECORDS_AT: u64 = 512;
 
-/// Bytes of a record before its payload.
+/// Size of a record header in bytes.
 pub(super) const RECORD_HEADER_BYTES: usize = 48;
 
 const FORMAT_VERSION: u32 = 1;
@@ -62,21 +64,21 @@ const FLAG_VOTE_COMMITTED: u64 = 2;
 const FLAG_COMMITTED: u64 = 4;
 const FLAGS: u64 = FLAG_VOTE | FLAG_VOTE_COMMITTED | FLAG_COMMITTED;
 
-/// What the log knows beside its entries. A record of it replaces the one before.
+/// The persisted vote and commit position. Each state record in the log supersedes the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct State {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
 }
 
-/// A record to write.
+/// A record to be written to a log segment.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Record {
     Entry {
         log_id: LogId,
         payload: internal::Entry,
     },
-    /// Entries from this index on are dropped.
+    /// Removes all entries at or after the given index.
     Truncation(u64),
     State(State),
 }
@@ -86,7 +88,7 @@ impl Record {
         Self::Entry { log_id: entry.log_id, payload: types::entry_to_proto(entry) }
     }
 
-    /// The bytes that the record takes in its segment.
+    /// Returns the encoded size of the record in bytes, including header and padding.
     pub(super) fn bytes(&self) -> usize {
         record_bytes(match self {
             Self::Entry { payload, .. } => payload.encoded_len(),
@@ -96,7 +98,7 @@ impl Record {
     }
 }
 
-/// What a record stands for, as it was read.
+/// The decoded payload of a record.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Content {
     Entry(Entry),
@@ -104,7 +106,7 @@ pub(super) enum Content {
     State(State),
 }
 
-/// The checked header of a record.
+/// A record header whose checksum has been verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) number: u64,
@@ -116,7 +118,7 @@ pub(super) struct Header {
     payload_crc: u32,
 }
 
-/// A checked record and the bytes that it takes.
+/// A decoded and verified record, together with its size on disk.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Decoded {
     pub(super) header: Header,
@@ -124,46 +126,46 @@ pub(super) struct Decoded {
     pub(super) bytes: usize,
 }
 
-/// What is wrong with bytes that should be a segment or a record.
+/// The kinds of corruption that can be detected in log files.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Damage {
-    #[error("it does not begin as a log segment")]
+    #[error("the file has no valid segment header")]
     Magic,
-    #[error("it has format version {0}, this mökv reads version {FORMAT_VERSION}")]
+    #[error("the file has format version {0}, but this release only supports version {FORMAT_VERSION}")]
     NewerVersion(u32),
     #[error("the segment's header does not match its checksum")]
     SegmentHeader,
-    #[error("it is segment {found} by its header, not {expected} as its name says")]
+    #[error("the header has segment number {found}, but the file name has {expected}")]
     Sequence { found: u64, expected: u64 },
-    #[error("the mark does not match its checksum")]
+    #[error("checksum mismatch in the log's mark file")]
     Mark,
     #[error("a record's header does not match its checksum")]
     Header,
-    #[error("a record is longer than its segment")]
+    #[error("a record extends past the end of the segment")]
     Length,
     #[error("a record's payload does not match its checksum")]
     Payload,
-    #[error("a record of unknown kind {0}")]
+    #[error("unknown record kind {0}")]
     Kind(u8),
-    #[error("a record of a state that makes no sense")]
+    #[error("a state record has an invalid length or unknown flags")]
     State,
-    #[error("an entry that does not decode: {0}")]
+    #[error("failed to decode a log entry: {0}")]
     Entry(#[from] prost::DecodeError),
-    #[error("an entry that does not decode: {0}")]
+    #[error("failed to decode a log entry: {0}")]
     Malformed(#[from] Malformed),
-    #[error("an entry whose position is not the one in its record's header")]
+    #[error("an entry's term or index does not match its record header")]
     Position,
-    #[error("record {found} where record {expected} belongs")]
+    #[error("expected record {expected}, but found record {found}")]
     Number { found: u64, expected: u64 },
-    #[error("entry {found} where entry {expected} belongs")]
+    #[error("expected log entry {expected}, but found entry {found}")]
     Index { found: u64, expected: u64 },
     #[error("entry {committed} was committed, but the log ends before entry {end}")]
     Committed { committed: u64, end: u64 },
-    #[error("a truncation from entry {found} on of a log that ends before entry {expected}")]
+    #[error("a truncation starts at entry {found}, but the log ends before entry {expected}")]
     Truncation { found: u64, expected: u64 },
 }
 
-/// Checksums of one segment, which begin with its salt.
+/// A CRC-32 hasher seeded with a segment's random salt.
 #[derive(Debug, Clone)]
 pub(super) struct Salt(crc32fast::Hasher);
 
@@ -181,7 +183,7 @@ impl Salt {
     }
 }
 
-/// The header of a segment.
+/// Encodes a segment header.
 pub(super) fn encode_segment_header(sequence: u64, salt: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(SEGMENT_HEADER_BYTES);
     bytes.extend(MAGIC);
@@ -194,7 +196,7 @@ pub(super) fn encode_segment_header(sequence: u64, salt: u64) -> Vec<u8> {
     bytes
 }
 
-/// Checks the header at the beginning of a segment that should have this sequence, and returns its salt.
+/// Validates a segment header against the `expected` sequence number and returns the segment's salt.
 pub(super) fn decode_segment_header(segment: &[u8], expected: u64) -> Result<Salt, Damage> {
     let bytes = segment.get(..SEGMENT_HEADER_BYTES).ok_or(Damage::Magic)?;
     if bytes[..8] != MAGIC {
@@ -225,7 +227,7 @@ fn record_bytes(payload_bytes: usize) -> usize {
     RECORD_HEADER_BYTES + payload_bytes.next_multiple_of(ALIGNMENT)
 }
 
-/// Appends a record to `buffer`.
+/// Encodes `record` and appends it to `buffer`.
 pub(super) fn encode(buffer: &mut Vec<u8>, salt: &Salt, number: u64, synced: u64, record: &Record) {
     let begin = buffer.len();
     buffer.resize(begin + RECORD_HEADER_BYTES, 0);
@@ -243,7 +245,7 @@ pub(super) fn encode(buffer: &mut Vec<u8>, salt: &Salt, number: u64, synced: u64
     let payload_bytes = buffer.len() - begin - RECORD_HEADER_BYTES;
     buffer.resize(begin + record_bytes(payload_bytes), 0);
     let (header, payload) = buffer[begin..].split_at_mut(RECORD_HEADER_BYTES);
-    // A payload is at most a few MiB: requests are limited, batches too.
+    // The cast to `u32` is safe because request and batch limits keep payloads to a few MiB.
     header[4..8].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
     header[8..12].copy_from_slice(&salt.crc(payload).to_le_bytes());
     header[12] = kind;
@@ -255,7 +257,7 @@ pub(super) fn encode(buffer: &mut Vec<u8>, salt: &Salt, number: u64, synced: u64
     header[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Decodes the record at the beginning of `bytes`, which run to the end of the segment. `None` where the records end.
+/// Decodes the record at the start of `bytes`. Returns `None` if the segment has no more records.
 pub(super) fn decode(bytes: &[u8], salt: &Salt) -> Result<Option<Decoded>, Damage> {
     let Some(header) = bytes.get(..RECORD_HEADER_BYTES) else {
         return Ok(None);
@@ -273,7 +275,7 @@ pub(super) fn decode(bytes: &[u8], salt: &Salt) -> Result<Option<Decoded>, Damag
     Ok(Some(Decoded { header, content, bytes: len }))
 }
 
-/// The header at the beginning of `bytes`, if there is an intact one.
+/// Decodes the record header at the start of `bytes`. Returns `None` if the header is truncated or corrupt.
 pub(super) fn decode_header(bytes: &[u8], salt: &Salt) -> Option<Header> {
     let bytes = bytes.get(..RECORD_HEADER_BYTES)?;
     if salt.crc(&bytes[4..]) != read_u32(bytes, 0) {
@@ -290,11 +292,12 @@ pub(super) fn decode_header(bytes: &[u8], salt: &Salt) -> Option<Header> {
     })
 }
 
-/// All intact record headers in `bytes`, which begin where a record could: also those behind damage that hides where the
-/// next record begins.
+/// Scans `bytes` for valid record headers, including any that follow a corrupt region. `bytes` must start at an aligned
+/// offset.
 pub(super) fn headers<'a>(bytes: &'a [u8], salt: &'a Salt) -> impl Iterator<Item = Header> + 'a {
     let places = (0..bytes.len()).step_by(ALIGNMENT).map(move |at| &bytes[at..]);
-    // Kinds begin at 1, so no header begins with 16 zeros; most of a segment is zeros.
+    // Skip zero-filled space without computing checksums. The first 16 bytes of a valid header include its kind, which
+    // is never zero.
     let plausible = places.filter(|bytes| bytes.get(..16).is_some_and(|begin| begin != [0; 16]));
     plausible.filter_map(move |bytes| decode_header(bytes, salt))
 }
@@ -302,7 +305,7 @@ pub(super) fn headers<'a>(bytes: &'a [u8], salt: &'a Salt) -> impl Iterator<Item
 fn decode_content(header: &Header, payload: &[u8]) -> Result<Content, Damage> {
     match header.kind {
         KIND_ENTRY => {
-            // A copy of its own: a slice would keep the whole segment in memory.
+            // Copy the payload so that the entry does not keep the whole segment buffer alive.
             let payload = bytes::Bytes::copy_from_slice(payload);
             let entry = types::entry_from_proto(internal::Entry::decode(payload)?)?;
             if entry.log_id != types::log_id(header.term, header.index) {
@@ -419,7 +422,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_back_as_they_were(
+        fn records_round_trip(
             salt: u64,
             first in 0..u64::MAX / 2,
             contents in proptest::collection::vec(contents(), 0..5),
@@ -445,7 +448,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_byte_is_noticed(salt: u64, content in contents(), at: prop::sample::Index, change in 1..=255_u8) {
+        fn detects_corrupt_record(salt: u64, content in contents(), at: prop::sample::Index, change in 1..=255_u8) {
             let mut bytes = written(salt, 5, &content);
             let at = at.index(bytes.len());
             bytes[at] ^= change;
@@ -453,7 +456,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_record_is_noticed(content in contents(), len: prop::sample::Index) {
+        fn detects_truncated_record(content in contents(), len: prop::sample::Index) {
             let bytes = written(1, 5, &content);
             let cut = &bytes[..len.index(bytes.len())];
             prop_assert!(matches!(decode(cut, &Salt::new(1)), Ok(None) | Err(_)));
@@ -463,7 +466,7 @@ mod tests {
         }
 
         #[test]
-        fn a_record_of_another_segment_is_noticed(salts: (u64, u64), content in contents()) {
+        fn rejects_record_with_wrong_salt(salts: (u64, u64), content in contents()) {
             prop_assume!(salts.0 != salts.1);
             prop_assert!(decode(&written(salts.0, 5, &content), &Salt::new(salts.1)).is_err());
         }
@@ -476,7 +479,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_byte_of_a_segment_header_is_noticed(salt: u64, at in 0..SEGMENT_HEADER_BYTES, change in 1..=255_u8) {
+        fn detects_corrupt_segment_header(salt: u64, at in 0..SEGMENT_HEADER_BYTES, change in 1..=255_u8) {
             let mut bytes = encode_segment_header(3, salt);
             prop_assert!(decode_segment_header(&bytes, 3).is_ok());
             prop_assert_eq!(decode_segment_header(&bytes, 4).err(), Some(Damage::Sequence { found: 3, expected: 4 }));
@@ -485,9 +488,9 @@ mod tests {
         }
     }
 
-    /// Changing these bytes means changing the format: give it a new version, and keep reading this one.
+    /// Pins the on-disk format. If these bytes change, bump the format version and keep support for reading version 1.
     #[test]
-    fn the_bytes_are_those_of_version_1() {
+    fn encoding_matches_format_version_1() {
         let entry = Entry { log_id: types::log_id(2, 7), payload: openraft::EntryPayload::Blank };
         let bytes = written(9, 4, &Content::Entry(entry));
         let expected = [

@@ -1,30 +1,30 @@
-//! Opening a log: what is on the disk is checked and becomes what is in memory, or is refused.
+//! Log recovery: validates the files on disk and rebuilds the in-memory state.
 //!
-//! # What a crash may leave
+//! # Torn writes and corruption
 //!
-//! Records are only ever appended. They are written in groups, and a group is written only when all before it is durable;
-//! a segment is left for the next one only when it is durable. So a crash can damage records of the *last* group alone,
-//! which nobody was told of. It may leave any sectors of them.
+//! Records are appended in groups. A group is written only after the previous group is synced, and a segment is synced
+//! before the next one is used. A crash can therefore only damage the *last* group, which was never acknowledged. Any
+//! subset of that group's sectors may survive.
 //!
-//! So where records stop, the log ends, *unless* something proves that the missing record was durable once:
+//! The log ends at the first missing or invalid record, *unless* there is proof that this record was once durable:
 //!
-//! - the mark has its number or a later one, or
-//! - behind it there is a record, intact by its header, that was written when the missing one was durable: it says so in
-//!   `synced`. Records of the same group don't, however many of them are there.
+//! - The mark file contains this record's number or a higher one.
+//! - A later record has a valid header whose `synced` field covers this record. Records in the same group never cover
+//!   each other.
 //!
-//! Then the log lost something that was acknowledged, and is refused. Otherwise the remains of the last group are
-//! overwritten by zeros before anything new is written, so they can't be mistaken for records of a later group.
+//! In either case acknowledged data was lost, and recovery fails. Without such proof, recovery zeroes the rest of the
+//! torn group so that it cannot be mistaken for newer records later.
 //!
-//! # Why truncated entries can't come back
+//! # Truncated entries
 //!
-//! A truncation is a record too, after the entries that it drops and before those that replace them. Replaying the
-//! records in their order drops the same entries again; the new ones are there only if the truncation is.
+//! A truncation is itself a record, written after the entries it removes and before their replacements. Replay removes
+//! the same entries again, so they cannot reappear. The replacements are only recovered if the truncation is too.
 //!
 //! # Crashes during recovery
 //!
-//! Nothing is changed until all checks have passed. The zeros make the remains of the last group less, never more. What
-//! was read is written back before the sync: after a failed sync the system may have it in memory, clean, and not on the
-//! disk. Segments beyond the end are empty; the first is the spare, others are removed.
+//! Recovery changes nothing until all checks pass, and zeroing a torn group is safe to interrupt. Recently written
+//! records are rewritten before syncing, because a failed sync can leave pages marked clean that never reached the
+//! disk. The first empty segment is kept as the spare, and any others are deleted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -43,30 +43,30 @@ use super::tail::Tail;
 use crate::environment::disk::Disk;
 use crate::environment::mutants::mutant;
 
-/// A segment with records.
+/// A segment that is in use by the log.
 pub(super) struct Written {
     pub(super) segment: Arc<Segment>,
-    /// The highest index of an entry in it.
+    /// Highest entry index written to this segment.
     pub(super) index_max: Option<u64>,
 }
 
-/// A log that was opened.
+/// The state of the log after recovery.
 pub(super) struct Recovered {
     pub(super) tail: Tail,
-    /// Segments that are needed, oldest first. Records go on in the last one, of which there is always one.
+    /// Live segments, oldest first. Never empty. New records are appended to the last segment.
     pub(super) segments: VecDeque<Written>,
-    /// Where in the last segment the next record goes.
+    /// Write offset for the next record in the last segment.
     pub(super) offset: u64,
-    /// The number of the last record.
+    /// Sequence number of the last record.
     pub(super) last_record: u64,
-    /// As the last record of a state has it.
+    /// The most recently persisted vote and commit position.
     pub(super) state: State,
-    /// The segment after the last one. `None` if there was no room for it.
+    /// The preallocated next segment, or `None` if the disk is full.
     pub(super) spare: Option<Segment>,
     pub(super) mark: MarkFile,
 }
 
-/// Opens the log in `dir`, or creates it.
+/// Recovers the log in `dir`, or creates an empty log if none exists.
 pub(super) async fn recover(
     disk: &dyn Disk,
     dir: &Path,
@@ -88,7 +88,7 @@ pub(super) async fn recover(
     replay.settle(disk, dir, mark_file, listed, options, rng).await
 }
 
-/// Creates an empty log. A first segment without records is what an earlier try has left.
+/// Creates an empty log. Reuses an empty first segment left by an interrupted earlier attempt.
 async fn create(
     disk: &dyn Disk,
     dir: &Path,
@@ -100,7 +100,8 @@ async fn create(
     match listed.sequences.as_slice() {
         [] => drop(create_segment(disk, dir, FIRST, options, rng).await?),
         [FIRST] if !has_records(&open(disk, dir, FIRST).await?.1) => {
-            // That try may have been killed before the name was durable, and the mark must not outlive the segment.
+            // Sync the directory, in case the previous process was killed before doing so. The segment must be durable
+            // before the mark file refers to it.
             disk.sync_dir(dir).await.map_err(LogError::io("sync", dir))?;
         }
         _ => return Err(LogError::Missing { path: MarkFile::path_in(dir) }),
@@ -126,14 +127,15 @@ async fn open(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<(Segment, Ve
     opened.map_err(|damage| LogError::damaged(&path, 0, &damage))
 }
 
-/// Whether there is anything where records would be.
+/// Returns `true` if the segment has any non-zero bytes after its header.
 fn has_records(segment: &[u8]) -> bool {
     last_nonzero(&segment[RECORDS_AT as usize..]).is_some()
 }
 
-/// The place of the last byte that is not zero.
+/// Returns the index of the last non-zero byte.
 fn last_nonzero(bytes: &[u8]) -> Option<usize> {
-    /// Pieces are compared as a whole, which is fast; most of what is looked at is zeros.
+    /// Chunk size for the scan. The input is mostly zeros, and comparing whole chunks is faster than checking each
+    /// byte.
     const PIECE: usize = 4096;
     let pieces = bytes.chunks(PIECE).enumerate().rev();
     let mut dirty = pieces.filter(|(_, piece)| *piece != &[0; PIECE][..piece.len()]);
@@ -141,11 +143,11 @@ fn last_nonzero(bytes: &[u8]) -> Option<usize> {
     Some(number * PIECE + piece.iter().rposition(|byte| *byte != 0)?)
 }
 
-/// The files of a log.
+/// The files found in the log directory.
 struct Listed {
-    /// Segments, which follow each other without a gap.
+    /// Sequence numbers of the segments, in ascending order.
     sequences: Vec<u64>,
-    /// What is not needed: unfinished files, and segments that were purged.
+    /// Temporary files and purged segments that can be deleted.
     leftovers: Vec<PathBuf>,
 }
 
@@ -159,7 +161,7 @@ impl Listed {
         })
     }
 
-    /// The files of a log that begins with segment `first`.
+    /// Lists the log's files and checks that the segments are consecutive, starting at `first`.
     async fn read(disk: &dyn Disk, dir: &Path, first: u64) -> Result<Self, LogError> {
         let mut listed = Self::read_any(disk, dir).await?;
         let purged = listed.sequences.iter().filter(|sequence| **sequence < first);
@@ -175,27 +177,27 @@ impl Listed {
     }
 }
 
-/// A segment as it was read, and where its records stop.
+/// A segment loaded into memory for replay.
 struct Loaded {
     segment: Arc<Segment>,
     bytes: Vec<u8>,
     index_max: Option<u64>,
-    /// Behind the last record.
+    /// Offset just past the last valid record.
     stop: usize,
-    /// What is wrong at `stop`. `None` if there is nothing.
+    /// The corruption that stopped replay of this segment, if any.
     damage: Option<Damage>,
 }
 
-/// Turns the records of all segments, in their order, into the log in memory.
+/// Rebuilds the in-memory log by replaying all records in order.
 struct Replay {
     tail: Tail,
     state: State,
     last_record: u64,
-    /// The last record of the mark.
+    /// Sequence number of the last durable record, according to the mark file.
     marked: u64,
-    /// The segments, without the bytes of those that another one with records followed.
+    /// Segments replayed so far. A segment's buffer is freed once replay finds records in a later segment.
     segments: Vec<Loaded>,
-    /// Of the segment with the last record: its place in `segments`, and where records begin that the mark doesn't have.
+    /// Index of the last non-empty segment, and the offset of its first record that is not known to be durable.
     end: (usize, usize),
 }
 
@@ -225,7 +227,7 @@ impl Replay {
         self.segments.push(loaded);
     }
 
-    /// Replays the next record, if there is one, and returns its length.
+    /// Replays the next record and returns its size. Returns `None` at the end of the segment or on corruption.
     fn record(&mut self, loaded: &mut Loaded) -> Option<usize> {
         let decoded = match record::decode(&loaded.bytes[loaded.stop..], &loaded.segment.salt) {
             Ok(decoded) => decoded?,
@@ -234,7 +236,7 @@ impl Replay {
                 return None;
             }
         };
-        // Only a log's first segment begins with its first record; before others there were some that were purged.
+        // If earlier segments were purged, the first remaining record may have any sequence number.
         let begins = self.last_record == 0 && self.segments.is_empty() && loaded.segment.sequence > 1;
         let expected = if begins { decoded.header.number } else { self.last_record + 1 };
         let place =
@@ -276,7 +278,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Refuses a log that has lost something. See the head of this file.
+    /// Returns an error if the log has lost records that were once durable. The module docs describe the rules.
     fn check(&self, mark: Mark) -> Result<(), LogError> {
         let last = self.last_record;
         let beyond = self.segments[self.end.0..].iter();
@@ -292,7 +294,8 @@ impl Replay {
                 }
             });
         }
-        // Saved only when its entry was durable, and never truncated.
+        // A missing committed entry means data loss. The commit position is only saved after its entry is durable, and
+        // committed entries are never truncated.
         match self.state.committed {
             Some(committed) if committed.index >= self.tail.end() && !mutant!(DamageTakenForTornTail) => {
                 let ends = &self.segments[self.end.0];
@@ -303,7 +306,8 @@ impl Replay {
         }
     }
 
-    /// Makes the disk what was read from it, without the remains of an unfinished group, and ready for the next one.
+    /// Prepares the recovered log for writing. Clears any torn write, syncs the data, deletes unused files and
+    /// allocates a spare segment.
     async fn settle(
         mut self,
         disk: &dyn Disk,
@@ -315,7 +319,7 @@ impl Replay {
     ) -> Result<Recovered, LogError> {
         let (active, unmarked) = self.end;
         self.write_back(active, unmarked).await?;
-        // A process that was killed may have given names that are not durable yet.
+        // Sync the directory, because a killed process may have created or renamed files without syncing it.
         disk.sync_dir(dir).await.map_err(LogError::io("sync", dir))?;
         let mut spares = self.segments.split_off(active + 1).into_iter().map(|loaded| loaded.segment);
         let spare = spares.next().map(|spare| Arc::into_inner(spare).expect("nothing refers to an empty segment"));
@@ -363,7 +367,8 @@ impl Replay {
         })
     }
 
-    /// Writes what was read from `unmarked` on in the active segment, zeros behind it, and makes all of it durable.
+    /// Rewrites and syncs the active segment from offset `unmarked` onward. Any data after the last valid record is
+    /// zeroed.
     async fn write_back(&mut self, active: usize, unmarked: usize) -> Result<(), LogError> {
         for (number, loaded) in self.segments.iter_mut().enumerate().skip(active) {
             let Segment { path, file, .. } = &*loaded.segment;

@@ -1,4 +1,4 @@
-//! Segment files: their names, their creation, and reading records from them.
+//! Naming, creating and opening log segment files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,18 +11,18 @@ use crate::environment::disk::{self, Disk, File, OpenMode};
 use crate::environment::mutants::mutant;
 
 const SUFFIX: &str = ".seg";
-/// So much of a new segment is written and synced at a time: a disk has that in a few milliseconds.
+/// Number of bytes to preallocate per sync when creating a segment. A disk can write this amount in a few milliseconds.
 const PIECE_BYTES: u64 = 256 << 10;
-/// A segment is read in parts of this size.
+/// Chunk size in bytes for reading a segment file.
 const READ_BYTES: usize = 256 << 10;
-/// Sequences have this many digits in a name, so that names sort as they follow each other.
+/// Width of the zero-padded sequence number in a segment file name. Padding makes the names sort in numeric order.
 const DIGITS: usize = 20;
 
-/// One open segment. It has its whole size, filled with zeros behind the records, from the moment that it has its name.
+/// An open segment file. The file is zero-filled to its full size before it gets its final name.
 pub(super) struct Segment {
     pub(super) sequence: u64,
     pub(super) path: PathBuf,
-    /// The size of the file.
+    /// File size in bytes.
     pub(super) size: u64,
     pub(super) salt: Salt,
     pub(super) file: Arc<dyn File>,
@@ -33,20 +33,21 @@ impl Segment {
         dir.join(format!("{sequence:0DIGITS$}{SUFFIX}"))
     }
 
-    /// The sequence in a segment's name. `None` if it is no such name.
+    /// Parses the sequence number from a segment file name. Returns `None` for any other file name.
     pub(super) fn sequence_of(name: &str) -> Option<u64> {
         let digits = name.strip_suffix(SUFFIX)?;
         (digits.len() == DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit())).then(|| digits.parse().ok())?
     }
 
-    /// Creates an empty segment of `size` bytes, durably. Leaves nothing behind when there is no room for it.
+    /// Creates and syncs an empty segment of `size` bytes. Removes the partial file if the disk is full.
     pub(super) async fn create(disk: &dyn Disk, dir: &Path, sequence: u64, size: u64, salt: u64) -> io::Result<Self> {
         let (_, at_once) = watch::channel(u64::MAX);
         Self::create_at_pace(disk, dir, sequence, size, salt, at_once).await
     }
 
-    /// As [`Segment::create`], but in small pieces, each only when the segment is `wanted` to be so large: whatever else is synced
-    /// meanwhile waits for a piece, and not for the whole file.
+    /// Like [`Segment::create`], but grows the file gradually, following the target size published on `wanted`.
+    ///
+    /// This keeps concurrent syncs fast, because they wait for one small chunk instead of the whole file.
     pub(super) async fn create_at_pace(
         disk: &dyn Disk,
         dir: &Path,
@@ -63,7 +64,8 @@ impl Segment {
             let mut filled = 0;
             while filled + PIECE_BYTES < size {
                 filled += PIECE_BYTES;
-                // If the writer is gone, nothing else waits for the disk: no need to go slowly.
+                // Ignore a closed channel and continue at full speed, because there is no log writer to compete with
+                // for the disk.
                 drop(wanted.wait_for(|wanted| *wanted >= filled).await);
                 file.set_size(filled).await?;
                 file.sync().await?;
@@ -83,7 +85,7 @@ impl Segment {
         Ok(Self { sequence, path, size, salt: Salt::new(salt), file })
     }
 
-    /// Opens a segment and reads all of it.
+    /// Opens a segment file and reads its entire contents.
     pub(super) async fn open(
         disk: &dyn Disk,
         dir: &Path,
@@ -101,7 +103,8 @@ impl Segment {
     }
 }
 
-/// Reads a file of which most is still empty: memory for zeros is not taken until it is written to.
+/// Reads a whole file into a zeroed buffer. All-zero chunks are not copied, so the OS does not allocate memory pages
+/// for them.
 async fn read_all(file: &dyn File, size: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; size];
     for (index, part) in bytes.chunks_mut(READ_BYTES).enumerate() {
@@ -113,7 +116,7 @@ async fn read_all(file: &dyn File, size: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Where a record is.
+/// The location of a record on disk.
 #[derive(Clone)]
 pub(super) struct RecordLocation {
     pub(super) segment: Arc<Segment>,

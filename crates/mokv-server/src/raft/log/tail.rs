@@ -1,10 +1,11 @@
-//! What is in memory of the log: where each entry is on the disk, the latest entries themselves, and the state beside
-//! them. No I/O.
+//! In-memory state of the log: the disk location of each entry, a cache of recent entries, the vote and the commit
+//! position. This module performs no I/O.
 //!
 //! Invariants:
-//! - Entries have consecutive indexes; the last one has the last position, or there is none and it is the purged one.
-//! - What is not durable yet is cached; what is not cached has a place on the disk.
-//! - Entries below `durable_end` are durable.
+//! - Entry indexes are consecutive.
+//! - `last` is the ID of the last entry, or equals `purged` if there are no entries.
+//! - Every unsynced entry is cached, and every uncached entry has a disk location.
+//! - All entries below `durable_end` are durable.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,18 +15,18 @@ use super::segment::RecordLocation;
 use crate::raft::types::{self, Entry, LogId, Vote};
 use crate::store::ClusterTime;
 
-/// What an entry takes beyond its batch or its membership, on the disk and in memory, at most.
+/// Upper bound on the bytes that an entry needs in addition to its payload, both on disk and in memory.
 pub const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// What a node takes in a membership, names and addresses of common length.
+/// Estimated size in bytes of one node in a membership entry, assuming a typical name and address.
 const MEMBER_BYTES: u64 = 128;
 
-/// Log times are remembered this far apart.
+/// Minimum interval between sampled entry timestamps.
 const TIMES_APART: Duration = Duration::from_secs(1);
 
-/// An entry that is not the next one.
+/// Error returned when an appended entry does not have the next expected index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("entry {found} where entry {expected} belongs")]
+#[error("expected log entry {expected}, but found entry {found}")]
 pub(super) struct OutOfOrder {
     pub(super) found: u64,
     pub(super) expected: u64,
@@ -33,47 +34,49 @@ pub(super) struct OutOfOrder {
 
 struct Slot {
     term: u64,
-    /// Bytes of all entries up to this one, since the log was opened.
+    /// Running total of entry sizes since the log was opened, up to and including this entry.
     bytes_end: u64,
     place: Option<RecordLocation>,
 }
 
-/// An entry to be read from the disk.
+/// The ID and disk location of a log entry.
 #[derive(Clone)]
 pub(super) struct Located {
     pub(super) log_id: LogId,
     pub(super) place: RecordLocation,
 }
 
-/// The entries of a range: first those on the disk, then those that were in memory.
+/// The result of a range lookup: locations of older entries to read from disk, followed by newer entries from the
+/// cache.
 #[derive(Default)]
 pub(super) struct Reading {
     pub(super) on_disk: Vec<Located>,
     pub(super) cached: Vec<Entry>,
 }
 
-/// The log in memory.
+/// The in-memory index and entry cache of the log.
 pub(super) struct Tail {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// The index of the first slot.
+    /// Log index of the first element of `slots`.
     first: u64,
     slots: VecDeque<Slot>,
-    /// Bytes of all entries before the first slot.
+    /// Total size in bytes of the entries purged since the log was opened.
     bytes_before: u64,
-    /// The last entries.
+    /// Cache of the most recent entries.
     cache: VecDeque<Entry>,
     cache_bytes: u64,
     cache_bytes_max: u64,
     durable_end: u64,
-    /// Of some entries, ascending: the index, and the cluster time. Of those before the first slot at least the last one.
+    /// Sampled `(index, timestamp)` pairs in ascending order. Purging keeps the newest sample at or before the first
+    /// entry.
     times: VecDeque<(u64, ClusterTime)>,
 }
 
 impl Tail {
-    /// An empty log that keeps at most `cache_bytes_max` bytes of durable entries in memory.
+    /// Creates an empty log that caches at most `cache_bytes_max` bytes of durable entries.
     pub(super) fn new(cache_bytes_max: u64) -> Self {
         Self {
             vote: None,
@@ -91,37 +94,37 @@ impl Tail {
         }
     }
 
-    /// The position of the last entry; the purged one if there is no entry.
+    /// Returns the ID of the last entry, or the last purged ID if the log is empty.
     pub(super) fn last(&self) -> Option<LogId> {
         self.last
     }
 
-    /// The position up to which entries were purged.
+    /// Returns the ID of the last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
-    /// The index of the first entry, or of the next one if there is none.
+    /// Returns the index of the first entry, or the next index to append if the log is empty.
     pub(super) fn first(&self) -> u64 {
         self.first
     }
 
-    /// The index after the last entry.
+    /// Returns the index one past the last entry.
     pub(super) fn end(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
 
-    /// The index after the last durable entry.
+    /// Returns the index one past the last durable entry.
     pub(super) fn durable_end(&self) -> u64 {
         self.durable_end
     }
 
-    /// Whether an entry could have any index, because there was none before.
+    /// Returns `true` if the log is empty and has never been purged. Such a log may start at any index.
     fn is_untouched(&self) -> bool {
         self.last.is_none()
     }
 
-    /// Adds an entry, which is not durable yet.
+    /// Appends an entry that has not been written to disk yet.
     pub(super) fn append(&mut self, entry: Entry) -> Result<(), OutOfOrder> {
         let index = entry.log_id.index;
         if self.is_untouched() {
@@ -141,7 +144,8 @@ impl Tail {
         Ok(())
     }
 
-    /// Says where entries are that have become durable, from `first` on. Those that are gone by now are passed over.
+    /// Marks the entries starting at index `first` as durable and records their disk locations. Skips entries that have
+    /// since been removed.
     pub(super) fn durable(&mut self, first: u64, places: impl IntoIterator<Item = RecordLocation>) {
         for (index, place) in (first..).zip(places) {
             if let Some(slot) = index.checked_sub(self.first).and_then(|at| self.slots.get_mut(at as usize)) {
@@ -152,7 +156,7 @@ impl Tail {
         self.evict();
     }
 
-    /// Drops the entries from this index on.
+    /// Removes all entries at or after index `from`.
     pub(super) fn truncate(&mut self, from: u64) {
         let kept = from.saturating_sub(self.first) as usize;
         if kept >= self.slots.len() {
@@ -170,7 +174,7 @@ impl Tail {
         };
     }
 
-    /// Drops the entries up to this position. All of them, if it is beyond the last.
+    /// Removes all entries up to and including `upto`, which may be past the end of the log.
     pub(super) fn purge(&mut self, upto: LogId) {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
@@ -188,14 +192,15 @@ impl Tail {
         if self.slots.is_empty() {
             self.first = upto.index + 1;
             self.last = Some(upto);
-            // What is purged may have gone far beyond the entries that were here.
+            // Discard the timestamp samples, because the purge may have skipped far past the sampled entries.
             self.times.clear();
         }
         self.durable_end = self.durable_end.max(upto.index + 1);
         self.times.drain(..self.times_before_first().saturating_sub(1));
     }
 
-    /// The entries of a range that are there, in their order, up to `bytes_max`, but at least one.
+    /// Looks up the entries in `range`, up to a total of `bytes_max`. The first entry is included even if it exceeds
+    /// the limit.
     pub(super) fn read(&self, range: Range<u64>, bytes_max: u64) -> Reading {
         let range = range.start.max(self.first)..range.end.min(self.end());
         if range.is_empty() {
@@ -208,14 +213,14 @@ impl Tail {
         let split = self.cache_first().clamp(range.start, range.end);
         let on_disk = (range.start..split).map(|index| {
             let slot = &self.slots[(index - self.first) as usize];
-            let place = slot.place.clone().expect("what is not cached has a place");
+            let place = slot.place.clone().expect("an uncached entry always has a disk location");
             Located { log_id: types::log_id(slot.term, index), place }
         });
         let cached = (split..range.end).map(|index| self.cache[(index - self.cache_first()) as usize].clone());
         Reading { on_disk: on_disk.collect(), cached: cached.collect() }
     }
 
-    /// Whether the entry in this position is there, or has been purged.
+    /// Returns `true` if the log contains the given entry, or if `index` has already been purged.
     pub(super) fn has(&self, term: u64, index: u64) -> bool {
         match index.checked_sub(self.first) {
             Some(at) => self.slots.get(at as usize).is_some_and(|slot| slot.term == term),
@@ -223,26 +228,28 @@ impl Tail {
         }
     }
 
-    /// Returns the cluster time of the first entry, less than a second too early at most. If that entry has no time, returns that of the last
-    /// earlier entry that has one. Returns None if there is no entry.
+    /// Returns the approximate timestamp of the oldest entry, or `None` if the log is empty.
+    ///
+    /// The result may be up to one second early. An entry without a timestamp inherits one from the preceding entries.
     pub(super) fn oldest_time(&self) -> Option<ClusterTime> {
         let before = self.times_before_first();
         self.times.get(before.saturating_sub(1)).filter(|_| !self.slots.is_empty()).map(|(_, time)| *time)
     }
 
-    /// Bytes of the entries after this index, about as they are on the disk.
+    /// Returns the approximate on-disk size, in bytes, of all entries after `index`.
     pub(super) fn bytes_since(&self, index: u64) -> u64 {
         self.bytes_end() - self.bytes_up_to(index.saturating_add(1))
     }
 
-    /// The last index whose entry, and all before it, can go so that at least `bytes` of entries stay; 0 if none can.
+    /// Returns the highest index that can be purged while retaining at least `bytes` of entries, or 0 if the log is too
+    /// small.
     pub(super) fn droppable_keeping(&self, bytes: u64) -> u64 {
         let droppable_end = self.bytes_end().saturating_sub(bytes);
         let droppable = self.slots.partition_point(|slot| slot.bytes_end <= droppable_end) as u64;
         if droppable == 0 { 0 } else { self.first + droppable - 1 }
     }
 
-    /// How many of the times are those of the first entry or of one before it.
+    /// Returns the number of timestamp samples at or before the first entry.
     fn times_before_first(&self) -> usize {
         self.times.partition_point(|(index, _)| *index <= self.first)
     }
@@ -250,7 +257,7 @@ impl Tail {
     fn remember_time(&mut self, entry: &Entry) {
         let openraft::EntryPayload::Normal(batch) = &entry.payload else { return };
         let time = batch.cluster_time();
-        // A leader that has only begun does not always have the time yet.
+        // Skip entries without a timestamp. A newly elected leader may not know the cluster time yet.
         if time == ClusterTime::default() {
             return;
         }
@@ -259,7 +266,7 @@ impl Tail {
         }
     }
 
-    /// Bytes of the entries before this index.
+    /// Returns the running total of entry sizes up to, but not including, `index`.
     fn bytes_up_to(&self, index: u64) -> u64 {
         match index.saturating_sub(self.first).min(self.slots.len() as u64) {
             0 => self.bytes_before,
@@ -288,7 +295,7 @@ impl Tail {
     }
 }
 
-/// The bytes that an entry is taken to have.
+/// Returns the estimated size of `entry` in bytes.
 fn weight(entry: &Entry) -> u64 {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
@@ -314,7 +321,7 @@ mod tests {
         Append {
             len: usize,
         },
-        /// All entries that aren't become durable.
+        /// Marks all pending entries as durable.
         Durable,
         Truncate {
             back: u64,
@@ -334,7 +341,7 @@ mod tests {
         proptest::collection::vec(step, 0..60)
     }
 
-    /// The log as one would write it down.
+    /// A simple reference model of the log to compare `Tail` against.
     #[derive(Debug, Default)]
     struct Model {
         entries: BTreeMap<u64, Entry>,
@@ -347,7 +354,7 @@ mod tests {
         let commands = [command::set("k", vec![0; len])];
         let payload = match len % 3 {
             0 => openraft::EntryPayload::Blank,
-            // Every fifth has no time.
+            // Leave every fifth entry without a timestamp.
             _ => {
                 let time = ClusterTime::from_millis(if index.is_multiple_of(5) { 0 } else { 400 * index });
                 openraft::EntryPayload::Normal(Batch::new(&commands, time))
@@ -437,7 +444,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_has_what_a_simple_model_has(
+        fn tail_matches_reference_model(
             steps in steps(),
             cache_bytes_max in prop_oneof![Just(0), 0..2000_u64, Just(u64::MAX)],
             reads in proptest::collection::vec((0..40_u64, 0..20_u64, 0..1500_u64), 60),

@@ -1,14 +1,16 @@
-//! The log's one writer: it takes what was requested in its order, writes it, and says when it is durable.
+//! The writer task, which persists log requests in order and acknowledges them once they are durable.
 //!
-//! Requests that wait together form a group, which one sync makes durable. Truncations and purges end the group before
-//! them: the writer changes the log in memory for a truncation only when the entries are durable that it may drop, so
-//! nothing that was dropped is acknowledged later.
+//! Queued requests are batched into a group that shares one sync. A truncation or purge first flushes the current
+//! group. This ensures that an entry is never acknowledged after it has been removed.
 //!
-//! A failed write or sync is final: what waits and what comes is refused, nothing is tried again. A full disk is not a
-//! failure as long as the reserve lasts: while it is not known whether the next segment can be made, the writer stays in
-//! the first half of the current one. So when it turns out that it can't, there is half a segment left, of which callers
-//! may have five eighths under way at that moment ([`UNDER_WAY_SHARE`]). Two eighths are for the entries that a new leader
-//! needs before it can lead ([`ALLOWANCE_SHARE`]), the rest is for the votes to come.
+//! A failed write or sync is fatal and is never retried. All pending and future requests fail.
+//!
+//! A full disk is not fatal while reserved space remains. The writer only enters the second half of a segment once it
+//! knows whether the next segment could be allocated. If allocation fails, the remaining half is used as follows:
+//!
+//! - 5/8 for entries that are already in flight ([`UNDER_WAY_SHARE`]).
+//! - 2/8 for entries that a new leader needs to establish its leadership ([`ALLOWANCE_SHARE`]).
+//! - 1/8 for votes.
 
 use std::collections::VecDeque;
 use std::io;
@@ -36,21 +38,22 @@ use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 
-/// A group is not made larger than this by further requests: those that wait for it should not wait for a device to
-/// write megabytes more.
+/// Size in bytes at which a write batch stops accepting more requests. This bounds the latency of the requests already
+/// in the batch.
 const GROUP_BYTES_MAX: usize = 4 << 20;
 
-/// This part of a segment may be under way, appended and not yet durable, when it turns out that the disk is full.
+/// Fraction of a segment reserved for entries that are already in flight when the disk fills up.
 pub(super) const UNDER_WAY_SHARE: Share = Share(5);
 
-/// This part of a segment may be appended from then on, entry by entry and only if nobody can lead without: see
+/// Fraction of a segment reserved for entries that a new leader must replicate while the disk is full. See
 /// [`Log::take_allowance`](super::Log::take_allowance).
 pub(super) const ALLOWANCE_SHARE: Share = Share(2);
 
-/// This part of a segment is for votes, and for the first entry of this node as a leader. What is left of half a segment.
+/// Fraction of a segment reserved for votes and for this node's first entry as leader. All reserved shares add up to
+/// half a segment.
 pub(super) const VOTES_SHARE: Share = Share(8 - UNDER_WAY_SHARE.0 - ALLOWANCE_SHARE.0);
 
-/// Sixteenths of a segment.
+/// A fraction of a segment, in sixteenths.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Share(u64);
 
@@ -60,15 +63,15 @@ impl Share {
     }
 }
 
-/// What is said once, when it begins.
-pub(super) const FULL: &str = "the disk is full: no room for the log's next segment";
+/// Warning that is logged once each time the disk becomes full.
+pub(super) const FULL: &str = "the disk is full: cannot allocate the next log segment";
 
-/// Tells the outcome of a request.
+/// Channel on which the writer reports the result of a request.
 pub(super) type FlushDone = oneshot::Sender<io::Result<()>>;
 
-/// What the writer is asked for.
+/// A request to the writer task.
 pub(super) enum Request {
-    /// Entries that are in the tail already.
+    /// Persists entries that have already been added to the in-memory log.
     Append {
         entries: Vec<Entry>,
         flushed: IOFlushed<TypeConfig>,
@@ -77,50 +80,51 @@ pub(super) enum Request {
         vote: Vote,
         done: FlushDone,
     },
-    /// Entries from this index on are dropped, in the tail too.
+    /// Removes all entries at or after index `from`, both on disk and in memory.
     Truncate {
         from: u64,
         done: FlushDone,
     },
-    /// The tail doesn't have these entries any more.
+    /// Persists a purge that has already been applied to the in-memory log.
     Purge {
         upto: LogId,
     },
-    /// Try again to make a spare segment, if there is none.
+    /// Retries allocating the spare segment if it is missing.
     Reserve,
     Close {
         done: FlushDone,
     },
 }
 
-/// What the log's parts share.
+/// State shared between the log handles and the writer task.
 pub(super) struct Shared {
     tail: Mutex<Tail>,
     pub(super) status: watch::Sender<LogStatus>,
     pub(super) metrics: LogMetrics,
     allowance: Mutex<Allowance>,
-    /// Since when the disk has a write that it has not finished.
+    /// Start time of the disk write in progress, or `None` if the writer is idle.
     writing_since: Mutex<Option<Instant>>,
 }
 
-/// Bytes of entries that may be appended while there is no room.
+/// Byte budget for entries that may still be appended while the disk is full.
 struct Allowance {
     whole: u64,
     left: u64,
 }
 
 impl Shared {
-    /// `segment_left`: the bytes of the current segment that are free.
+    /// Creates the shared state. `segment_left` is the number of free bytes in the current segment.
     pub(super) fn new(tail: Tail, has_room: bool, segment_bytes: u64, segment_left: u64) -> Self {
         let status = watch::Sender::new(LogStatus { has_room, failure: None });
         let whole = ALLOWANCE_SHARE.of(segment_bytes);
-        // Some of it may have been taken before a restart.
+        // Limit the allowance to the segment's free space, because some of the allowance may have been used before a
+        // restart.
         let left = whole.min(segment_left.saturating_sub(VOTES_SHARE.of(segment_bytes)));
         let allowance = Mutex::new(Allowance { whole, left });
         Self { tail: Mutex::new(tail), status, metrics: LogMetrics::new(), allowance, writing_since: Mutex::default() }
     }
 
-    /// Takes so many bytes of the allowance, if there are as many.
+    /// Deducts `bytes` from the allowance. Returns `false` and deducts nothing if too little is left.
     pub(super) fn take_allowance(&self, bytes: u64) -> bool {
         let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
         let left = allowance.left.checked_sub(bytes);
@@ -132,7 +136,7 @@ impl Shared {
         self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long the disk has been at one write.
+    /// Returns how long the current disk write has been running, or zero if the writer is idle.
     pub(super) fn writing_for(&self) -> Duration {
         let since = *self.writing_since.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(Duration::ZERO, |since| since.elapsed())
@@ -142,22 +146,22 @@ impl Shared {
         *self.writing_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
-    /// Whether that is news.
+    /// Records whether disk space is available. Returns `true` if the status changed.
     fn set_room(&self, has_room: bool) -> bool {
         if has_room {
-            // There is a whole segment now, and half of one when it turns out that there is none after it.
+            // Refill the allowance, because a newly allocated segment provides fresh reserved space.
             let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
             allowance.left = allowance.whole;
         }
         self.status.send_if_modified(|status| std::mem::replace(&mut status.has_room, has_room) != has_room)
     }
 
-    /// The first failure stays.
+    /// Marks the log as failed. Only the first failure is recorded.
     fn fail(&self, failure: LogFailure) {
         self.status.send_if_modified(|status| {
             let first = status.failure.is_none();
             if first {
-                tracing::error!("{failure}; the node has to stop, nothing more is acknowledged");
+                tracing::error!("{failure}; the node must stop and will not acknowledge any more writes");
                 status.failure = Some(failure);
             }
             first
@@ -165,7 +169,7 @@ impl Shared {
     }
 }
 
-/// Who waits for a group.
+/// A caller to notify once its write has been synced.
 enum Waiting {
     Append(IOFlushed<TypeConfig>),
     FlushDone(FlushDone),
@@ -175,34 +179,36 @@ impl Waiting {
     fn complete(self, result: io::Result<()>) {
         match self {
             Self::Append(flushed) => flushed.io_completed(result),
-            // Who asked may have gone.
+            // Ignore a send error, because the caller may have stopped waiting.
             Self::FlushDone(done) => drop(done.send(result)),
         }
     }
 }
 
-/// What is written but not yet durable.
+/// A batch of records that will be persisted with a single sync.
 #[derive(Default)]
 struct Group {
-    /// Records that are not written yet.
+    /// Encoded records that have not been written to the file yet.
     buffer: Vec<u8>,
-    /// The index of the first entry.
+    /// Log index of the first entry in this batch.
     first: u64,
     places: Vec<RecordLocation>,
     waiting: Vec<Waiting>,
-    /// Whether the mark has to be durable too before anybody is told.
+    /// Whether the mark file must also be synced before this batch is acknowledged.
     sync_mark: bool,
 }
 
-/// While a segment is written, the next one is made so many times as fast: it is needed when half of this one is full.
+/// Bytes of the next segment to preallocate for each byte written to the current one. The next segment must be ready by
+/// the time the current one is half full.
 const PACE: u64 = 3;
 
-/// The segment after the current one.
+/// Allocation state of the next segment.
 enum Spare {
     Ready(Segment),
-    /// It is made as fast as the second one says: how large it should be by now.
+    /// The segment is being preallocated. The receiver yields the result, and the sender sets the size to allocate so
+    /// far.
     Making(oneshot::Receiver<Result<Option<Segment>, LogFailure>>, watch::Sender<u64>),
-    /// There was no room for it.
+    /// The segment could not be allocated because the disk is full.
     Missing,
 }
 
@@ -214,17 +220,17 @@ pub(super) struct Writer {
     options: LogOptions,
     rng: SmallRng,
     requests: mpsc::Receiver<Request>,
-    /// Oldest first. The last one is written to.
+    /// Live segments, oldest first. New records are appended to the last segment.
     segments: VecDeque<Written>,
-    /// Where the group's buffer goes in the last segment.
+    /// File offset of the next write in the current segment.
     offset: u64,
     last_record: u64,
     synced_record: u64,
-    /// As the last record of a state has it.
+    /// The vote and commit position in the most recent state record.
     state: State,
     purged: Option<LogId>,
     spare: Spare,
-    /// Answered when the last removal of segments is over.
+    /// Completes when the background deletion of purged segments finishes.
     removal: Option<oneshot::Receiver<()>>,
     mark: MarkFile,
     group: Group,
@@ -232,7 +238,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// The writer of a log that was opened. `recovered.tail` is in `shared` by now.
+    /// Creates the writer for a recovered log. The caller must already have moved `recovered.tail` into `shared`.
     pub(super) fn new(
         shared: Arc<Shared>,
         tasks: &Tasks,
@@ -265,7 +271,7 @@ impl Writer {
         }
     }
 
-    /// Writes until the log is closed, or nobody is left to ask.
+    /// Processes write requests until the log is closed or all handles are dropped.
     pub(super) async fn run(mut self) {
         if let Err(failure) = self.write_groups().await {
             self.shared.fail(failure.clone());
@@ -297,7 +303,7 @@ impl Writer {
     async fn take(&mut self, request: Request) -> Result<(), LogFailure> {
         match request {
             Request::Append { entries, flushed } => {
-                // First: a failure has to reach everybody.
+                // Register the callback before writing, so that the caller is also notified if the write fails.
                 let is_early = mutant!(FlushedOutOfOrder) && !self.group.waiting.is_empty();
                 match is_early || mutant!(AcknowledgeBeforeSync) {
                     true => Waiting::Append(flushed).complete(Ok(())),
@@ -310,7 +316,8 @@ impl Writer {
                     true => Waiting::FlushDone(done).complete(Ok(())),
                     false => self.group.waiting.push(Waiting::FlushDone(done)),
                 }
-                // A lost vote could be cast twice, so it gets a mark: damage to it is noticed.
+                // Sync the mark file too, so that recovery detects a corrupt vote record. Silently losing the record
+                // could let this node vote twice in one term.
                 self.group.sync_mark = true;
                 self.put_state(State { vote: Some(vote), ..self.state }).await
             }
@@ -326,9 +333,9 @@ impl Writer {
             Request::Reserve => self.reserve(),
             Request::Close { done } => {
                 self.closing = true;
-                // A committed position is written when its entry is durable: it may be waiting in this group.
+                // Flush pending entries first, because the commit position can only be saved once its entry is durable.
                 self.finish_group().await?;
-                // Who opens the log next must not meet them at work.
+                // Wait for background file operations, so that they cannot race with reopening the log.
                 self.settle_spare().await?;
                 self.settle_removal().await;
                 self.group.waiting.push(Waiting::FlushDone(done));
@@ -342,7 +349,7 @@ impl Writer {
         for entry in entries {
             let index = entry.log_id.index;
             let place = self.put(&Record::entry(&entry)).await?;
-            let written = self.segments.back_mut().expect("there is always one");
+            let written = self.segments.back_mut().expect("the log always has at least one segment");
             written.index_max = written.index_max.max(Some(index));
             if self.group.places.is_empty() {
                 self.group.first = index;
@@ -366,7 +373,7 @@ impl Writer {
         self.put(&Record::Truncation(from)).await.map(drop)
     }
 
-    /// Notes the purge in the mark, durably, and drops the segments that have nothing else.
+    /// Persists the purge position and deletes segments that contain only purged entries.
     async fn purge(&mut self, upto: LogId) -> Result<(), LogFailure> {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
@@ -385,7 +392,7 @@ impl Writer {
         self.remove(dropped)
     }
 
-    /// Removes segments, on a task of its own: freeing their blocks takes a while. They are closed there too.
+    /// Deletes and closes `segments` on a background task, because freeing disk blocks can be slow.
     fn remove(&mut self, segments: Vec<Written>) -> Result<(), LogFailure> {
         let (done, removal) = oneshot::channel();
         let (shared, disk, dir) = (self.shared.clone(), self.disk.clone(), self.dir.clone());
@@ -405,12 +412,13 @@ impl Writer {
 
     async fn settle_removal(&mut self) {
         if let Some(removal) = self.removal.take() {
-            // Its failure is in the status; a task that was aborted has none.
+            // Ignore the result, because the removal task reports failures through the log's status.
             drop(removal.await);
         }
     }
 
-    /// The saved committed position, or an earlier one while its entry is not durable.
+    /// Returns the commit position to persist. Falls back to the last persisted position if the newest committed entry
+    /// is not yet durable.
     fn committed(&self) -> Option<LogId> {
         let tail = self.shared.tail();
         let durable = |committed: &LogId| committed.index < tail.durable_end();
@@ -425,7 +433,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a record to the group.
+    /// Adds `record` to the current write batch, switching to a new segment if necessary.
     async fn put(&mut self, record: &Record) -> Result<RecordLocation, LogFailure> {
         let bytes = record.bytes() as u64;
         let current = self.current();
@@ -433,7 +441,8 @@ impl Writer {
         if left < bytes {
             self.rotate(bytes).await?;
         } else if left - bytes < current.size / 2 {
-            // The reserve begins: whoever appends has to know from here on whether there will be a next segment.
+            // The second half of a segment is reserved in case the disk fills up. Before using it, wait to see whether
+            // the next segment can be allocated.
             self.settle_spare().await?;
         }
         Ok(self.encode(record))
@@ -447,14 +456,16 @@ impl Writer {
         RecordLocation { segment, offset: (self.offset + begin as u64) as u32, bytes: bytes as u32 }
     }
 
-    /// Goes on in the next segment, which is large enough for a record of this many bytes.
+    /// Switches to the next segment, growing it if necessary to fit a record of size `bytes`.
     async fn rotate(&mut self, bytes: u64) -> Result<(), LogFailure> {
-        // Recovery relies on this order: a segment is durable, and the mark says so, before the next one has records.
+        // Sync the current segment and then the mark file before writing to the next segment. Recovery relies on this
+        // order.
         self.sync().await?;
         self.write_mark(true).await?;
         self.settle_spare().await?;
         let Spare::Ready(mut segment) = std::mem::replace(&mut self.spare, Spare::Missing) else {
-            let full = io::Error::new(io::ErrorKind::StorageFull, "more was appended than the reserve has room for");
+            let full =
+                io::Error::new(io::ErrorKind::StorageFull, "the disk is full and the log's reserved space is used up");
             return Err(LogFailure::io("extend", &self.dir)(full));
         };
         let state = Record::State(self.state);
@@ -500,11 +511,13 @@ impl Writer {
         self.tasks.spawn_disk("log-spare", making.boxed()).map_err(LogFailure::io("extend", &self.dir))
     }
 
-    /// Waits for the spare segment that is being made.
+    /// Waits for any in-progress allocation of the spare segment to finish.
     async fn settle_spare(&mut self) -> Result<(), LogFailure> {
         let Spare::Making(made, pace) = &mut self.spare else { return Ok(()) };
         pace.send_replace(u64::MAX);
-        let ended = |_| LogFailure::io("extend", &self.dir)(io::Error::other("the task ended"));
+        let ended = |_| {
+            LogFailure::io("extend", &self.dir)(io::Error::other("the segment allocation task stopped unexpectedly"))
+        };
         self.spare = made.await.map_err(ended)??.map_or(Spare::Missing, Spare::Ready);
         Ok(())
     }
@@ -518,18 +531,19 @@ impl Writer {
         if let Spare::Missing = self.spare {
             self.make_spare(self.current().sequence + 1)?;
         }
-        // Appends wait for room: the next segment is needed now.
+        // Allocate the next segment at full speed, because appends are blocked until it exists.
         if let Spare::Making(_, pace) = &self.spare {
             pace.send_replace(u64::MAX);
         }
         Ok(())
     }
 
-    /// Makes the group durable and tells those who wait for it.
+    /// Syncs the current write batch and notifies the waiting callers.
     async fn finish_group(&mut self) -> Result<(), LogFailure> {
         let has_records = !self.group.buffer.is_empty();
         if has_records {
-            // Costs no sync of its own, and a restart replays nearly all that was committed.
+            // Save the commit position with this batch. This needs no extra sync and lets a restart replay almost all
+            // committed entries.
             self.put_state(State { committed: self.committed(), ..self.state }).await?;
             self.sync().await?;
         }
@@ -547,7 +561,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the group's records and makes them durable.
+    /// Writes the buffered records to the current segment and syncs the file.
     async fn sync(&mut self) -> Result<(), LogFailure> {
         let segment = self.current().clone();
         let buffer = &mut self.group.buffer;
@@ -584,7 +598,7 @@ impl Writer {
     }
 
     fn current(&self) -> &Arc<Segment> {
-        &self.segments.back().expect("there is always one").segment
+        &self.segments.back().expect("the log always has at least one segment").segment
     }
 }
 

@@ -1,12 +1,11 @@
-//! The bytes of a snapshot file: what a state becomes on disk and on the way to a node that lags.
+//! The snapshot format, used both on disk and for transfers to lagging nodes.
 //!
-//! No I/O: [`Encoder`] turns items into finished blocks, [`Decoder`] turns bytes, as they come, into blocks of items and
-//! refuses whatever an encoder did not write, naming the offset. Both use memory for about one block at a time.
-//! What the items mean is the business of the store.
+//! [`Encoder`] packs items into blocks. [`Decoder`] parses a byte stream back into blocks and reports the offset of any
+//! corruption. Both hold about one block in memory and perform no I/O. Interpreting the items is left to the store.
 //!
 //! # Format, version 1
 //!
-//! Integers are little-endian. A file is a header, then blocks up to and including the end block, then nothing.
+//! A file consists of a header followed by blocks, the last of which is the end block. Integers are little-endian.
 //!
 //! ```text
 //! header   0   8  magic "mokvsnap"
@@ -19,15 +18,14 @@
 //!        5+n   4  checksum
 //! ```
 //!
-//! - The head block holds one `SnapshotHead` of `internal/command.proto` and comes first. Any number of blocks of
-//!   `Session`s (by ascending client id) follows, then any number of blocks of `Pair`s (by ascending key), then the end
-//!   block, which has no payload.
-//! - Writers close a block at about 256 KiB, so that a reader needs little memory; readers take any length allowed.
-//! - Each checksum is the CRC-32 (IEEE, as in zlib) of **everything** before it in the file but the other checksums. A
-//!   block that was lost, repeated, or put in another's place is therefore found where it stands, and the checksum of
-//!   the end block covers the whole file, which is why there are no counts. (Checksums are left out because data
-//!   followed by its own CRC has the same CRC whatever the data: the chain would break at each block.)
-//! - A file without an end block was cut.
+//! - The head block comes first and holds one `SnapshotHead` (see `internal/command.proto`). It is followed by
+//!   `Session` blocks sorted by client ID, `Pair` blocks sorted by key, and an empty end block.
+//! - Writers close a block at about 256 KiB to keep readers' memory usage low. Readers accept any size up to the limit.
+//! - Each checksum is the CRC-32 (IEEE, as in zlib) of **all** preceding bytes except earlier checksums. This detects
+//!   missing, duplicated and reordered blocks. The final checksum covers the whole file, so no item counts are needed.
+//! - Earlier checksums are excluded because data followed by its own CRC always has the same CRC. Including them would
+//!   reset the chain at every block.
+//! - A file without an end block is truncated.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -40,20 +38,21 @@ const MAGIC: [u8; 8] = *b"mokvsnap";
 const VERSION: u32 = 1;
 const CHECKSUM_BYTES: usize = 4;
 const HEADER_BYTES: usize = MAGIC.len() + 4 + CHECKSUM_BYTES;
-/// Kind and length, which precede a payload.
+/// Size of the prefix before each block's payload: one byte for the kind and four for the length.
 const FRAME_BYTES: usize = 5;
 
-/// A block is closed when it has grown to this: large enough for the disk, small enough to hold a few in memory.
+/// Target block size in bytes. Large enough for efficient disk writes, but small enough to buffer several blocks.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// The largest payload that a decoder takes, which bounds the memory that a hostile length can claim.
+/// Maximum block payload size in bytes. Limits how much memory a corrupt or malicious length field can make the decoder
+/// use.
 const PAYLOAD_BYTES_MAX: usize = 16 << 20;
 
-/// The largest item, encoded. Far above the limits of keys and values.
+/// Maximum encoded size of a snapshot item in bytes. This is well above the size limits for keys and values.
 pub const ITEM_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - BLOCK_BYTES - MAX_VARINT_BYTES;
 const MAX_VARINT_BYTES: usize = 10;
 
-/// Kinds of blocks, in the order in which they stand.
+/// Block types, in the order in which they appear in a snapshot file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Head = 1,
@@ -67,7 +66,7 @@ impl Kind {
         [Self::Head, Self::Sessions, Self::Pairs, Self::End].into_iter().find(|kind| *kind as u8 == byte)
     }
 
-    /// Whether a block of this kind may come after one of `last`.
+    /// Returns `true` if a block of this kind may follow a block of kind `last`.
     fn may_follow(self, last: Option<Self>) -> bool {
         match last {
             None => self == Self::Head,
@@ -76,33 +75,33 @@ impl Kind {
     }
 }
 
-/// The item is larger than [`ITEM_BYTES_MAX`] and can't be part of a snapshot. Nothing was added; the limits of keys and
-/// values are set too high.
+/// Error returned when an item exceeds [`ITEM_BYTES_MAX`] and cannot be added to a snapshot. This indicates that the
+/// key or value size limit is too high.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("an item of {len} bytes is larger than a snapshot can hold ({ITEM_BYTES_MAX})")]
+#[error("an item of {len} bytes exceeds the snapshot item limit of {ITEM_BYTES_MAX} bytes")]
 pub struct ItemTooLarge {
-    /// Its encoded length.
+    /// Encoded size of the item in bytes.
     pub len: usize,
 }
 
-/// Turns a state into the bytes of a snapshot: the head, then the sessions, then the pairs.
+/// Incremental snapshot encoder. Writes the head first, then the sessions, then the key-value pairs.
 #[derive(Debug)]
 pub struct Encoder {
-    /// Finished bytes, and the open block from `open` on.
+    /// Output buffer, holding completed blocks followed by the block being filled.
     out: Vec<u8>,
-    /// The block that takes items: its kind, and where it begins in `out`.
+    /// Kind and buffer offset of the block currently being filled.
     open: Option<(Kind, usize)>,
-    /// The checksum of all that is finished.
+    /// Running checksum of the header and all completed blocks.
     checksum: u32,
     block_bytes: usize,
 }
 
 impl Encoder {
-    /// An encoder of a state with this head.
+    /// Creates an encoder and writes the file header and `head`.
     ///
     /// # Errors
     ///
-    /// The head is too large.
+    /// Fails if `head` exceeds the item size limit.
     pub fn new(head: &SnapshotHead) -> Result<Self, ItemTooLarge> {
         Self::with_block_bytes(head, BLOCK_BYTES)
     }
@@ -117,29 +116,29 @@ impl Encoder {
         Ok(encoder)
     }
 
-    /// Adds a session. Returns finished bytes when there is a block of them; they are the next ones of the file.
+    /// Adds a session. Returns the next chunk of the file if a block was completed.
     ///
     /// # Errors
     ///
-    /// The session is too large.
+    /// Fails if the session exceeds the item size limit.
     ///
     /// # Panics
     ///
-    /// A pair was added before.
+    /// Sessions must be added before key-value pairs. Panics if a block of pairs is open.
     pub fn session(&mut self, session: &Session) -> Result<Option<Vec<u8>>, ItemTooLarge> {
         self.add(Kind::Sessions, session)
     }
 
-    /// Adds a pair. Returns finished bytes when there is a block of them; they are the next ones of the file.
+    /// Adds a key-value pair. Returns the next chunk of the file if a block was completed.
     ///
     /// # Errors
     ///
-    /// The pair is too large.
+    /// Fails if the pair exceeds the item size limit.
     pub fn pair(&mut self, pair: &Pair) -> Result<Option<Vec<u8>>, ItemTooLarge> {
         self.add(Kind::Pairs, pair)
     }
 
-    /// Returns the last bytes of the file.
+    /// Writes the end block and returns the remaining bytes of the file.
     pub fn finish(mut self) -> Vec<u8> {
         self.close_block();
         self.open_block(Kind::End);
@@ -153,7 +152,7 @@ impl Encoder {
             return Ok(None);
         }
         self.close_block();
-        // With room for the item that closes the next block, mostly: no growing, no copying.
+        // Reserve extra capacity to avoid a reallocation, since the last item usually overshoots the block size.
         let next = Vec::with_capacity(self.block_bytes + self.block_bytes / 8);
         Ok(Some(std::mem::replace(&mut self.out, next)))
     }
@@ -189,74 +188,74 @@ impl Encoder {
         self.put_checksum(start);
     }
 
-    /// Ends what begins at `start` with the checksum of all up to here.
+    /// Updates the running checksum with `out[start..]` and appends the checksum to the output.
     fn put_checksum(&mut self, start: usize) {
         self.checksum = checksum(self.checksum, &self.out[start..]);
         self.out.extend_from_slice(&self.checksum.to_le_bytes());
     }
 }
 
-/// The checksum of what `before` is the checksum of, followed by `bytes`.
+/// Extends the running CRC-32 `before` with `bytes`.
 fn checksum(before: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(before);
     hasher.update(bytes);
     hasher.finalize()
 }
 
-/// The bytes are not those of a whole, undamaged snapshot.
+/// Error returned when snapshot data is corrupt or incomplete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("at offset {offset}: {problem}")]
 pub struct DecodeError {
-    /// Where in the file: the beginning of the block or item that is wrong, or the end of a file that was cut.
+    /// File offset of the invalid block or item. For a truncated file, this is the file's length.
     pub offset: u64,
-    /// What is wrong there.
+    /// The reason why decoding failed.
     pub problem: Problem,
 }
 
-/// What can be wrong with the bytes of a snapshot.
+/// The reasons why decoding a snapshot can fail.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// It does not begin like one.
-    #[error("this is not the beginning of a snapshot")]
+    /// The data does not start with the snapshot magic number.
+    #[error("the data does not start with a snapshot header")]
     NotASnapshot,
-    /// A later release wrote it; use that one.
-    #[error("format version {0} is newer than this release reads ({VERSION})")]
+    /// The snapshot was written by a newer release, in a format that this release cannot read.
+    #[error("format version {0} is too new; this release supports version {VERSION}")]
     NewerVersion(u32),
-    /// Other bytes than were written.
-    #[error("the checksum does not fit")]
+    /// The data does not match its checksum.
+    #[error("checksum mismatch")]
     Checksum,
-    /// No block of this kind belongs here.
+    /// A block has an unknown kind or is out of order.
     #[error("unexpected block of kind {0}")]
     UnexpectedBlock(u8),
-    /// No encoder writes blocks of this size.
-    #[error("a block of {0} bytes, more than the {PAYLOAD_BYTES_MAX} allowed")]
+    /// A block exceeds the maximum payload size.
+    #[error("a block of {0} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")]
     BlockTooLarge(u32),
-    /// The checksum fits, yet the items don't decode: a faulty program wrote it.
+    /// An item cannot be decoded despite a valid checksum, which indicates a bug in the writer.
     #[error("malformed item: {0}")]
     MalformedItem(prost::DecodeError),
-    /// There is no end block.
-    #[error("the snapshot ends here, before its end block")]
+    /// The snapshot is truncated and has no end block.
+    #[error("the snapshot is truncated")]
     Cut,
-    /// Something stands behind the end block.
-    #[error("bytes after the end block")]
+    /// There is trailing data after the end block.
+    #[error("unexpected data after the end of the snapshot")]
     BytesAfterEnd,
 }
 
-/// A block of a snapshot. Its checksum was fine; its items are decoded as they are taken.
+/// A snapshot block whose checksum has been verified. Its items are decoded lazily.
 #[derive(Debug)]
 pub enum Block {
-    /// The first one: what the snapshot is of.
+    /// The snapshot's metadata. Always the first block.
     Head(Box<SnapshotHead>),
-    /// Some of the sessions.
+    /// A batch of client sessions.
     Sessions(Items<Session>),
-    /// Some of the pairs.
+    /// A batch of key-value pairs.
     Pairs(Items<Pair>),
 }
 
-/// The items of a block: an iterator. Keys and values are slices of the block's memory: copy what is kept.
+/// An iterator over the items in a block. Keys and values share the block's buffer, so copy any that you keep.
 pub struct Items<T> {
     payload: Bytes,
-    /// Where the rest of the payload stands in the file.
+    /// File offset of the remaining payload.
     offset: u64,
     item: PhantomData<T>,
 }
@@ -276,7 +275,7 @@ impl<T: Message + Default> Iterator for Items<T> {
         }
         let before = self.payload.len();
         let item = T::decode_length_delimited(&mut self.payload).map_err(|error| {
-            // Nothing behind it can be found.
+            // Stop iterating after a malformed item, because the start of the next item is unknown.
             self.payload.clear();
             DecodeError { offset: self.offset, problem: Problem::MalformedItem(error) }
         });
@@ -291,35 +290,35 @@ impl<T> fmt::Debug for Items<T> {
     }
 }
 
-/// Turns the bytes of a snapshot into its blocks. After an error it is of no more use.
+/// Incremental snapshot decoder. Must not be used again after it returns an error.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// What was pushed and not yet decoded: less than a block, once [`Decoder::next_block`] has returned `None`.
+    /// Input that has not been decoded yet. Holds less than one block after [`Decoder::next_block`] returns `None`.
     buffer: BytesMut,
-    /// Where `buffer` begins in the file.
+    /// File offset of the first byte in `buffer`.
     offset: u64,
-    /// The checksum of all before `buffer`.
+    /// Running checksum of the data decoded so far.
     checksum: u32,
     header_seen: bool,
     last: Option<Kind>,
 }
 
 impl Decoder {
-    /// A decoder at the beginning of a file.
+    /// Creates a decoder positioned at the start of a snapshot.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next bytes of the file. Take the blocks with [`Decoder::next_block`] before pushing more.
+    /// Appends input to the decoder. Drain the available blocks with [`Decoder::next_block`] before pushing more.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next block, or `None` if that takes more bytes.
+    /// Returns the next block, or `None` if no complete block is buffered.
     ///
     /// # Errors
     ///
-    /// The bytes are not those of a snapshot.
+    /// Fails if the input is not a valid snapshot.
     pub fn next_block(&mut self) -> Result<Option<Block>, DecodeError> {
         if !self.header_seen && !self.take_header()? {
             return Ok(None);
@@ -334,16 +333,16 @@ impl Decoder {
             },
             Kind::Sessions => Ok(Some(Block::Sessions(Items::new(payload, offset)))),
             Kind::Pairs => Ok(Some(Block::Pairs(Items::new(payload, offset)))),
-            // Nothing may follow, which the attempt to read it says.
+            // Try to read past the end block, so that trailing data is reported as an error.
             Kind::End => self.next_block(),
         }
     }
 
-    /// Confirms, after the last bytes of the file and the last block, that it was whole.
+    /// Checks that the snapshot is complete. Call this after decoding all input.
     ///
     /// # Errors
     ///
-    /// The file was cut.
+    /// Fails if the snapshot is truncated.
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.last == Some(Kind::End) {
             return Ok(());
@@ -368,7 +367,7 @@ impl Decoder {
         Ok(true)
     }
 
-    /// The next whole block: its kind and its payload.
+    /// Consumes the next block and returns its kind and payload. Returns `None` if the block is incomplete.
     fn take_frame(&mut self) -> Result<Option<(Kind, Bytes)>, DecodeError> {
         let Some(byte) = self.buffer.first().copied() else { return Ok(None) };
         if self.last == Some(Kind::End) {
@@ -393,7 +392,7 @@ impl Decoder {
         Ok(Some((kind, payload)))
     }
 
-    /// Takes `len` bytes that are followed by their checksum.
+    /// Consumes `len` bytes and verifies the checksum that follows them.
     fn take_checked(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         let sum = checksum(self.checksum, &self.buffer[..len]);
         if sum != u32_at(&self.buffer, len) {
@@ -411,11 +410,11 @@ impl Decoder {
     }
 }
 
-/// The last log entry in the state that this is the head of.
+/// Returns the ID of the last log entry included in the snapshot.
 ///
 /// # Errors
 ///
-/// The head says nothing that could be a log position.
+/// Fails if the log ID in `head` cannot be decoded.
 pub fn last_log_id(head: &SnapshotHead) -> Result<LogId, DecodeError> {
     LogId::decode(&head.last_log_id[..]).map_err(|error| {
         let offset = (HEADER_BYTES + FRAME_BYTES) as u64;
@@ -433,7 +432,7 @@ mod tests {
 
     use super::*;
 
-    /// A state, as far as the codec sees it.
+    /// The decoded contents of a snapshot.
     #[derive(Debug, Clone, Default, PartialEq)]
     struct State {
         head: SnapshotHead,
@@ -507,13 +506,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn states_come_back_as_they_were(state in states(), block_bytes in 1_usize..600, chunk in 1_usize..700) {
+        fn states_round_trip(state in states(), block_bytes in 1_usize..600, chunk in 1_usize..700) {
             let bytes = encode(&state, block_bytes);
             prop_assert_eq!(decode(bytes.chunks(chunk)).expect("decode"), state);
         }
 
         #[test]
-        fn other_bytes_are_refused(noise in prop::collection::vec(any::<u8>(), 0..200), keep in 0_usize..60) {
+        fn rejects_random_bytes(noise in prop::collection::vec(any::<u8>(), 0..200), keep in 0_usize..60) {
             let mut bytes = example();
             bytes.truncate(keep);
             bytes.extend(noise);
@@ -523,19 +522,20 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_found_where_it_is() {
+    fn reports_offset_of_flipped_bit() {
         let bytes = example();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             let error = decode(flipped.chunks(64)).expect_err("flipped");
-            // A length that became larger makes the rest of the file the block's, and the file too short.
+            // A flipped bit in a length field can extend a block past the end of the file, which is reported as
+            // truncation.
             assert!(error.offset <= (bit / 8) as u64 || error.problem == Problem::Cut, "bit {bit}: {error}");
         }
     }
 
     #[test]
-    fn a_cut_file_is_refused_at_its_end() {
+    fn rejects_truncated_file() {
         let bytes = example();
         for len in 0..bytes.len() {
             let cut = DecodeError { offset: len as u64, problem: Problem::Cut };
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_can_be_neither_lost_nor_repeated_nor_moved() {
+    fn detects_missing_duplicate_and_reordered_blocks() {
         let bytes = example();
         let mut blocks = blocks(&bytes);
         let pairs: Vec<usize> = (0..blocks.len()).filter(|n| blocks[*n][0] == Kind::Pairs as u8).collect();
@@ -575,7 +575,7 @@ mod tests {
         assert_eq!(refused(&blocks), Problem::Checksum);
     }
 
-    /// The blocks of a file, each with its checksum.
+    /// Splits a snapshot file into raw blocks, each including its checksum.
     fn blocks(file: &[u8]) -> Vec<Vec<u8>> {
         let mut rest = &file[HEADER_BYTES..];
         let mut blocks = Vec::new();
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_and_versions_beyond_the_known_are_refused() {
+    fn rejects_oversized_block_and_newer_version() {
         let mut decoder = Decoder::new();
         let header_and_head = &example()[..HEADER_BYTES + 1];
         decoder.push(header_and_head);
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn items_that_no_reader_would_take_are_refused() {
+    fn encoder_rejects_oversized_item() {
         let mut encoder = Encoder::new(&SnapshotHead::default()).expect("head");
         let pair = Pair { value: vec![0; ITEM_BYTES_MAX].into(), ..Default::default() };
         assert!(encoder.pair(&pair).expect_err("too large").len > ITEM_BYTES_MAX);

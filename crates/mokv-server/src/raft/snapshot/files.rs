@@ -1,11 +1,14 @@
-//! The directory of snapshots: which there are, how one becomes complete, and when one goes.
+//! Manages the snapshot directory: listing, publishing and deleting snapshot files.
 //!
 //! # Crash safety
 //!
-//! A snapshot is written under a temporary name, synced, renamed, and its directory is synced: only then does the caller
-//! hear of it, and only then does the third last one go. A crash anywhere leaves the last two complete ones, and at most
-//! temporary files and an older snapshot besides, which [`Snapshots::open`] removes. It syncs the directory first: a
-//! name that was found may be one that only this process's predecessor saw, and the log is purged on the strength of it.
+//! A snapshot is written to a temporary file, synced and renamed, and then the directory is synced. Only after that is
+//! the oldest snapshot deleted and the write acknowledged. A crash therefore always preserves the two latest complete
+//! snapshots.
+//!
+//! [`Snapshots::open`] removes leftover temporary files and older snapshots. It also syncs the directory, because the
+//! previous process may have died just after a rename. A snapshot must be durable before the log entries it covers are
+//! purged.
 
 use std::fmt;
 use std::future::Future;
@@ -27,32 +30,34 @@ use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::store::{Checkpoint, ChunkLimit, KeyRange, LoadError, Loaded, Loader};
 
-/// Two: should the last one turn out to be damaged, the one before it and the log after it still make the state.
+/// Number of snapshots to retain. If the newest is corrupt, the state can be rebuilt from the previous snapshot and the
+/// log.
 const KEPT: usize = 2;
 
 const COMPLETE: &str = ".snap";
 const TEMPORARY: &str = ".tmp";
 
-/// Blocks that may wait between the task that reads and checks a file and the one that loads it: a MiB, mostly.
+/// Maximum number of blocks buffered between the reader task and the loader task, typically 1 MiB in total.
 const BLOCKS_AHEAD: usize = 4;
 
-/// A complete snapshot.
+/// Metadata of a complete snapshot file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// The last log entry in it.
+    /// ID of the last log entry included in the snapshot.
     pub last_log_id: LogId,
-    /// Bytes of the file.
+    /// File size in bytes.
     pub size: u64,
 }
 
 impl SnapshotInfo {
-    /// The name of its file. Names sort as the positions do.
+    /// Returns the snapshot's file name. File names sort in log order.
     pub fn name(&self) -> String {
-        // A committed index has one term only, so sorting by the index is enough.
+        // Only the index is zero-padded for sorting. A committed index has exactly one term, so there are no ties.
         format!("{:020}-{}{COMPLETE}", self.last_log_id.index, self.last_log_id.term)
     }
 
-    /// What a file of this name is, apart from its size. `None` for names that we would not have given: they are not ours.
+    /// Parses a snapshot file name, leaving `size` as 0. Returns `None` unless the name has exactly the expected
+    /// format.
     fn from_name(name: &str) -> Option<Self> {
         let (index, term) = name.strip_suffix(COMPLETE)?.split_once('-')?;
         let last_log_id = LogId { index: index.parse().ok()?, term: term.parse().ok()? };
@@ -61,34 +66,34 @@ impl SnapshotInfo {
     }
 }
 
-/// A snapshot file that lies somewhere else than in a node's directory, under whatever name. All of it was read and checked.
+/// A fully loaded and verified snapshot from outside the node's data directory. The file may have any name.
 #[derive(Debug)]
 pub struct Backup {
-    /// What it is of.
+    /// The snapshot's metadata.
     pub head: SnapshotHead,
-    /// The state.
+    /// The store contents loaded from the file.
     pub state: Loaded,
-    /// Bytes of the file.
+    /// File size in bytes.
     pub size: u64,
 }
 
 impl Backup {
-    /// Reads a file to its end.
+    /// Loads and verifies the snapshot file at `path`.
     ///
     /// # Errors
     ///
-    /// As [`Snapshots::load`], except that any name will do.
+    /// Returns the same errors as [`Snapshots::load`], except that the file name is not checked.
     pub async fn load(tasks: &Tasks, disk: Arc<dyn Disk>, path: PathBuf) -> Result<Self, SnapshotError> {
         let mut file = run(tasks, "snapshot-open", &path, CheckedFile::open(disk.clone(), path.clone(), None)).await?;
         let size = file.size();
         let head = run(tasks, "snapshot-head", &path, async move { file.head().await }).await?;
-        // From its beginning again.
+        // Reopen the file to read it from the start.
         let file = run(tasks, "snapshot-open", &path, CheckedFile::open(disk, path.clone(), None)).await?;
         Ok(Self { head, state: load_file(tasks, file).await?, size })
     }
 }
 
-/// The snapshots of one node. Cheap to clone; clones are the same.
+/// Handle to a node's snapshot directory. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Snapshots {
     inner: Arc<Inner>,
@@ -98,9 +103,10 @@ struct Inner {
     tasks: Tasks,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Complete ones by ascending position. Those on disk that are not here are being removed.
+    /// Complete snapshots, oldest first. Excludes snapshots that are being deleted.
     complete: Mutex<Vec<SnapshotInfo>>,
-    /// Held from the renaming of a new one to the removal of an old one, so that the one is never the other.
+    /// Serializes publishing and cleanup, so that a newly published snapshot file is never deleted by a concurrent
+    /// cleanup.
     publishing: tokio::sync::Mutex<()>,
     next_temporary: AtomicU64,
 }
@@ -112,13 +118,13 @@ impl fmt::Debug for Snapshots {
 }
 
 impl Snapshots {
-    /// Opens the directory, creating it if it is missing, and removes what interrupted attempts left behind.
+    /// Opens or creates the snapshot directory and removes files left by interrupted writes.
     ///
-    /// The content of the snapshots is not looked at: that is [`Snapshots::load`].
+    /// Snapshot contents are not verified until [`Snapshots::load`] is called.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Io`] only.
+    /// Returns [`SnapshotError::Io`] if a disk operation fails.
     pub async fn open(tasks: &Tasks, disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, SnapshotError> {
         let snapshots = Self {
             inner: Arc::new(Inner {
@@ -143,30 +149,29 @@ impl Snapshots {
         Ok(())
     }
 
-    /// The newest snapshot.
+    /// Returns the newest snapshot, if any.
     pub fn latest(&self) -> Option<SnapshotInfo> {
         self.lock_complete().last().copied()
     }
 
-    /// All snapshots, the newest first: two, once so many were made.
+    /// Returns all retained snapshots (normally two), newest first.
     ///
-    /// To start from another one than the newest is right only if the log has every entry from the one after its
-    /// `last_log_id` on: compare with the log's purge point.
+    /// Before starting from an older snapshot, check that no log entry after its `last_log_id` has been purged.
     pub fn all(&self) -> Vec<SnapshotInfo> {
         self.lock_complete().iter().rev().copied().collect()
     }
 
-    /// Writes a snapshot of a state of this cluster, and returns when it is durable. One at a time makes sense.
+    /// Writes a snapshot of `checkpoint` and waits until it is durable. Callers should write one snapshot at a time.
     ///
-    /// The store's writers go on meanwhile. A caller that drops the future calls the snapshot off.
+    /// Writes to the store are not blocked. Dropping the future cancels the snapshot.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::DiskFull`]: try again later. [`SnapshotError::Io`] and [`SnapshotError::ItemTooLarge`].
+    /// Returns [`SnapshotError::DiskFull`] (retry later), [`SnapshotError::Io`] or [`SnapshotError::ItemTooLarge`].
     pub async fn write(&self, checkpoint: Checkpoint, cluster_id: &str) -> Result<SnapshotInfo, SnapshotError> {
         let cancelled = CancellationToken::new();
         let _cancel_when_dropped = cancelled.clone().drop_guard();
-        // Encoding has a task of its own, so that it goes on while the disk syncs.
+        // Encode on a separate task, so that encoding overlaps with disk syncs.
         let head = checkpoint.head(cluster_id);
         let mut receiver = self.receiver()?;
         let encoding = async move {
@@ -176,42 +181,44 @@ impl Snapshots {
         self.run("snapshot-encode", encoding).await
     }
 
-    /// Loads a snapshot: checked, and ready to replace the content of a store.
+    /// Loads and verifies a snapshot. The result can replace the contents of a store.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Damaged`], [`SnapshotError::WrongState`] or [`SnapshotError::WrongName`]: this one can't be
-    /// used; see [`Snapshots::all`] for when another can. [`SnapshotError::Gone`] and [`SnapshotError::Io`].
+    /// Returns [`SnapshotError::Damaged`], [`SnapshotError::WrongState`] or [`SnapshotError::WrongName`] if the
+    /// snapshot is unusable. See [`Snapshots::all`] for falling back to an older one. Returns [`SnapshotError::Gone`]
+    /// or [`SnapshotError::Io`] if the file cannot be read.
     pub async fn load(&self, info: &SnapshotInfo) -> Result<Loaded, SnapshotError> {
         let file = self.open_file(info).await?;
         load_file(&self.inner.tasks, file).await
     }
 
-    /// Reads what a snapshot is of: its membership, among others.
+    /// Reads only the snapshot's metadata, which includes the membership.
     ///
     /// # Errors
     ///
-    /// As [`Snapshots::load`].
+    /// Returns the same errors as [`Snapshots::load`].
     pub async fn head(&self, info: &SnapshotInfo) -> Result<SnapshotHead, SnapshotError> {
         let mut file = self.open_file(info).await?;
         self.run("snapshot-head", async move { file.head().await }).await
     }
 
-    /// Opens a snapshot to send it to another node. From here on it stays readable, also when newer ones replace it.
+    /// Opens a snapshot for sending to another node. The reader stays valid even if the file is deleted later.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Gone`] and [`SnapshotError::Io`].
+    /// Returns [`SnapshotError::Gone`] or [`SnapshotError::Io`] if the file cannot be opened.
     pub async fn reader(&self, info: &SnapshotInfo) -> Result<SnapshotReader, SnapshotError> {
         let file = self.open_file(info).await?;
         SnapshotReader::start(file, &self.inner.tasks).map_err(|error| self.dir_error(error))
     }
 
-    /// Begins a snapshot that another node sends. Several may be received, and one written, at once.
+    /// Starts receiving a snapshot from another node. May run concurrently with other transfers and with writing a
+    /// local snapshot.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Io`] only.
+    /// Returns [`SnapshotError::Io`] if the writer task cannot be started.
     pub fn receiver(&self) -> Result<SnapshotReceiver, SnapshotError> {
         SnapshotReceiver::start(self.clone(), &self.inner.tasks).map_err(|error| self.dir_error(error))
     }
@@ -221,13 +228,14 @@ impl Snapshots {
         self.run("snapshot-open", CheckedFile::open(disk, path, Some(last_log_id))).await
     }
 
-    /// The disk, and a name for a new temporary file on it.
+    /// Returns the disk handle and a unique path for a temporary file.
     pub(super) fn new_temporary(&self) -> (Arc<dyn Disk>, PathBuf) {
         let number = self.inner.next_temporary.fetch_add(1, Ordering::Relaxed);
         (self.inner.disk.clone(), self.inner.dir.join(format!("{number}{TEMPORARY}")))
     }
 
-    /// Makes a synced temporary file a complete snapshot, durably, and lets an old one go. For disk tasks.
+    /// Durably renames a synced temporary file to its final snapshot name, then deletes old snapshots. Must run on a
+    /// disk task.
     pub(super) async fn publish(&self, temporary: &Path, info: SnapshotInfo) -> Result<(), SnapshotError> {
         let Inner { disk, dir, .. } = &*self.inner;
         let path = dir.join(info.name());
@@ -244,8 +252,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Removes all but the newest ones, and but the one that was `just_made` if that is older (received late): its
-    /// maker may still want to load it.
+    /// Deletes all but the newest `KEPT` snapshots. The `just_made` snapshot is kept even if it is older, because the
+    /// caller may still need to load it.
     async fn retire(&self, just_made: Option<LogId>) {
         let retired: Vec<SnapshotInfo> = {
             let mut complete = self.lock_complete();
@@ -259,13 +267,14 @@ impl Snapshots {
         for info in retired {
             let path = self.inner.dir.join(info.name());
             if let Err(error) = self.inner.disk.remove(&path).await {
-                // It takes room and does no harm; the next start tries again.
+                // A leftover snapshot only wastes disk space, so just log the error. The next startup retries the
+                // deletion.
                 tracing::warn!(path = %path.display(), %error, "an old snapshot could not be removed");
             }
         }
     }
 
-    /// Runs a job on a disk task.
+    /// Runs `job` on a task that may block on disk I/O.
     async fn run<T, F>(&self, name: &str, job: F) -> Result<T, SnapshotError>
     where
         T: Send + 'static,
@@ -283,7 +292,7 @@ impl Snapshots {
     }
 }
 
-/// The complete snapshots in a directory, by ascending position. Removes those that were not finished.
+/// Lists the complete snapshots in `dir`, oldest first, and deletes temporary files.
 async fn find_complete(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<SnapshotInfo>> {
     disk.create_dir(dir).await?;
     let mut complete = Vec::new();
@@ -301,13 +310,13 @@ async fn find_complete(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<SnapshotIn
     Ok(complete)
 }
 
-/// Where the bytes of a snapshot go while it is encoded.
+/// A destination for encoded snapshot data.
 pub(super) trait Sink: Send {
-    /// Takes the next bytes. Waits while there are too many.
+    /// Writes the next chunk, waiting if the sink's buffer is full.
     fn write(&mut self, bytes: Bytes) -> impl Future<Output = Result<(), SnapshotError>> + Send;
 }
 
-/// Encodes a state and passes it on.
+/// Encodes `checkpoint` as a snapshot and writes it to `sink`.
 pub(super) async fn encode(
     checkpoint: Checkpoint,
     head: SnapshotHead,
@@ -336,12 +345,12 @@ pub(super) async fn encode(
         }
         range = chunk.next.map(|key| rest.starting_at(key));
     }
-    // The store need not keep what is encoded until it has arrived, too.
+    // Release the checkpoint before the final write, so that the store can free old values sooner.
     drop(checkpoint);
     sink.write(encoder.finish().into()).await
 }
 
-/// Runs a job on a disk task, for what is at `path`.
+/// Runs `job` on a task that may block on disk I/O. `path` is only used in error messages.
 pub(super) async fn run<T, F>(tasks: &Tasks, name: &str, path: &Path, job: F) -> Result<T, SnapshotError>
 where
     T: Send + 'static,
@@ -351,23 +360,23 @@ where
     done.map_err(|source| SnapshotError::Io { path: path.into(), source })?
 }
 
-/// Loads the state that a file has.
+/// Loads the store contents from a snapshot file.
 pub(super) async fn load_file(tasks: &Tasks, file: CheckedFile) -> Result<Loaded, SnapshotError> {
     let path = file.path().to_owned();
     let (sender, blocks) = mpsc::channel(BLOCKS_AHEAD);
-    // Two tasks: the disk is read and checked while what was read is decoded and linked into the map.
+    // Use two tasks, so that reading and verifying the file overlaps with building the store.
     let reading = run(tasks, "snapshot-read", &path, file.send_blocks(sender));
     let loading = run(tasks, "snapshot-load", &path, load(path.clone(), blocks));
     let (read, loaded) = futures_util::future::join(reading, loading).await;
-    // A file that can't be read to its end can't be loaded either: the cause goes first.
+    // Report the read error first, because a failed read also causes loading to fail.
     read.and(loaded)
 }
 
-/// Builds the state from the blocks of a snapshot.
+/// Builds the store contents from a stream of snapshot blocks.
 async fn load(path: PathBuf, mut blocks: mpsc::Receiver<Block>) -> Result<Loaded, SnapshotError> {
     let damaged = |problem| SnapshotError::Damaged { path: path.clone(), problem };
     let wrong = |problem| SnapshotError::WrongState { path: path.clone(), problem };
-    // No head: the file can't be read, and the task that tried says why.
+    // If no head block arrives, the reader task has failed and will report the actual error.
     let Some(Block::Head(head)) = blocks.recv().await else { return Err(SnapshotError::Cancelled) };
     let mut loader = Loader::new(*head).map_err(wrong)?;
     while let Some(block) = blocks.recv().await {
@@ -379,7 +388,7 @@ async fn load(path: PathBuf, mut blocks: mpsc::Receiver<Block>) -> Result<Loaded
     loader.finish().map_err(wrong)
 }
 
-/// A block can't be added to a state.
+/// An error from loading a snapshot block.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BlockError {
     #[error(transparent)]
@@ -388,10 +397,10 @@ pub(crate) enum BlockError {
     WrongState(LoadError),
 }
 
-/// Adds the sessions or pairs of a block to a state.
+/// Decodes the sessions or key-value pairs in `block` and adds them to `loader`.
 pub(crate) fn push_block(loader: &mut Loader, block: Block) -> Result<(), BlockError> {
     match block {
-        Block::Head(_) => unreachable!("the decoder lets one head pass"),
+        Block::Head(_) => unreachable!("the decoder rejects a second head block"),
         Block::Sessions(sessions) => {
             for session in sessions {
                 loader.push_session(session.map_err(BlockError::Damaged)?).map_err(BlockError::WrongState)?;

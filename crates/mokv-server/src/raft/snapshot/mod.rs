@@ -1,9 +1,14 @@
-//! Snapshots on disk: a whole state in one file, written in the background, loaded at a start, sent to nodes that lag.
+//! Snapshot storage. A snapshot is a single file that contains the entire store. Snapshots are written in the
+//! background, loaded at startup and sent to lagging nodes.
 //!
-//! [`Snapshots`] owns a directory. It promises that a file which has a snapshot's name is complete and durable, that the
-//! last two are there, and that what is loaded or sent is what was written, checked byte by byte ([`codec`] has the
-//! format). All that writing needs is a checkpoint of the store, whose writers go on meanwhile. When to take a snapshot,
-//! which one to start from and what to purge from the log is up to the caller.
+//! [`Snapshots`] owns the snapshot directory and guarantees that:
+//!
+//! - Every file with a snapshot name is complete and durable.
+//! - The two latest snapshots are retained.
+//! - All data is verified when it is loaded or sent. See [`codec`] for the format.
+//!
+//! Taking a snapshot does not block writes to the store. The caller decides when to take one, which one to start from,
+//! and how much of the log to purge.
 
 pub mod codec;
 mod files;
@@ -26,89 +31,89 @@ pub use stream::SnapshotStream;
 
 use crate::store::LoadError;
 
-/// What an operator can do about a snapshot that can't be used.
-const REMEDY: &str = "move the file away and start again: the node then uses the snapshot before it, if its log goes on \
-                      from there; otherwise remove the data directory and let the node join again as a new one";
+/// Recovery advice appended to errors about an unusable snapshot.
+const REMEDY: &str = "move the file away and restart to fall back to the previous snapshot. If the log no longer reaches back \
+                      that far, remove the data directory and rejoin the cluster as a new node";
 
-/// Why a snapshot was not written, received, sent or loaded. The complete snapshots are as they were before.
+/// An error from writing, receiving, sending or loading a snapshot. Existing snapshots are not affected.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// No room on the disk. Nothing is left of the attempt: try again later.
-    #[error("no room on the disk for a snapshot: it is put off until there is some")]
+    /// The disk is full. The partial file was removed, and the operation can be retried later.
+    #[error("the disk is full; the snapshot is postponed until space is available")]
     DiskFull,
 
-    /// A complete snapshot is not what was written. Nothing of it was used. The snapshot before it, if there is one, is
-    /// as good if the log still has all entries that follow on it.
+    /// The snapshot file is corrupt and was not loaded. The previous snapshot can be used instead if the log still has
+    /// all entries after it.
     #[error("the snapshot {path} is damaged {problem}; {REMEDY}")]
     Damaged {
-        /// The file.
+        /// Path of the snapshot file.
         path: PathBuf,
-        /// What is wrong, and where.
+        /// The kind and offset of the corruption.
         problem: DecodeError,
     },
 
-    /// A complete snapshot decodes, but not to the state that it says it is. Nothing of it was used. As for
-    /// [`SnapshotError::Damaged`], the one before it may help.
-    #[error("the snapshot {path} is not of the state that it names: {problem}; {REMEDY}")]
+    /// The snapshot's contents do not match its metadata, so it was not loaded. As with [`SnapshotError::Damaged`], the
+    /// previous snapshot may still be usable.
+    #[error("the snapshot {path} does not match its own metadata: {problem}; {REMEDY}")]
     WrongState {
-        /// The file.
+        /// Path of the snapshot file.
         path: PathBuf,
-        /// What does not fit.
+        /// The inconsistency found while loading.
         problem: LoadError,
     },
 
-    /// The file has the name of another snapshot: somebody renamed it. Nothing of it was used.
+    /// The snapshot was not loaded because its file name does not match its contents. The file was probably renamed.
     #[error("snapshot {path} has the wrong file name: rename it to {name}")]
     WrongName {
-        /// The file.
+        /// Path of the snapshot file.
         path: PathBuf,
-        /// The name that its content asks for.
+        /// The correct file name for the snapshot.
         name: String,
     },
 
-    /// The bytes received are not a snapshot: damaged on the way, or the sender is at fault. Nothing is left of them:
-    /// have it sent again.
-    #[error("what was received is not a snapshot, {0}")]
+    /// The received data is not a valid snapshot and was discarded. The sender should retry the transfer.
+    #[error("the received snapshot is invalid {0}")]
     Invalid(#[from] DecodeError),
 
-    /// More or fewer bytes were received than announced. Nothing is left of them: have it sent again.
-    #[error("{received} bytes of a snapshot were received instead of {expected}")]
+    /// The received snapshot does not have the announced size and was discarded. The sender should retry the transfer.
+    #[error("expected a snapshot of {expected} bytes, but received {received} bytes")]
     WrongSize {
-        /// Bytes announced.
+        /// Number of bytes announced by the sender.
         expected: u64,
-        /// Bytes received.
+        /// Number of bytes actually received.
         received: u64,
     },
 
-    /// A key, value, session or membership is too large for a snapshot. Nothing is left of the attempt, and none will
-    /// succeed before the item is gone.
+    /// A key, value, session or membership is too large for a snapshot. The partial file is discarded, and snapshots
+    /// will keep failing until the item is removed.
     #[error(transparent)]
     ItemTooLarge(#[from] ItemTooLarge),
 
-    /// The snapshot has given way to newer ones, or somebody removed it: take [`Snapshots::latest`].
-    #[error("the snapshot {0} is not there any more")]
+    /// The snapshot file was deleted, usually because newer snapshots replaced it. Use [`Snapshots::latest`] instead.
+    #[error("the snapshot {0} no longer exists")]
     Gone(PathBuf),
 
-    /// The caller hung up before it was complete, or the node is stopping. Nothing is left of it.
-    #[error("given up before it was complete")]
+    /// The caller cancelled the operation, or the node is shutting down. Any partial data was discarded.
+    #[error("the snapshot operation was cancelled")]
     Cancelled,
 
-    /// Who receives it took nothing for this long. It was given up, because the store keeps for it what changes meanwhile.
-    #[error("nothing of the snapshot was taken for {0:?}: it was given up")]
+    /// The snapshot stream was aborted because the receiver stopped reading for the given duration. A stalled stream
+    /// would force the store to keep old values in memory.
+    #[error("the snapshot transfer was aborted because the receiver read no data for {0:?}")]
     TooSlow(Duration),
 
-    /// The disk failed. What is on it is unknown: stop the process.
+    /// A disk operation failed. The process should exit, because the state on disk is unknown.
     #[error("{path}: {source}")]
     Io {
-        /// The file or directory.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl SnapshotError {
-    /// What a failed call on `path` means.
+    /// Converts an I/O error on `path`, mapping out-of-space errors to `DiskFull`.
     fn from_disk(path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::DiskFull,

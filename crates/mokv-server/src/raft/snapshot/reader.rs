@@ -1,4 +1,4 @@
-//! Reading a snapshot from the disk, checked on the way: to load it, or to send it to another node.
+//! Reads and verifies snapshot files, either to load them or to send them to another node.
 
 use std::fmt;
 use std::io;
@@ -15,13 +15,13 @@ use super::{SnapshotError, SnapshotInfo};
 use crate::environment::disk::{Disk, File, OpenMode};
 use crate::environment::runtime::Tasks;
 
-/// How much is read at once.
+/// Number of bytes to read from a snapshot file at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Chunks that may wait to be sent while the next is read.
+/// Maximum number of chunks to read ahead while sending a snapshot.
 const CHUNKS_AHEAD: usize = 2;
 
-/// The bytes of a snapshot, for another node. Dropping it ends the reading.
+/// Reads a snapshot file in chunks for sending to another node. Dropping the reader stops its background task.
 pub struct SnapshotReader {
     size: u64,
     chunks: mpsc::Receiver<Result<Option<Bytes>, SnapshotError>>,
@@ -41,27 +41,28 @@ impl SnapshotReader {
         Ok(Self { size, chunks })
     }
 
-    /// Bytes in all.
+    /// Returns the total size of the snapshot in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// The next bytes, at most 1 MiB; `None` when those were all.
+    /// Returns the next chunk of at most 1 MiB, or `None` at the end of the file.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Damaged`], [`SnapshotError::WrongName`] or [`SnapshotError::Io`]: the snapshot is of no use, and
-    /// what was sent of it must be dropped. [`SnapshotError::Cancelled`]: the node is stopping. It was the last call.
+    /// Returns [`SnapshotError::Damaged`], [`SnapshotError::WrongName`] or [`SnapshotError::Io`] if the snapshot is
+    /// unusable, and [`SnapshotError::Cancelled`] during shutdown. After an error, discard the reader and any chunks
+    /// already read.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         self.chunks.recv().await.unwrap_or(Err(SnapshotError::Cancelled))
     }
 }
 
-/// A snapshot file that is read once, in order. For disk tasks.
+/// A snapshot file that is verified as it is read sequentially. Must be used on a disk task, because reads block.
 pub(super) struct CheckedFile {
     path: PathBuf,
     file: Arc<dyn File>,
-    /// What the name of the file says that it is of.
+    /// The last log ID according to the file name, or `None` if the name is not checked.
     named: Option<LogId>,
     size: u64,
     offset: u64,
@@ -69,7 +70,7 @@ pub(super) struct CheckedFile {
 }
 
 impl CheckedFile {
-    /// Opens a snapshot: the one that should be of the state after the entry `named`, or whichever it is.
+    /// Opens a snapshot file. If `named` is given, later reads verify that it matches the snapshot's last log ID.
     pub(super) async fn open(disk: Arc<dyn Disk>, path: PathBuf, named: Option<LogId>) -> Result<Self, SnapshotError> {
         let opened = async {
             let file = disk.open(&path, OpenMode::Read).await?;
@@ -87,12 +88,12 @@ impl CheckedFile {
         &self.path
     }
 
-    /// Bytes of the file.
+    /// Returns the file size in bytes.
     pub(super) fn size(&self) -> u64 {
         self.size
     }
 
-    /// The head, which comes first.
+    /// Reads the snapshot's metadata from the first block.
     pub(super) async fn head(&mut self) -> Result<SnapshotHead, SnapshotError> {
         loop {
             if let Some(Block::Head(head)) = self.next_block()? {
@@ -102,7 +103,7 @@ impl CheckedFile {
         }
     }
 
-    /// Sends the blocks to who loads them, until the end or until nobody listens.
+    /// Sends decoded blocks to `blocks` until the file ends or the receiver is dropped.
     pub(super) async fn send_blocks(mut self, blocks: mpsc::Sender<Block>) -> Result<(), SnapshotError> {
         while self.read().await?.is_some() {
             while let Some(block) = self.next_block()? {
@@ -114,7 +115,8 @@ impl CheckedFile {
         Ok(())
     }
 
-    /// Sends the bytes to who passes them on. Only what was checked: the sender's damage must not look like the network's.
+    /// Sends the file's raw bytes to `chunks`. Checksums are verified while reading, so that local corruption is not
+    /// mistaken for a network error.
     async fn send_chunks(mut self, chunks: mpsc::Sender<Result<Option<Bytes>, SnapshotError>>) {
         loop {
             let chunk = self.read_checked().await;
@@ -131,7 +133,8 @@ impl CheckedFile {
         Ok(chunk)
     }
 
-    /// Reads the next bytes into the decoder. `None` at the end, which is where a whole snapshot ends.
+    /// Reads the next chunk and feeds it to the decoder. At the end of the file, checks that the snapshot is complete
+    /// and returns `None`.
     async fn read(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         let len = CHUNK_BYTES.min(self.size - self.offset);
         if len == 0 {

@@ -1,4 +1,5 @@
-//! Writing a snapshot to the disk, checked on the way: one that another node sends, or one of our own.
+//! Verifies snapshot data and writes it to disk. Used both for local snapshots and for those received from another
+//! node.
 
 use std::fmt;
 use std::io;
@@ -16,24 +17,25 @@ use super::{SnapshotError, SnapshotInfo, Snapshots};
 use crate::environment::disk::{self, Disk, File, OpenMode};
 use crate::environment::runtime::Tasks;
 
-/// Parts that may wait to be written. Blocks of 256 KiB fill it while [`SYNC_BYTES`] are on their way to the disk, so
-/// that the encoder and the disk are both busy.
+/// Maximum number of chunks queued for writing. With 256 KiB blocks the queue holds [`SYNC_BYTES`], so the encoder can
+/// keep working during a sync.
 const PARTS_AHEAD: usize = 16;
 
-/// How much is written between two syncs. Small: the log shares the disk, and waits behind a large one.
+/// Number of snapshot bytes to write between syncs. Kept small because a large sync would delay the Raft log, which
+/// shares the disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// Takes the bytes of a snapshot, in order, and makes them a complete one. Dropping it calls the snapshot off.
+/// Writes incoming chunks to a new snapshot file. Dropping the receiver before it finishes discards the snapshot.
 pub struct SnapshotReceiver {
     parts: mpsc::Sender<Part>,
     received: u64,
-    /// What the disk task ended with; taken by who is told.
+    /// Receives the result of the writer task. `None` once the result has been consumed.
     outcome: Option<oneshot::Receiver<Result<SnapshotInfo, SnapshotError>>>,
 }
 
 enum Part {
     Data(Bytes),
-    /// That was all.
+    /// Marks the end of the snapshot data.
     End,
 }
 
@@ -51,11 +53,11 @@ impl SnapshotReceiver {
         Ok(Self { parts: sender, received: 0, outcome: Some(outcome) })
     }
 
-    /// Takes the next bytes. Waits while too many are on their way to the disk.
+    /// Queues the next chunk for writing, waiting if the queue is full.
     ///
     /// # Errors
     ///
-    /// As [`SnapshotReceiver::finish`]. The receiver is of no more use.
+    /// Returns the same errors as [`SnapshotReceiver::finish`]. The receiver cannot be used after an error.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), SnapshotError> {
         self.received += bytes.len() as u64;
         if self.parts.send(Part::Data(bytes)).await.is_ok() {
@@ -67,12 +69,14 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Completes the snapshot, which was announced to have `size` bytes, and returns when it is durable.
+    /// Completes the snapshot and waits until it is durable. `size` is the expected total size in bytes.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::DiskFull`]: try again later. [`SnapshotError::Invalid`] or [`SnapshotError::WrongSize`]: what was
-    /// received is no snapshot. [`SnapshotError::Io`] and, if the node is stopping, [`SnapshotError::Cancelled`].
+    /// - [`SnapshotError::DiskFull`] if the disk is full. Retry later.
+    /// - [`SnapshotError::Invalid`] or [`SnapshotError::WrongSize`] if the data is corrupt or incomplete.
+    /// - [`SnapshotError::Io`] if a disk operation fails.
+    /// - [`SnapshotError::Cancelled`] if the node is shutting down.
     pub async fn finish(self, size: u64) -> Result<SnapshotInfo, SnapshotError> {
         if self.received != size {
             return Err(SnapshotError::WrongSize { expected: size, received: self.received });
@@ -81,7 +85,7 @@ impl SnapshotReceiver {
     }
 
     pub(super) async fn complete(mut self) -> Result<SnapshotInfo, SnapshotError> {
-        // If the disk task has failed, its outcome says so.
+        // Ignore a send error. If the writer task has failed, `outcome` returns the cause.
         self.parts.send(Part::End).await.ok();
         self.outcome().await
     }
@@ -112,7 +116,7 @@ async fn receive(snapshots: &Snapshots, parts: mpsc::Receiver<Part>) -> Result<S
     result
 }
 
-/// A snapshot until it is complete.
+/// A temporary file that holds a snapshot while it is being written.
 struct TemporaryFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -130,7 +134,7 @@ impl TemporaryFile {
         }
     }
 
-    /// Writes, checks and syncs all parts.
+    /// Verifies and writes all chunks from `parts`, then syncs the file.
     async fn fill(&mut self, mut parts: mpsc::Receiver<Part>) -> Result<SnapshotInfo, SnapshotError> {
         let mut decoder = Decoder::new();
         let mut last_log_id = LogId::default();
@@ -165,9 +169,10 @@ impl TemporaryFile {
     }
 
     async fn remove(&self) {
-        // It may have its final name already; the next start finds it complete then.
+        // The temporary file may already have been renamed. In that case the snapshot is complete, and the next startup
+        // picks it up.
         if let Err(error) = disk::remove_if_present(&*self.disk, &self.path).await {
-            tracing::warn!(path = %self.path.display(), %error, "a left-over of a snapshot could not be removed");
+            tracing::warn!(path = %self.path.display(), %error, "could not remove a temporary snapshot file");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A snapshot that is on no disk of this node: encoded while it is taken, for whoever keeps it elsewhere.
+//! Streams a snapshot directly from the store, without writing it to the local disk.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,39 +14,41 @@ use super::files::{Sink, encode};
 use crate::environment::runtime::Tasks;
 use crate::store::Checkpoint;
 
-/// Who takes nothing for so long loses the stream: a view that is kept costs the store memory for every key that changes
-/// meanwhile.
+/// Timeout after which a stalled snapshot stream is aborted. While a stream is open, the store must keep the old value
+/// of every modified key in memory.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The largest piece. Blocks are about as large, unless a value is larger.
+/// Maximum size of a streamed chunk in bytes. Roughly matches the size of a typical snapshot block.
 const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// The bytes of a snapshot of the present state, in order. Dropping it ends the encoding and releases the state.
+/// A snapshot that is encoded on demand as a stream of chunks. Dropping the stream stops the encoder and releases the
+/// checkpoint.
 pub struct SnapshotStream {
     pieces: mpsc::Receiver<Bytes>,
-    /// `None` when its end was reported.
+    /// Handle to the encoder task. `None` once its result has been returned.
     encoder: Option<JoinHandle<Result<(), SnapshotError>>>,
 }
 
 impl SnapshotStream {
-    /// Begins to encode a state of this cluster. The store's writers go on meanwhile.
+    /// Starts encoding `checkpoint` in the background. Writes to the store are not blocked.
     pub fn start(tasks: &Tasks, checkpoint: Checkpoint, cluster_id: &str) -> Self {
-        // One piece waits while the next is made.
+        // Buffer one chunk while the next one is being encoded.
         let (sender, pieces) = mpsc::channel(1);
         let mut head = checkpoint.head(cluster_id);
-        // Whoever keeps it could make tokens.
+        // Strip the token signing key, so that the snapshot cannot be used to forge auth tokens.
         head.access.iter_mut().for_each(|access| access.token_key.clear());
-        // A receiver that is gone ends it with the next piece.
+        // The encoder needs no explicit cancellation. If the stream is dropped, its next send fails and the task exits.
         let encoder =
             tasks.spawn(async move { encode(checkpoint, head, &mut Pieces(sender), CancellationToken::new()).await });
         Self { pieces, encoder: Some(encoder) }
     }
 
-    /// The next bytes, at most 256 KiB; `None` when those were all.
+    /// Returns the next chunk of at most 256 KiB, or `None` at the end of the snapshot.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::TooSlow`], [`SnapshotError::ItemTooLarge`], and [`SnapshotError::Cancelled`] if the node is stopping.
+    /// Returns [`SnapshotError::TooSlow`] if the caller stalled, [`SnapshotError::ItemTooLarge`] if an item cannot be
+    /// encoded, or [`SnapshotError::Cancelled`] during shutdown.
     pub async fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         if let Some(piece) = self.pieces.recv().await {
             return Ok(Some(piece));
@@ -87,7 +89,7 @@ mod tests {
     use crate::store::command;
     use crate::store::{Position, Store};
 
-    /// As much as fills several pieces, and a value that is larger than one.
+    /// Returns a store whose snapshot spans several chunks and includes a value larger than one chunk.
     fn filled_store() -> Store {
         let store = Store::new();
         let mut commands: Vec<_> = (0..5000).map(|n| command::set(format!("key-{n:05}"), vec![b'v'; 200])).collect();
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_has_the_whole_state_in_small_pieces() {
+    async fn streams_whole_state_in_bounded_chunks() {
         let (tasks, store) = (Tasks::new(1, DiskTasks::Inline), filled_store());
         let mut stream = start(&tasks, &store);
         let (mut decoder, mut head, mut pairs) = (Decoder::new(), None, 0);
@@ -123,13 +125,13 @@ mod tests {
         assert_eq!((head.cluster_id.as_str(), head.keys, pairs), ("cluster", 5001, 5001));
         assert_eq!(&head.state_hash[..], store.stats().state_hash.to_bytes());
         let access = head.access.expect("rules of access");
-        assert_eq!((access.enforced, access.token_key.len()), (true, 0), "who keeps it could make tokens");
-        assert!(stream.next().await.expect("an end").is_none(), "an end stays one");
+        assert_eq!((access.enforced, access.token_key.len()), (true, 0), "the token key should be stripped");
+        assert!(stream.next().await.expect("an end").is_none(), "a finished stream should keep returning None");
         assert_eq!(store.stats().pins, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_that_takes_nothing_loses_its_state() {
+    async fn stalled_stream_times_out_and_releases_checkpoint() {
         let (tasks, store) = (Tasks::new(1, DiskTasks::Inline), filled_store());
         let mut stream = start(&tasks, &store);
         stream.next().await.expect("first").expect("piece");
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_caller_keeps_its_state_while_it_takes_something() {
+    async fn slow_reader_does_not_time_out() {
         let (tasks, store) = (Tasks::new(1, DiskTasks::Inline), filled_store());
         let mut stream = start(&tasks, &store);
         while stream.next().await.expect("not cut").is_some() {
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_nobody_wants_releases_its_state() {
+    async fn dropped_stream_releases_checkpoint() {
         let (tasks, store) = (Tasks::new(1, DiskTasks::Inline), filled_store());
         drop(start(&tasks, &store));
         while store.stats().pins > 0 {

@@ -1,4 +1,4 @@
-//! Snapshots through the store and the disk: what is written is what is loaded, and nothing half-done counts.
+//! Tests that snapshots round-trip between the store and the disk, and that incomplete snapshots are never used.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ mod crash;
 const CLUSTER: &str = "cluster";
 const TERM: u64 = 3;
 
-/// A node's directory of snapshots on a simulated disk.
+/// A node's snapshot directory on a simulated disk.
 struct Node {
     tasks: Tasks,
     disk: SimDisk,
@@ -40,9 +40,9 @@ impl Node {
         self.disk.list(&self.dir).await.expect("list")
     }
 
-    /// The names once all that was going on has ended.
+    /// Waits for background tasks to finish, then lists the snapshot directory.
     async fn names_at_rest(&self) -> Vec<String> {
-        // No task waits for more than its turn on this disk, and none needs many.
+        // The simulated disk never blocks, so a fixed number of yields is enough for all tasks to finish.
         for _ in 0..1_000 {
             tokio::task::yield_now().await;
         }
@@ -54,7 +54,7 @@ impl Node {
     }
 }
 
-/// A fresh node.
+/// Creates a node with an empty snapshot directory.
 async fn new_node() -> (Node, Snapshots) {
     let node = Node::on(SimDisk::default());
     let snapshots = node.open().await;
@@ -70,7 +70,7 @@ fn next_position(store: &Store) -> Position {
     Position { term: TERM, index: store.stats().applied.map_or(1, |applied| applied.index + 1) }
 }
 
-/// A store with so many pairs, sessions with answers, and a membership.
+/// Builds a store with `pairs` keys, a membership, and sessions with cached responses.
 fn store_of(pairs: u64) -> Store {
     let store = Store::new();
     apply(&store, vec![command::open_session(), command::open_session()]);
@@ -87,7 +87,7 @@ async fn write(snapshots: &Snapshots, store: &Store) -> Result<SnapshotInfo, Sna
     snapshots.write(store.checkpoint().expect("something was applied"), CLUSTER).await
 }
 
-/// Everything that a snapshot has to bring back.
+/// Returns the store's metadata and sessions, for comparing a restored store with the original.
 fn content(store: &Store) -> (SnapshotHead, Vec<Session>) {
     let checkpoint = store.checkpoint().expect("something was applied");
     (checkpoint.head(CLUSTER), checkpoint.sessions().collect())
@@ -99,7 +99,7 @@ async fn load(snapshots: &Snapshots, info: &SnapshotInfo) -> Result<Store, Snaps
     Ok(store)
 }
 
-/// All of a snapshot's bytes, as they are sent.
+/// Reads all chunks of a snapshot.
 async fn read_all(mut reader: SnapshotReader) -> Result<Vec<Bytes>, SnapshotError> {
     let mut chunks = Vec::new();
     while let Some(chunk) = reader.next_chunk().await? {
@@ -117,13 +117,13 @@ async fn receive(snapshots: &Snapshots, bytes: &[u8], size: u64) -> Result<Snaps
 }
 
 #[tokio::test]
-async fn a_state_comes_back_as_it_was() {
+async fn snapshot_round_trips() {
     let dir = tempfile::tempdir().expect("directory");
     let dir = dir.path().join("snapshots");
     let tasks = Tasks::new(1, DiskTasks::Threads);
     let open = || Snapshots::open(&tasks, Arc::new(OsDisk), dir.clone());
 
-    // Many blocks, several syncs, several chunks, and a value larger than a block.
+    // Use enough data to span several blocks, syncs and chunks, and include a value larger than one block.
     let store = store_of(60_000);
     apply(&store, vec![command::set("large", vec![7; 1 << 20])]);
     let info = write(&open().await.expect("open"), &store).await.expect("write");
@@ -139,7 +139,7 @@ async fn a_state_comes_back_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_of_its_checkpoint_while_writes_go_on() {
+async fn snapshot_is_isolated_from_concurrent_writes() {
     let (_node, snapshots) = new_node().await;
     let store = store_of(5_000);
     let before = content(&store);
@@ -174,7 +174,7 @@ async fn the_last_two_are_kept_and_leftovers_removed() {
     let gone = snapshots.load(&infos[1]).await.expect_err("removed");
     assert!(matches!(gone, SnapshotError::Gone(path) if path == node.path(&infos[1])));
 
-    // What a crash leaves, and what is not ours.
+    // Create crash leftovers, which must be deleted, and unrelated files, which must be kept.
     let third = node.disk.content(&node.path(&infos[3]));
     for name in ["7.tmp", "notes.txt", "1-2.snap", &infos[0].name()] {
         let file = node.disk.open(&node.dir.join(name), OpenMode::CreateNew).await.expect("create");
@@ -186,7 +186,7 @@ async fn the_last_two_are_kept_and_leftovers_removed() {
 }
 
 #[tokio::test]
-async fn a_late_snapshot_can_be_loaded_by_who_received_it() {
+async fn outdated_snapshot_is_loadable_after_receipt() {
     let (node, snapshots) = new_node().await;
     let store = store_of(10);
     let late = write(&snapshots, &store).await.expect("write");
@@ -203,14 +203,14 @@ async fn a_late_snapshot_can_be_loaded_by_who_received_it() {
 }
 
 #[tokio::test]
-async fn what_one_node_sends_another_has() {
+async fn transfers_snapshot_between_nodes() {
     let (_sender, sending) = new_node().await;
     let (receiver, receiving) = new_node().await;
     let store = store_of(20_000);
     let info = write(&sending, &store).await.expect("write");
     let mut reader = sending.reader(&info).await.expect("reader");
     assert_eq!(reader.size(), info.size);
-    // It gives way to newer ones while it is sent.
+    // Write two newer snapshots, so that the snapshot being sent is deleted mid-transfer.
     for _ in 0..2 {
         apply(&store, vec![command::set("key", "value")]);
         write(&sending, &store).await.expect("write");
@@ -255,10 +255,10 @@ async fn damaged_transfers_are_refused_and_leave_nothing() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_called_off_leaves_nothing() {
+async fn cancelled_snapshot_leaves_no_files() {
     let (node, snapshots) = new_node().await;
     let store = store_of(10);
-    // Much more than may wait to be written: it can't be complete when its file appears.
+    // Add far more data than the write queue holds, so that the snapshot is still in progress when its file appears.
     apply(&store, (0..64).map(|n| command::set(format!("large {n}"), vec![n; 512 << 10])).collect());
     let mut writing = Box::pin(write(&snapshots, &store));
     while node.names().await.is_empty() {
@@ -271,7 +271,7 @@ async fn a_snapshot_that_is_called_off_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn damage_is_named_and_the_one_before_is_whole() {
+async fn corruption_is_reported_and_previous_snapshot_loads() {
     let (node, snapshots) = new_node().await;
     let store = store_of(100);
     let older = write(&snapshots, &store).await.expect("write");
@@ -309,7 +309,7 @@ async fn a_renamed_snapshot_is_refused() {
 }
 
 #[tokio::test]
-async fn a_state_that_is_not_what_the_head_says_is_refused() {
+async fn rejects_snapshot_with_wrong_state_hash() {
     let (_node, snapshots) = new_node().await;
     let last_log_id = LogId { term: TERM, index: 5 }.encode_to_vec().into();
     let head = SnapshotHead { last_log_id, keys: 1, state_hash: vec![0; 16].into(), ..Default::default() };
@@ -322,7 +322,7 @@ async fn a_state_that_is_not_what_the_head_says_is_refused() {
 }
 
 #[tokio::test]
-async fn without_room_a_snapshot_is_put_off() {
+async fn snapshot_can_be_retried_after_full_disk() {
     let (node, snapshots) = new_node().await;
     let store = store_of(1_000);
     let first = write(&snapshots, &store).await.expect("write");
@@ -341,7 +341,7 @@ async fn without_room_a_snapshot_is_put_off() {
 }
 
 #[tokio::test]
-async fn a_failing_disk_is_reported_as_such() {
+async fn disk_failure_returns_io_error() {
     let (node, snapshots) = new_node().await;
     let store = store_of(10);
     node.disk.fail_writes(1);
@@ -351,7 +351,8 @@ async fn a_failing_disk_is_reported_as_such() {
     assert_eq!((snapshots.all(), node.names().await), (vec![], vec![]));
 }
 
-/// A disk with two snapshots, the disk before each call of writing a third and after the last, and what is in them.
+/// Writes three snapshots, recording a disk image at every operation of the third. Returns the images and each
+/// snapshot's metadata and state hash.
 async fn recorded_third_snapshot() -> (Vec<SimDisk>, Vec<(SnapshotInfo, StateHash)>) {
     let (node, snapshots) = new_node().await;
     let store = store_of(20);
@@ -366,7 +367,8 @@ async fn recorded_third_snapshot() -> (Vec<SimDisk>, Vec<(SnapshotInfo, StateHas
     (node.disk.recorded(), written)
 }
 
-/// Whether every snapshot of a disk is one of those written, and loads, and the last but one that must be there is.
+/// Asserts that `disk` holds two loadable snapshots from `written`. The newer one must be at least as recent as
+/// `written[newest_at_least]`.
 async fn check(disk: &SimDisk, written: &[(SnapshotInfo, StateHash)], newest_at_least: usize) -> Vec<SnapshotInfo> {
     let snapshots = Node::on(disk.clone()).open().await;
     let all = snapshots.all();
@@ -380,11 +382,11 @@ async fn check(disk: &SimDisk, written: &[(SnapshotInfo, StateHash)], newest_at_
 }
 
 #[tokio::test]
-async fn after_a_crash_at_any_call_two_whole_snapshots_are_there() {
+async fn two_snapshots_survive_crash_at_any_operation() {
     let (images, written) = recorded_third_snapshot().await;
     assert!(images.len() > 5);
     for (call, image) in images.iter().enumerate() {
-        // Once it was acknowledged it is there.
+        // The last image was taken after the third snapshot was acknowledged, so that snapshot must survive.
         let newest_at_least = if call + 1 == images.len() { 2 } else { 1 };
         let pending = image.pending();
         for kept in 0..=pending {
@@ -396,11 +398,11 @@ async fn after_a_crash_at_any_call_two_whole_snapshots_are_there() {
 }
 
 #[tokio::test]
-async fn what_a_start_has_found_no_later_crash_takes_away() {
+async fn snapshots_found_at_startup_survive_later_crash() {
     let (images, written) = recorded_third_snapshot().await;
     let mut found_before_acknowledged = 0;
     for image in &images[..images.len() - 1] {
-        // The process died, and the machine went on; it dies after, or in the middle of, the next start.
+        // Simulate a process kill, followed by a power loss during or after the next startup.
         let restarted = image.clone();
         restarted.record();
         let found = check(&restarted, &written, 1).await;

@@ -1,39 +1,42 @@
-//! A crash at every call to the disk, with every choice of what it leaves: what was acknowledged is there, nothing else is.
+//! Simulates a crash at every disk operation. Recovery must keep all acknowledged writes and never return data that was
+//! not written.
 
 use super::workload::{History, Steps, Workload};
 use super::*;
 use crate::environment::disk::crash_points::CrashPoints;
 
-/// So many steps make more than 300 calls.
+/// Number of workload steps, chosen to produce more than `CALLS_MIN` disk operations.
 const STEPS: usize = 200;
 const CALLS_MIN: usize = 300;
 
-/// Runs a workload on a recorded disk. The disk at index `n` is the one that `n` calls had been made on.
+/// Runs a workload and records disk images. Image `n` is the state of the disk after `n` operations.
 async fn run(seed: u64, steps: usize) -> (History, Steps, Vec<SimDisk>) {
     let disk = SimDisk::default();
     disk.record();
     let mut workload = Workload::open(&disk, seed).await.expect("open");
     for _ in 0..steps {
-        workload.step().await.expect("a disk that works");
+        workload.step().await.expect("no fault was injected");
     }
     workload.close().await.expect("close");
     (workload.history, workload.steps, disk.recorded())
 }
 
-/// What a crash may leave in one moment.
+/// Returns disk states that could result from a crash at this point.
 fn crashes(disk: &SimDisk) -> Vec<SimDisk> {
     CrashPoints::new(0).crashes(disk)
 }
 
 async fn recovered(disk: &SimDisk) -> (Log, Contents, Option<LogId>) {
-    let mut log = open(disk).await.expect("a crash leaves a log that opens");
+    let mut log = open(disk).await.expect("the log should open after a crash");
     let (found, committed) = (contents(&log).await, log.read_committed().await.expect("committed"));
     assert!(!disk.paths().iter().any(|path| path.extension().is_some_and(|end| end == "tmp")));
     (log, found, committed)
 }
 
-/// A log that was recovered goes on as any other. Its next entry is as long as one that may have been lost, so that
-/// others that were lost with it would follow directly, if anything was left of them.
+/// Checks that a recovered log accepts and persists a new entry.
+///
+/// The new entry has the same size as the first lost entry. Any stale records that recovery failed to clear would then
+/// line up after it and be detected.
 async fn goes_on(disk: &SimDisk, log: Log, mut found: Contents, history: &History) {
     let next = log.last().map_or(0, |last| last.index + 1);
     let mut requested = history.states.iter().flat_map(|state| &state.entries);
@@ -50,7 +53,7 @@ async fn goes_on(disk: &SimDisk, log: Log, mut found: Contents, history: &Histor
 }
 
 #[tokio::test]
-async fn a_crash_at_any_call_keeps_what_was_acknowledged_and_invents_nothing() {
+async fn crash_at_any_operation_recovers_a_valid_state() {
     let mut points = CrashPoints::new(1);
     for seed in 0..4 {
         let (history, steps, images) = run(seed, STEPS).await;
@@ -73,13 +76,14 @@ async fn a_crash_at_any_call_keeps_what_was_acknowledged_and_invents_nothing() {
     points.report("log", 50_000, 0);
 }
 
-/// Files that a killed process had made may have names that no crash would leave; who goes on with them makes them last.
+/// A killed process may leave unsynced directory entries. The next process must sync them before it acknowledges writes
+/// to those files.
 #[tokio::test]
-async fn a_crash_after_the_restart_of_a_killed_process_keeps_what_the_new_one_acknowledged() {
+async fn writes_after_kill_and_restart_survive_crash() {
     let (_, _, images) = run(3, STEPS).await;
     for image in images {
         let (log, mut found, _) = recovered(&image).await;
-        // No other call for a new segment comes to help.
+        // Block the creation of new segments, because their directory sync would hide a missing sync in recovery.
         image.stall_growth(true);
         let new = entry(99, log.last().map_or(0, |last| last.index + 1), 3000);
         append(&log, vec![new.clone()]).await;
@@ -89,7 +93,7 @@ async fn a_crash_after_the_restart_of_a_killed_process_keeps_what_the_new_one_ac
     }
 }
 
-/// Every 4th moment of a workload, every crash there, every call of the recovery from it.
+/// Crashes at every fourth disk operation of a workload, then crashes again at every operation during recovery.
 #[tokio::test]
 async fn a_crash_during_recovery_changes_nothing() {
     let mut points = CrashPoints::new(7);
@@ -108,9 +112,10 @@ async fn a_crash_during_recovery_changes_nothing() {
     points.report("log, recovery from a crash", 3_000, 80_000);
 }
 
-/// As above, but the first process was killed, and the machine went on until the second crash.
+/// Kills the process without losing the page cache, then simulates a power loss at every disk operation during
+/// recovery.
 #[tokio::test]
-async fn a_crash_during_recovery_from_a_kill_keeps_what_was_acknowledged() {
+async fn crash_during_recovery_from_kill_keeps_acknowledged_writes() {
     let mut points = CrashPoints::new(8);
     for seed in 8..10 {
         let (history, _, images) = run(seed, STEPS).await;
@@ -126,7 +131,7 @@ async fn a_crash_during_recovery_from_a_kill_keeps_what_was_acknowledged() {
             }
             let after = during.last().expect("images");
             for crash in crashes(after) {
-                assert_eq!(recovered(&crash).await.1, found, "what a start has found stays");
+                assert_eq!(recovered(&crash).await.1, found, "recovered data should survive a later crash");
             }
         }
     }

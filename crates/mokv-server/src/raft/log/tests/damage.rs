@@ -1,8 +1,9 @@
-//! Damage is told from an unfinished write, and refused with the file and the place.
+//! Tests that recovery distinguishes corruption from a torn write, and reports the corrupt file and offset.
 
 use super::*;
 
-/// A closed log: vote, entries 0..10 in two segments, the fourth and the last one alone in their groups.
+/// Returns a disk with a closed log that holds a vote and entries 0..10 in two segments. Entries 3 and 9 are each
+/// synced on their own.
 async fn closed() -> SimDisk {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
@@ -15,7 +16,7 @@ async fn closed() -> SimDisk {
     disk
 }
 
-/// The records of a segment: where each begins, and what it is.
+/// Decodes all records in a segment and returns them with their offsets.
 fn records(disk: &SimDisk, sequence: u64) -> Vec<(usize, record::Decoded)> {
     let bytes = disk.content(&segment_path(sequence));
     let salt = record::decode_segment_header(&bytes, sequence).expect("header");
@@ -29,7 +30,7 @@ fn records(disk: &SimDisk, sequence: u64) -> Vec<(usize, record::Decoded)> {
     records
 }
 
-/// Makes the mark what it is while the last `records` records are being written.
+/// Rewinds the mark file, as if the last `records` records had not been synced yet.
 async fn set_mark_back(disk: &SimDisk, records: u64) {
     let (mut file, mark) = mark::MarkFile::open(disk, Path::new(DIR)).await.expect("open").expect("a mark");
     let earlier = mark::Mark { last_record: mark.last_record - records, ..mark };
@@ -40,11 +41,11 @@ fn assert_names(error: &LogError, path: &Path, offset: usize) {
     let message = error.to_string();
     assert!(message.contains(&path.display().to_string()), "{message}");
     assert!(message.contains(&format!("offset {offset}")), "{message}");
-    assert!(message.contains("join as a new one"), "{message}");
+    assert!(message.contains("join as a new node"), "{message}");
 }
 
 #[tokio::test]
-async fn a_last_record_that_was_cut_while_it_was_written_is_dropped() {
+async fn torn_last_record_is_discarded() {
     let whole = closed().await;
     let (begin, last) = records(&whole, 2).pop().expect("records");
     assert!(matches!(&last.content, record::Content::Entry(last) if last.log_id.index == 9));
@@ -53,7 +54,7 @@ async fn a_last_record_that_was_cut_while_it_was_written_is_dropped() {
         set_mark_back(&disk, 1).await;
         disk.edit(&segment_path(2), |bytes| bytes[begin + kept..].fill(0));
         let is_whole = disk.content(&segment_path(2)) == whole.content(&segment_path(2));
-        let log = open(&disk).await.expect("an unfinished write is no damage");
+        let log = open(&disk).await.expect("a torn write should not count as corruption");
         assert_eq!(contents(&log).await.entries.len(), if is_whole { 10 } else { 9 }, "{kept} bytes kept");
         append(&log, vec![entry(2, log.last().expect("entries").index + 1, 10)]).await;
         log.close().await.expect("close");
@@ -63,7 +64,7 @@ async fn a_last_record_that_was_cut_while_it_was_written_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_changed_byte_in_any_durable_record_is_refused() {
+async fn detects_corruption_in_any_durable_record() {
     let whole = closed().await;
     for sequence in [1, 2] {
         for (begin, decoded) in records(&whole, sequence) {
@@ -78,9 +79,9 @@ async fn a_changed_byte_in_any_durable_record_is_refused() {
     }
 }
 
-/// Without the mark's help, what follows proves that a record was durable.
+/// Even if the mark file is stale, later records prove that a corrupt record had been synced.
 #[tokio::test]
-async fn a_changed_byte_before_the_last_group_is_refused_even_if_the_mark_is_old() {
+async fn detects_corruption_despite_stale_mark() {
     let whole = closed().await;
     let last = records(&whole, 2).len() - 1;
     for sequence in [1, 2] {
@@ -100,9 +101,9 @@ async fn a_changed_byte_before_the_last_group_is_refused_even_if_the_mark_is_old
     }
 }
 
-/// A vote that is taken for an unfinished write could be cast again.
+/// A corrupt vote must not be discarded as a torn write, or the node could vote twice in one term.
 #[tokio::test]
-async fn a_changed_byte_in_a_vote_is_refused_even_right_after_it_was_saved() {
+async fn detects_corruption_in_latest_vote() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     log.save_vote(&Vote::new(5, 1)).await.expect("vote");
@@ -115,7 +116,7 @@ async fn a_changed_byte_in_a_vote_is_refused_even_right_after_it_was_saved() {
 }
 
 #[tokio::test]
-async fn a_log_that_was_cut_between_records_is_refused() {
+async fn detects_truncation_at_record_boundary() {
     let whole = closed().await;
     for sequence in [1, 2] {
         for (begin, _) in records(&whole, sequence) {
@@ -130,9 +131,10 @@ async fn a_log_that_was_cut_between_records_is_refused() {
     }
 }
 
-/// The mark is durable before a segment is left, whatever the crash keeps.
+/// The mark file is synced before each segment rotation, so truncation of an earlier segment is detected even after a
+/// crash.
 #[tokio::test]
-async fn a_log_that_was_cut_before_its_last_segment_is_refused_after_a_crash_too() {
+async fn detects_truncation_of_earlier_segment_after_crash() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
     append(&log, (0..9).map(|index| entry(1, index, 600)).collect()).await;
@@ -143,9 +145,9 @@ async fn a_log_that_was_cut_before_its_last_segment_is_refused_after_a_crash_too
     assert!(matches!(open(&disk).await, Err(LogError::WentBack { .. })));
 }
 
-/// Either slot of the mark may be damaged, also when the one that is left is the older one.
+/// The log must open when either slot of the mark file is corrupt, even if only the older slot is intact.
 #[tokio::test]
-async fn a_damaged_slot_of_the_mark_is_no_reason_to_refuse_the_log() {
+async fn opens_with_one_corrupt_mark_slot() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     append(&log, (0..20).map(|index| entry(1, index, 600)).collect()).await;
@@ -161,10 +163,10 @@ async fn a_damaged_slot_of_the_mark_is_no_reason_to_refuse_the_log() {
 }
 
 #[tokio::test]
-async fn values_that_look_like_records_prove_nothing() {
+async fn recovery_ignores_records_forged_in_values() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
-    // A record that claims that thousands were durable, but with another salt than its segment's.
+    // Forge a record that claims 4999 records were synced. Recovery must ignore it because it has the wrong salt.
     let mut forged = Vec::new();
     let state = record::Record::State(record::State::default());
     record::encode(&mut forged, &record::Salt::new(0), 5000, 4999, &state);
@@ -180,7 +182,7 @@ async fn values_that_look_like_records_prove_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_no_segment_of_this_log_is_refused() {
+async fn rejects_invalid_segment_header() {
     let whole = closed().await;
     let edited = async |edit: &dyn Fn(&mut Vec<u8>)| {
         let disk = whole.crash(|_| true);
@@ -192,16 +194,16 @@ async fn what_is_no_segment_of_this_log_is_refused() {
         let crc = crc32fast::hash(&[&bytes[..12], &bytes[16..32]].concat());
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
     };
-    assert!(edited(&|bytes| bytes[0] = b'x').await.contains("does not begin as a log segment"));
+    assert!(edited(&|bytes| bytes[0] = b'x').await.contains("has no valid segment header"));
     assert!(edited(&|bytes| bytes[20] = 9).await.contains("header does not match"));
-    assert!(edited(&|bytes| bytes.truncate(100)).await.contains("does not begin as a log segment"));
+    assert!(edited(&|bytes| bytes.truncate(100)).await.contains("has no valid segment header"));
     assert!(edited(&newer).await.contains("written by a newer mökv, in format version 2"));
     let second = whole.content(&segment_path(2));
-    assert!(edited(&|bytes| *bytes = second.clone()).await.contains("it is segment 2 by its header, not 1"));
+    assert!(edited(&|bytes| *bytes = second.clone()).await.contains("segment number 2, but the file name has 1"));
 }
 
 #[tokio::test]
-async fn a_missing_file_is_named() {
+async fn reports_path_of_missing_file() {
     let whole = closed().await;
     for path in [segment_path(1), segment_path(2), Path::new(DIR).join("mark")] {
         let disk = whole.crash(|_| true);
@@ -217,7 +219,7 @@ async fn a_missing_file_is_named() {
 }
 
 #[tokio::test]
-async fn damage_that_is_met_while_reading_is_an_error() {
+async fn reading_corrupt_entry_fails() {
     let disk = closed().await;
     let log = open_with(&disk, LogOptions { cache_bytes_max: 0, ..options() }).await.expect("open");
     let (begin, _) = records(&disk, 1)[2];

@@ -1,4 +1,4 @@
-//! A disk that fails, or is full, at every call: nothing is acknowledged that is not there, and nothing that was is lost.
+//! Injects I/O errors and full-disk conditions at every disk operation, and checks that no acknowledged write is lost.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,13 @@ use crate::environment::disk::crash_points::CrashPoints;
 
 const STEPS: usize = 80;
 
-/// Opens what a crash, or a killed process, left.
+/// Recovers the log from `disk` and returns its contents and commit position.
 async fn recovered(disk: &SimDisk) -> (Contents, Option<LogId>) {
-    let mut log = open(disk).await.expect("a disk that failed leaves a log that opens");
+    let mut log = open(disk).await.expect("the log should open after an I/O error");
     (contents(&log).await, log.read_committed().await.expect("committed"))
 }
 
-/// Runs the workload until something fails. `None` if nothing did.
+/// Runs the workload until a step fails. Returns `None` if the log could not be opened or no step failed.
 async fn run_until_failure(disk: &SimDisk, seed: u64) -> Option<Workload> {
     let Ok(mut workload) = Workload::open(disk, seed).await else { return None };
     for _ in 0..STEPS {
@@ -27,13 +27,13 @@ async fn run_until_failure(disk: &SimDisk, seed: u64) -> Option<Workload> {
 }
 
 #[tokio::test]
-async fn any_call_may_fail() {
+async fn io_error_at_any_operation_keeps_acknowledged_writes() {
     let mut points = CrashPoints::new(1);
     let calls = {
         let disk = SimDisk::default();
         let mut workload = Workload::open(&disk, 5).await.expect("open");
         for _ in 0..STEPS {
-            workload.step().await.expect("a disk that works");
+            workload.step().await.expect("no fault was injected");
         }
         disk.calls()
     };
@@ -42,7 +42,7 @@ async fn any_call_may_fail() {
         let disk = SimDisk::default();
         disk.fail_call(call, io::ErrorKind::Other);
         let Some(workload) = run_until_failure(&disk, 5).await else {
-            // The first opening failed; nobody was promised anything. Or the last of the calls were others this time.
+            // The injected fault either prevented the log from opening or was never hit by this run.
             not_opened += 1;
             assert_eq!(recovered(&disk.copy()).await.0, recovered(&disk.crash(|_| false)).await.0);
             continue;
@@ -53,7 +53,8 @@ async fn any_call_may_fail() {
             let (found, committed) = recovered(&crash).await;
             workload.history.check(calls, &found, committed);
         }
-        // The system may still show what the failed sync has lost. Who found it there has it for good.
+        // After a failed sync, the page cache may hold data that is not on disk. Anything that recovery reads must
+        // survive a later crash.
         let restarted = disk.copy();
         let (found, committed) = recovered(&restarted).await;
         workload.history.check(calls, &found, committed);
@@ -63,8 +64,7 @@ async fn any_call_may_fail() {
     points.report("log, any call fails", 2_000, 0);
 }
 
-/// Appends as one does who looks at [`Log::has_room`] first, with votes, truncations and purges in between, until there is
-/// no room, or for a while.
+/// Runs appends, votes, truncations and purges for 60 rounds, or until [`Log::has_room`] returns `false`.
 async fn fill(log: &mut Log) -> io::Result<Vec<Entry>> {
     let mut purged = 0;
     for round in 0..60_u64 {
@@ -90,9 +90,10 @@ async fn append_all(log: &Log, entries: Vec<Entry>) -> io::Result<()> {
     submit(log, entries).await.await.map_err(io::Error::other)?
 }
 
-/// The disk is full just before it would grow to any of the sizes that it has without a limit.
+/// Records each size that the log reaches on an unlimited disk, then reruns with the capacity set at or just below each
+/// size.
 #[tokio::test]
-async fn the_disk_may_be_full_at_every_point_of_growth() {
+async fn survives_full_disk_at_every_size() {
     let disk = SimDisk::default();
     disk.record();
     fill(&mut open(&disk).await.expect("open")).await.expect("fill");
@@ -103,28 +104,28 @@ async fn the_disk_may_be_full_at_every_point_of_growth() {
         let disk = SimDisk::default();
         disk.set_capacity(Some(capacity));
         let Ok(mut log) = open(&disk).await else {
-            // Not even an empty log has room. It is created as soon as there is some.
+            // The disk is too small even for an empty log. Creating the log must succeed once space is available.
             not_created += 1;
             disk.set_capacity(None);
             append(&open(&disk).await.expect("open"), vec![entry(1, 0, 10)]).await;
             continue;
         };
-        let written = fill(&mut log).await.expect("a full disk is no failure for who asks before");
+        let written = fill(&mut log).await.expect("writes should succeed while has_room is true");
         if log.has_room() {
             continue;
         }
         met += 1;
-        // Votes have to be possible, and nothing that was acknowledged is lost.
+        // On a full disk, the log must still save votes and keep all acknowledged writes.
         log.save_vote(&Vote::new(100, 1)).await.expect("vote");
         log.try_reserve();
         let settled = disk.crash(|_| false);
-        let reopened = open(&settled).await.expect("a full disk is no reason not to start");
+        let reopened = open(&settled).await.expect("the log should open on a full disk");
         assert_eq!(contents(&reopened).await.entries, written);
         assert_eq!(contents(&reopened).await.vote, Some(Vote::new(100, 1)));
-        // Segments may have been purged meanwhile.
+        // A purge may have freed space. The reopened log may only report a full disk if another segment does not fit.
         let left = capacity - settled.used();
         assert!(reopened.has_room() || left < options().segment_bytes as usize, "{left} bytes are enough");
-        // It heals: the log that was open all the time, and the one that was opened meanwhile.
+        // Both the original log and the reopened log must accept writes again once space is available.
         for (disk, mut log) in [(disk, log), (settled, reopened)] {
             disk.set_capacity(None);
             log.try_reserve();

@@ -1,4 +1,4 @@
-//! Tests of the log as a whole, on the simulated disk unless they say otherwise.
+//! Tests for the log's public API. Most of them use the simulated disk.
 
 #![allow(clippy::disallowed_methods)]
 
@@ -24,7 +24,7 @@ mod workload;
 
 const DIR: &str = "/data/log";
 
-/// Small, so that a few entries make segments follow each other.
+/// Returns options with tiny segments, so that a few entries trigger a segment rotation.
 fn options() -> LogOptions {
     LogOptions { segment_bytes: 4096, cache_bytes_max: 1500 }
 }
@@ -42,14 +42,14 @@ fn segment_path(sequence: u64) -> PathBuf {
     segment::Segment::path_in(Path::new(DIR), sequence)
 }
 
-/// An entry whose content follows from its position.
+/// Builds an entry with a `len`-byte payload derived from its term and index.
 fn entry(term: u64, index: u64, len: usize) -> Entry {
     let byte = (term * 31 + index) as u8;
     let payload = openraft::EntryPayload::Normal(Batch::from_encoded(vec![byte; len].into()));
     Entry { log_id: types::log_id(term, index), payload }
 }
 
-/// Tells when entries are durable.
+/// A future that completes when appended entries are durable.
 type Durable = OneshotReceiverOf<TypeConfig, io::Result<()>>;
 
 async fn submit(log: &Log, entries: Vec<Entry>) -> Durable {
@@ -63,7 +63,7 @@ async fn append(log: &Log, entries: Vec<Entry>) {
     submit(log, entries).await.await.expect("an answer").expect("durable");
 }
 
-/// What a log has.
+/// The observable contents of a log, for comparison in tests.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Contents {
     vote: Option<Vote>,

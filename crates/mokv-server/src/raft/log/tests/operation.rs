@@ -1,4 +1,4 @@
-//! An open log: what it does in order, with a full disk, a failing one, and at its end.
+//! Tests for a running log: write ordering, full disks, I/O errors and shutdown.
 
 use futures_util::TryStreamExt;
 use openraft::storage::RaftLogReader;
@@ -9,14 +9,14 @@ async fn read(log: &Log, range: impl RangeBounds<u64> + Clone + fmt::Debug + Sen
     log.clone().get_log_reader().await.try_get_log_entries(range).await.expect("entries")
 }
 
-/// Lets other tasks do what they can do now.
+/// Yields repeatedly to let background tasks make progress.
 async fn settle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
 }
 
-/// Lets other tasks go on until something holds.
+/// Yields until `holds` returns `true`. Panics if that takes too long.
 async fn until(what: &str, holds: impl Fn() -> bool) {
     for _ in 0..10_000 {
         if holds() {
@@ -24,7 +24,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
         }
         tokio::task::yield_now().await;
     }
-    panic!("never: {what}");
+    panic!("timed out waiting until {what}");
 }
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn entries_are_readable_at_once_and_from_the_disk_later() {
     assert_eq!(read(&log, ..).await, entries);
     durable.await.expect("an answer").expect("durable");
     assert_eq!(log.durable_index(), Some(39));
-    // The cache has the last few, so this crosses from the disk to it, over several segments.
+    // Only the last few entries are cached, so this read covers several segments on disk as well as the cache.
     assert_eq!(read(&log, ..).await, entries);
     assert_eq!(read(&log, 3..=5).await, entries[3..=5]);
     let reopened = open(&disk.crash(|_| false)).await.expect("open");
@@ -45,9 +45,9 @@ async fn entries_are_readable_at_once_and_from_the_disk_later() {
     assert_eq!(reopened.bytes_since(29), log.bytes_since(29));
 }
 
-/// Entries with a gap before them would be sent as they are.
+/// A read whose start was purged must return nothing, or openraft would replicate entries with a gap.
 #[tokio::test]
-async fn a_batch_that_has_lost_its_beginning_is_empty() {
+async fn batch_is_empty_if_its_start_was_purged() {
     let mut log = open(&SimDisk::default()).await.expect("open");
     append(&log, (0..20).map(|index| entry(1, index, 10)).collect()).await;
     log.purge(types::log_id(1, 9)).await.expect("purge");
@@ -57,7 +57,7 @@ async fn a_batch_that_has_lost_its_beginning_is_empty() {
 }
 
 #[tokio::test]
-async fn a_batch_is_limited_in_bytes_and_a_stream_has_all() {
+async fn byte_limit_applies_to_batches_but_not_streams() {
     let large = LogOptions { segment_bytes: 16 << 20, cache_bytes_max: 0 };
     let log = open_with(&SimDisk::default(), large).await.expect("open");
     let entries: Vec<Entry> = (0..30).map(|index| entry(1, index, 100_000)).collect();
@@ -70,7 +70,7 @@ async fn a_batch_is_limited_in_bytes_and_a_stream_has_all() {
     assert_eq!(reader.limited_get_log_entries(30, 31).await.expect("at least one").len(), 1);
 }
 
-/// What a follower has let in fits into its reserve, so one message has to.
+/// A single replication batch must fit in the disk space that a follower reserves for in-flight entries.
 #[tokio::test]
 async fn a_batch_fits_into_the_reserve() {
     let small = LogOptions { segment_bytes: 64 << 10, cache_bytes_max: 0 };
@@ -81,7 +81,8 @@ async fn a_batch_fits_into_the_reserve() {
     assert!((log.reserve_bytes() / 4..=log.reserve_bytes() / 2).contains(&bytes), "{bytes}");
 }
 
-/// An allowance that was used up stays so, also over a restart, until there is room again. All of it fits, and votes too.
+/// On a full disk, the log must have space for the whole emergency allowance plus votes. A restart must not grant more
+/// space than is actually left.
 #[tokio::test]
 async fn the_allowance_of_a_full_disk_is_bounded() {
     let disk = SimDisk::default();
@@ -119,7 +120,7 @@ async fn the_allowance_of_a_full_disk_is_bounded() {
 }
 
 #[tokio::test]
-async fn an_entry_larger_than_a_segment_gets_one_of_its_size() {
+async fn segment_grows_to_fit_oversized_entry() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
     let entries = vec![entry(1, 0, 10), entry(1, 1, 50_000), entry(1, 2, 10)];
@@ -129,7 +130,7 @@ async fn an_entry_larger_than_a_segment_gets_one_of_its_size() {
 }
 
 #[tokio::test]
-async fn what_waits_together_is_synced_together() {
+async fn queued_appends_share_one_sync() {
     let log = open(&SimDisk::default()).await.expect("open");
     let before = log.metrics().syncs().count();
     let mut waiting = Vec::new();
@@ -145,7 +146,7 @@ async fn what_waits_together_is_synced_together() {
 }
 
 #[tokio::test]
-async fn a_truncation_after_waiting_entries_acknowledges_only_what_was_durable() {
+async fn truncation_syncs_pending_entries_first() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     let first = submit(&log, vec![entry(1, 0, 10), entry(1, 1, 10)]).await;
@@ -158,7 +159,7 @@ async fn a_truncation_after_waiting_entries_acknowledges_only_what_was_durable()
 }
 
 #[tokio::test]
-async fn purging_removes_whole_segments_and_reopening_forgets_nothing() {
+async fn purge_deletes_segments_and_preserves_state() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     log.save_vote(&Vote::new_committed(3, 2)).await.expect("vote");
@@ -178,21 +179,21 @@ async fn purging_removes_whole_segments_and_reopening_forgets_nothing() {
 }
 
 #[tokio::test]
-async fn whatever_is_purged_the_rest_is_there() {
+async fn purge_keeps_all_later_entries() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     let entries: Vec<Entry> = (0..40).map(|index| entry(1, index, 300)).collect();
     append(&log, entries.clone()).await;
     for upto in 0..40 {
         log.purge(types::log_id(1, upto)).await.expect("purge");
-        log.save_vote(&Vote::new(2, upto)).await.expect("what comes later is durable later");
+        log.save_vote(&Vote::new(2, upto)).await.expect("saving a vote should flush the purge");
         let found = contents(&open(&disk.crash(|_| true)).await.expect("open")).await;
         assert_eq!(found.entries, entries[upto as usize + 1..]);
     }
 }
 
 #[tokio::test]
-async fn a_committed_position_never_comes_back_before_its_entry() {
+async fn commit_position_is_persisted_only_after_its_entry() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     append(&log, vec![entry(1, 0, 10)]).await;
@@ -207,7 +208,7 @@ async fn a_committed_position_never_comes_back_before_its_entry() {
 }
 
 #[tokio::test]
-async fn a_full_disk_leaves_room_for_the_reserve_and_heals() {
+async fn log_uses_reserve_on_full_disk_and_recovers() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     disk.set_capacity(Some(disk.used()));
@@ -216,7 +217,7 @@ async fn a_full_disk_leaves_room_for_the_reserve_and_heals() {
         append(&log, vec![entry(1, index, 100)]).await;
         index += 1;
     }
-    // As much as may be under way at the moment when it turns out that there is no room.
+    // Append the maximum amount of data that may be in flight when the disk fills up.
     let bytes = log.reserve_bytes() / (100 + ENTRY_OVERHEAD_BYTES);
     append(&log, (index..index + bytes).map(|index| entry(1, index, 100)).collect()).await;
     log.save_vote(&Vote::new(2, 1)).await.expect("vote");
@@ -225,7 +226,7 @@ async fn a_full_disk_leaves_room_for_the_reserve_and_heals() {
     assert!(!log.has_room());
 
     let reopened = disk.crash(|_| false);
-    let reopened = open(&reopened).await.expect("a full disk is no reason not to start");
+    let reopened = open(&reopened).await.expect("the log should open on a full disk");
     assert!(!reopened.has_room());
     assert_eq!(contents(&reopened).await.entries.len() as u64, index + bytes);
 
@@ -236,10 +237,10 @@ async fn a_full_disk_leaves_room_for_the_reserve_and_heals() {
     assert_eq!(read(&log, ..).await.len(), 200);
 }
 
-/// While it is not known whether there is room for the next segment, at most half of this one is used: then what is under
-/// way fits when it turns out that there is none.
+/// The writer must keep half of the segment free while the next segment is being allocated. In-flight entries then
+/// still fit if the allocation fails.
 #[tokio::test]
-async fn the_reserve_is_kept_until_it_is_known_whether_there_is_room() {
+async fn reserve_stays_free_while_allocation_is_pending() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
     disk.stall_growth(true);
@@ -252,13 +253,13 @@ async fn the_reserve_is_kept_until_it_is_known_whether_there_is_room() {
     }
     disk.set_capacity(Some(disk.used()));
     disk.stall_growth(false);
-    until("what was under way is durable", || log.durable_index() == log.last().map(|last| last.index)).await;
+    until("in-flight entries are durable", || log.durable_index() == log.last().map(|last| last.index)).await;
     assert!(!log.has_room());
     assert!(log.status().borrow().failure.is_none());
 }
 
 #[tokio::test]
-async fn more_than_the_reserve_on_a_full_disk_is_final() {
+async fn exceeding_reserve_on_full_disk_is_fatal() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
     disk.set_capacity(Some(disk.used()));
@@ -268,7 +269,7 @@ async fn more_than_the_reserve_on_a_full_disk_is_final() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_or_write_is_final() {
+async fn failed_sync_or_write_is_fatal() {
     let fail: [fn(&SimDisk); 2] = [|disk| disk.fail_syncs(1), |disk| disk.fail_writes(1)];
     for fail in fail {
         let disk = SimDisk::default();
@@ -286,15 +287,16 @@ async fn a_failed_sync_or_write_is_final() {
         assert_eq!(failure.path, segment_path(1));
         submit(&log, vec![entry(1, 4, 10)]).await.await.expect("an answer").expect_err("still not durable");
         log.save_vote(&Vote::new(1, 1)).await.expect_err("no vote either");
-        log.close().await.expect_err("nor an orderly end");
+        log.close().await.expect_err("closing a failed log should fail");
         let found = contents(&open(&disk.crash(|_| true)).await.expect("open")).await;
         assert_eq!(found.entries, [entry(1, 0, 10)]);
     }
 }
 
-/// After a failed sync the system may show what never reached the disk, as clean as if it had.
+/// After a failed sync, the OS may mark pages as clean even though they never reached the disk. Recovery must rewrite
+/// them.
 #[tokio::test]
-async fn what_a_failed_sync_left_in_memory_is_written_again() {
+async fn recovery_rewrites_data_after_failed_sync() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
     disk.fail_syncs(1);
@@ -304,7 +306,7 @@ async fn what_a_failed_sync_left_in_memory_is_written_again() {
 }
 
 #[tokio::test]
-async fn a_closed_log_has_everything_and_takes_nothing() {
+async fn close_persists_state_and_rejects_later_requests() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     append(&log, vec![entry(1, 0, 10)]).await;
@@ -317,7 +319,7 @@ async fn a_closed_log_has_everything_and_takes_nothing() {
 }
 
 #[tokio::test]
-async fn a_closed_log_has_a_committed_position_whose_entry_was_waiting_too() {
+async fn close_persists_commit_position_of_pending_entry() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
     let waiting = submit(&log, vec![entry(1, 0, 10)]).await;
@@ -328,25 +330,28 @@ async fn a_closed_log_has_a_committed_position_whose_entry_was_waiting_too() {
     assert_eq!(log.read_committed().await.expect("committed"), Some(types::log_id(1, 0)));
 }
 
-/// A killed process may leave names that only its system knows. What the next one builds on them must not outlive them.
+/// A process killed while creating the log may leave unsynced directory entries. The log must still open if the machine
+/// crashes during the next attempt.
 #[tokio::test]
-async fn a_log_whose_creation_was_killed_and_then_crashed_opens() {
+async fn opens_after_kill_and_crash_during_creation() {
     let disk = SimDisk::default();
     disk.record();
     open(&disk).await.expect("open");
     for killed in disk.recorded() {
         killed.record();
-        open(&killed).await.expect("what was begun is finished");
+        open(&killed).await.expect("an interrupted log creation should be completed");
         for during in killed.recorded() {
             for kept in 0..during.pending() {
-                open(&during.crash(|atom| atom == kept)).await.expect("what was begun is finished");
+                open(&during.crash(|atom| atom == kept))
+                    .await
+                    .expect("an interrupted log creation should be completed");
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_closed_log_has_no_task_at_work() {
+async fn close_waits_for_background_tasks() {
     let disk = SimDisk::default();
     let log = open(&disk).await.expect("open");
     disk.stall_growth(true);
@@ -359,9 +364,9 @@ async fn a_closed_log_has_no_task_at_work() {
     open(&disk).await.expect("open");
 }
 
-/// The writer's task ends with the log, also without a farewell.
+/// Dropping the log must stop its background tasks, even if `close` was never called.
 #[tokio::test]
-async fn a_log_that_is_dropped_ends_its_tasks() {
+async fn dropping_log_stops_its_tasks() {
     let log = open(&SimDisk::default()).await.expect("open");
     let shared = Arc::downgrade(&log.reader.shared);
     append(&log, vec![entry(1, 0, 10)]).await;
@@ -370,7 +375,7 @@ async fn a_log_that_is_dropped_ends_its_tasks() {
 }
 
 #[tokio::test]
-async fn it_works_on_the_operating_systems_disk() {
+async fn works_on_real_file_system() {
     let dir = tempfile::tempdir().expect("directory");
     let open = async || {
         let tasks = Tasks::from_os().expect("seed");

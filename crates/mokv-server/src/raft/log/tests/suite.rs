@@ -1,4 +1,4 @@
-//! openraft's own tests of a log storage, beside a state machine that is just enough for them.
+//! Runs openraft's storage test suite against the log, using a minimal state machine.
 
 use std::sync::Mutex;
 
@@ -14,7 +14,7 @@ use crate::store::command::Outcomes;
 type AppliedState = (Option<LogId>, StoredMembership);
 type StoredSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, ()>;
 
-/// A state machine whose state is how far it has come.
+/// A minimal state machine that only tracks the last applied log ID and membership.
 #[derive(Debug, Clone, Default)]
 struct Applied {
     applied: AppliedState,
@@ -76,7 +76,7 @@ struct Builder;
 
 impl StoreBuilder<TypeConfig, Log, Applied> for Builder {
     async fn build(&self) -> Result<((), Log, Applied), StorageError<TypeConfig>> {
-        // No cache: what is durable is read from the disk.
+        // Disable the cache, so that synced entries are read back from disk.
         let options = LogOptions { cache_bytes_max: 0, ..options() };
         let log = open_with(&SimDisk::default(), options).await.expect("open");
         Ok(((), log, Applied::default()))

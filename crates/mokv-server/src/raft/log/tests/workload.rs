@@ -1,4 +1,4 @@
-//! What openraft could ask of a log, in an order that follows from a seed, and what a crash may leave of it.
+//! A seeded random workload of log operations, with a model of the states that are valid after a crash.
 
 use std::sync::Mutex;
 
@@ -7,16 +7,16 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-/// What a workload did, in terms of the disk's calls.
+/// The history of a workload. Events are timestamped with the number of disk operations performed so far.
 pub(super) struct History {
-    /// What the log has after each step; an entry is a step.
+    /// Expected log contents after each step. Each appended entry counts as a separate step.
     pub(super) states: Vec<Contents>,
-    /// (calls, state): from so many calls on, the state was requested.
+    /// When each state was requested, as `(disk operation count, state index)` pairs.
     requested: Vec<(usize, usize)>,
-    /// (calls, state): from so many calls on, the state was acknowledged.
+    /// When each state was acknowledged, as `(disk operation count, state index)` pairs.
     acknowledged: Arc<Mutex<Vec<(usize, usize)>>>,
     committed: Vec<Option<LogId>>,
-    /// (calls, position): from so many calls on, this committed position was durable.
+    /// When each commit position became durable, as `(disk operation count, position)` pairs.
     committed_durable: Vec<(usize, Option<LogId>)>,
 }
 
@@ -46,7 +46,7 @@ impl History {
         self.requested.push((calls, self.states.len() - 1));
     }
 
-    /// The first state that a crash after so many calls may leave, and the last one.
+    /// Returns the indexes of the oldest and newest valid states for a crash after `calls` disk operations.
     fn bounds(&self, calls: usize) -> (usize, usize) {
         let highest = |events: &[(usize, usize)]| {
             events.iter().filter(|(at, _)| *at <= calls).map(|(_, state)| *state).max().unwrap_or(0)
@@ -54,7 +54,7 @@ impl History {
         (highest(&self.acknowledged.lock().expect("lock")), highest(&self.requested))
     }
 
-    /// All that was acknowledged is there, and nothing that was not asked for.
+    /// Asserts that `found` contains every acknowledged write and only writes that were requested.
     pub(super) fn check(&self, calls: usize, found: &Contents, committed: Option<LogId>) {
         let (first, last) = self.bounds(calls);
         let is_possible = self.states[first..=last].contains(found);
@@ -67,24 +67,24 @@ impl History {
     }
 }
 
-/// How often each kind of step was taken.
+/// Counts of each kind of operation performed by a workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Steps {
     pub(super) appends: usize,
     pub(super) votes: usize,
     pub(super) commits: usize,
-    /// Those that dropped entries.
+    /// Number of truncations that removed at least one entry.
     pub(super) truncations: usize,
     pub(super) purges: usize,
-    /// The log was closed and opened again.
+    /// Number of times the log was cleanly closed and reopened.
     pub(super) reopenings: usize,
-    /// The process was killed, with requests waiting, and the log opened again.
+    /// Number of times the log was reopened after a simulated process kill.
     pub(super) kills: usize,
-    /// Segments that followed another one.
+    /// Number of times the log switched to a new segment.
     pub(super) rotations: usize,
 }
 
-/// Does what openraft would do. Ends with the first step that fails.
+/// Drives a log with random operations that mimic openraft.
 pub(super) struct Workload {
     tasks: Tasks,
     log: Log,
@@ -96,9 +96,11 @@ pub(super) struct Workload {
 }
 
 impl Workload {
+    /// Opens the log on `disk` and creates a workload from `seed`.
+    ///
     /// # Errors
     ///
-    /// Those of opening the log.
+    /// Fails if the log cannot be opened.
     pub(super) async fn open(disk: &SimDisk, seed: u64) -> Result<Self, LogError> {
         let tasks = Tasks::new(seed, DiskTasks::Inline);
         let log = Log::open(&tasks, Arc::new(disk.clone()), DIR.into(), options()).await?;
@@ -112,11 +114,11 @@ impl Workload {
         now.entries.last().map(|entry| entry.log_id).max(now.purged).map_or(0, |last| last.index + 1)
     }
 
-    /// Notes that a state was acknowledged as soon as it is.
+    /// Spawns a task that records `state` as acknowledged once `durable` succeeds.
     fn watch(&self, state: usize, durable: Durable) {
         let (disk, acknowledged) = (self.disk.clone(), self.history.acknowledged.clone());
         tokio::spawn(async move {
-            // No answer: the process was killed before.
+            // If the process is killed first, the channel closes and the write stays unacknowledged.
             if let Ok(Ok(())) = durable.await {
                 acknowledged.lock().expect("lock").push((disk.calls(), state));
             }
@@ -176,7 +178,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Purges some of what was committed; or, as after a snapshot from the leader, more than there is.
+    /// Purges the committed entries. Occasionally purges past the end of the log, as happens after installing a
+    /// snapshot.
     async fn purge(&mut self) -> io::Result<()> {
         let upto = match self.history.committed() {
             _ if self.rng.random_bool(0.1) => Some(types::log_id(self.term, self.next_index() + 3)),
@@ -199,16 +202,16 @@ impl Workload {
         self.close().await?;
         self.log = self.open_again().await?;
         let found = contents(&self.log).await;
-        assert_eq!(found, *self.history.now(), "a log that was closed has all that was asked of it");
+        assert_eq!(found, *self.history.now(), "a cleanly closed log should contain every write");
         assert_eq!(self.log.read_committed().await?, self.history.committed());
         self.steps.reopenings += 1;
         Ok(())
     }
 
-    /// Ends the process where it stands. What it wrote the system still has.
+    /// Simulates killing the process, then reopens the log. Unsynced writes survive in the page cache.
     async fn kill(&mut self) -> io::Result<()> {
         self.tasks.abort();
-        // Tasks that were aborted end with their next turn.
+        // Yield so that the runtime can drop the aborted tasks.
         tokio::task::yield_now().await;
         let calls = self.disk.calls();
         self.log = self.open_again().await?;
@@ -234,9 +237,11 @@ impl Workload {
         Ok(())
     }
 
+    /// Performs one random log operation.
+    ///
     /// # Errors
     ///
-    /// Those of the log.
+    /// Returns any error reported by the log.
     pub(super) async fn step(&mut self) -> io::Result<()> {
         match self.rng.random_range(0..44) {
             0..=18 => self.append().await,
@@ -256,17 +261,17 @@ impl Workload {
             .iter()
             .filter_map(|path| segment::Segment::sequence_of(path.file_name()?.to_str()?))
             .max();
-        // The last one is the spare.
+        // Subtract 2, because neither the first segment nor the preallocated spare counts as a rotation.
         self.steps.rotations = last.map_or(0, |last| last as usize - 2);
         Ok(())
     }
 
-    /// Why the log stopped, if it did.
+    /// Returns the fatal error that stopped the log, if any.
     pub(super) fn failure(&self) -> Option<LogFailure> {
         self.log.status().borrow().failure.clone()
     }
 
-    /// Ends all tasks, as a crash does.
+    /// Aborts all tasks to simulate a crash.
     pub(super) async fn stop(&self) {
         self.tasks.abort();
         for _ in 0..10 {

@@ -1,5 +1,5 @@
-//! A crash and a failure at every call while snapshots are written, received, replaced and pruned: what was acknowledged is
-//! there and whole, and nothing half-done is.
+//! Injects crashes and I/O errors at every disk operation while snapshots are written, received and deleted.
+//! Acknowledged snapshots must stay intact, and partial ones must be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,20 +8,21 @@ use super::*;
 use crate::environment::disk::crash_points::CrashPoints;
 use crate::store::StateHash;
 
-/// What a workload did, in terms of the disk's calls.
+/// The history of a workload. Events are timestamped with the number of disk operations performed so far.
 #[derive(Default)]
 struct History {
-    /// The states that there could be snapshots of, by their last entry.
+    /// Expected state hash at each log index where a snapshot may have been taken.
     states: BTreeMap<u64, StateHash>,
-    /// (calls, index): from so many calls on, the snapshot up to this entry was acknowledged.
+    /// When each snapshot was acknowledged, as `(disk operation count, log index)` pairs.
     acknowledged: Vec<(usize, u64)>,
-    /// How often a receiving ended badly on purpose.
+    /// Number of snapshot transfers that the workload deliberately aborted or corrupted.
     refused: usize,
     kills: usize,
 }
 
 impl History {
-    /// The last two that were acknowledged before so many calls, the newest first.
+    /// Returns the indexes of the two newest snapshots acknowledged within the first `calls` disk operations, newest
+    /// first.
     fn last_two(&self, calls: usize) -> Vec<u64> {
         let before = self.acknowledged.iter().filter(|(at, _)| *at <= calls);
         let indexes: BTreeSet<u64> = before.map(|(_, index)| *index).collect();
@@ -29,12 +30,12 @@ impl History {
     }
 }
 
-/// One node that writes and receives snapshots. Ends with the first failure.
+/// A workload in which one node writes and receives snapshots until an operation fails.
 struct Workload {
     node: Node,
     snapshots: Snapshots,
     store: Store,
-    /// The sender of what this node receives, with the same log.
+    /// Snapshot directory of a second node, which acts as the sender in transfers.
     sender: Snapshots,
     sender_disk: Node,
     history: History,
@@ -48,7 +49,7 @@ impl Workload {
         Ok(Self { node, snapshots, store: store_of(20), sender, sender_disk, history: History::default() })
     }
 
-    /// Applies another entry. Snapshots from here on are of another length, too.
+    /// Applies an entry that adds a key, so that the next snapshot has a different index and size.
     fn advance(&mut self) {
         let n = self.history.states.len();
         apply(&self.store, vec![command::set(format!("grows {n}"), vec![n as u8; 300])]);
@@ -67,7 +68,7 @@ impl Workload {
         Ok(())
     }
 
-    /// The bytes of a snapshot of the present state.
+    /// Writes a snapshot of the current state on the sender and returns the file's contents.
     async fn sent(&mut self) -> Vec<u8> {
         let info = write(&self.sender, &self.store).await.expect("the sender's disk works");
         self.sender_disk.disk.content(&self.sender_disk.path(&info))
@@ -79,7 +80,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Receives the first bytes, and then no more.
+    /// Receives `bytes` and then aborts the transfer, as if the sender had disconnected.
     async fn hang_up_after(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let mut receiver = self.snapshots.receiver()?;
         for chunk in bytes.chunks(700) {
@@ -98,7 +99,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Kills the process when it has made so many calls for a snapshot.
+    /// Starts writing a snapshot, kills the process after `calls` disk operations, and restarts it.
     async fn kill_after(&mut self, calls: usize) -> Result<(), SnapshotError> {
         self.advance();
         let end = self.node.disk.calls() + calls;
@@ -132,10 +133,10 @@ impl Workload {
             Err(SnapshotError::Invalid(_)) => self.history.refused += 1,
             other => drop(other?),
         }
-        // Older than the two that are there.
+        // Receive a snapshot that is older than both retained snapshots.
         self.receive(&late).await?;
         self.write().await?;
-        // Of the same state as the newest.
+        // Receive a duplicate of the newest snapshot.
         let again = self.sent().await;
         self.receive(&again).await?;
         for calls in 1..6 {
@@ -147,17 +148,17 @@ impl Workload {
     }
 }
 
-/// The disk before each call of the workload, and after the last.
+/// Runs the workload and returns its history, with a disk image from before each operation and one from the end.
 async fn recorded() -> (Vec<SimDisk>, History) {
     let disk = SimDisk::default();
     disk.record();
     let mut workload = Workload::on(disk.clone()).await.expect("open");
-    workload.run().await.expect("a disk that works");
+    workload.run().await.expect("no fault was injected");
     assert_eq!((workload.history.refused, workload.history.kills), (3, 5));
     (disk.recorded(), workload.history)
 }
 
-/// Opens what a crash after so many calls left.
+/// Checks that the expected snapshots survived a crash after `calls` disk operations, and returns them.
 async fn check(disk: &SimDisk, calls: usize, history: &History) -> Vec<SnapshotInfo> {
     let node = Node::on(disk.clone());
     let snapshots = node.open().await;
@@ -178,7 +179,7 @@ async fn check(disk: &SimDisk, calls: usize, history: &History) -> Vec<SnapshotI
 }
 
 #[tokio::test]
-async fn a_crash_at_any_call_keeps_the_last_two_snapshots_and_nothing_half_done() {
+async fn crash_keeps_last_two_snapshots_and_no_partial_files() {
     let mut points = CrashPoints::new(1);
     let (images, history) = recorded().await;
     assert!(images.len() > 80, "{} calls", images.len());
@@ -186,7 +187,7 @@ async fn a_crash_at_any_call_keeps_the_last_two_snapshots_and_nothing_half_done(
         for crash in points.crashes(image) {
             check(&crash, calls, &history).await;
         }
-        // The process was killed, the machine went on, and crashed during or after the next start.
+        // Simulate a process kill, followed by a power loss during or after the next startup.
         let killed = image.copy();
         killed.record();
         let found = check(&killed, calls, &history).await;
@@ -196,13 +197,13 @@ async fn a_crash_at_any_call_keeps_the_last_two_snapshots_and_nothing_half_done(
             }
         }
         for crash in CrashPoints::new(0).crashes(&killed) {
-            assert_eq!(check(&crash, calls, &history).await, found, "what a start has found stays");
+            assert_eq!(check(&crash, calls, &history).await, found, "recovered data should survive a later crash");
         }
     }
     points.report("snapshots", 15_000, 1_000);
 }
 
-/// Every 3rd moment, every crash there, every call of the start from it.
+/// Crashes at every third disk operation of the workload, then crashes again at every operation during recovery.
 #[tokio::test]
 async fn a_crash_during_the_recovery_from_a_crash_changes_nothing() {
     let mut points = CrashPoints::new(2);
@@ -222,7 +223,7 @@ async fn a_crash_during_the_recovery_from_a_crash_changes_nothing() {
 }
 
 #[tokio::test]
-async fn any_call_may_fail_or_find_no_room() {
+async fn survives_io_error_or_full_disk_at_any_operation() {
     let mut points = CrashPoints::new(3);
     let calls = recorded().await.0.len() - 1;
     for kind in [io::ErrorKind::Other, io::ErrorKind::StorageFull] {
@@ -231,7 +232,8 @@ async fn any_call_may_fail_or_find_no_room() {
             let disk = SimDisk::default();
             disk.fail_call(call, kind);
             let Ok(mut workload) = Workload::on(disk.clone()).await else { continue };
-            // A failing removal is not reported: the next start tries again.
+            // The workload may succeed despite the fault, because a failed deletion is only logged and retried at the
+            // next startup.
             if let Err(error) = workload.run().await {
                 let is_full = matches!(error, SnapshotError::DiskFull);
                 assert!(is_full || matches!(error, SnapshotError::Io { .. }), "{error}");
@@ -248,9 +250,9 @@ async fn any_call_may_fail_or_find_no_room() {
     points.report("snapshots, any call fails", 30_000, 0);
 }
 
-/// A disk that is full at any byte of a snapshot puts it off, whether it is this node's or another's.
+/// Running out of disk space at any byte must fail cleanly with `DiskFull`, for both local and received snapshots.
 #[tokio::test]
-async fn a_disk_that_is_full_at_any_byte_puts_a_snapshot_off() {
+async fn full_disk_at_any_byte_fails_cleanly() {
     let (node, snapshots) = new_node().await;
     let store = store_of(20);
     let first = write(&snapshots, &store).await.expect("write");
@@ -271,9 +273,9 @@ async fn a_disk_that_is_full_at_any_byte_puts_a_snapshot_off() {
     assert_eq!(load(&snapshots, &sent).await.expect("load").stats().state_hash, store.stats().state_hash);
 }
 
-/// Every bit of the header and of blocks of each kind, and every length.
+/// Flips every bit of a snapshot and truncates it at every length. Each change must be detected.
 #[tokio::test]
-async fn every_changed_bit_and_every_cut_is_refused_with_the_file_and_the_place() {
+async fn corruption_and_truncation_report_file_and_offset() {
     let (node, snapshots) = new_node().await;
     let info = write(&snapshots, &store_of(6)).await.expect("write");
     let bytes = node.disk.content(&node.path(&info));
@@ -282,7 +284,8 @@ async fn every_changed_bit_and_every_cut_is_refused_with_the_file_and_the_place(
         let error = snapshots.load(&info).await.expect_err("damaged");
         assert!(error.to_string().contains(&info.name()) && error.to_string().contains("at offset"), "{error}");
         let SnapshotError::Damaged { path, problem } = error else { panic!("{error}") };
-        // A block that got longer is missed at the end of the file; all other damage is found in its block.
+        // The reported offset must not be past the corrupt byte. The exception is an enlarged length field, which looks
+        // like a truncated file.
         let is_near = problem.problem == Problem::Cut || problem.offset <= at as u64;
         assert!(path == node.path(&info) && is_near && problem.offset <= bytes.len() as u64, "byte {at}: {problem}");
         let refused = receive(&snapshots, &changed, changed.len() as u64).await.expect_err("damaged");
@@ -299,9 +302,9 @@ async fn every_changed_bit_and_every_cut_is_refused_with_the_file_and_the_place(
     }
 }
 
-/// Whatever part of a snapshot was received when its sender hung up, nothing is left of it, also after a crash.
+/// A transfer that is interrupted at any byte must leave no snapshot behind, even after a crash.
 #[tokio::test]
-async fn an_interrupted_receiving_leaves_nothing_at_any_byte() {
+async fn interrupted_transfer_leaves_no_files() {
     let (sender_disk, sender) = new_node().await;
     let sent = write(&sender, &store_of(6)).await.expect("write");
     let bytes = sender_disk.disk.content(&sender_disk.path(&sent));
@@ -312,7 +315,7 @@ async fn an_interrupted_receiving_leaves_nothing_at_any_byte() {
         if received % 2 == 0 {
             drop(receiver);
         } else {
-            // Announced as another length.
+            // Make the transfer fail by announcing the wrong size.
             receiver.finish(bytes.len() as u64 + 1).await.expect_err("less than announced");
         }
         assert_eq!(node.names_at_rest().await, Vec::<String>::new(), "{received} bytes");
