@@ -1,8 +1,8 @@
-//! The network between nodes: what the nodes of one cluster say to each other, as typed calls.
+//! Typed RPCs between the nodes of a cluster.
 //!
-//! A node answers these calls with [`PeerService`](crate::node::peer_service::PeerService) and makes them through a
-//! [`PeerNetwork`]. In production there is gRPC between the two (`rpc::peer`); a simulator hands the messages over with
-//! delays, losses and cuts of its own.
+//! A node sends RPCs through a [`PeerNetwork`] and handles them in
+//! [`PeerService`](crate::node::peer_service::PeerService). In production the transport is gRPC (`rpc::peer`). The
+//! simulator delivers the messages itself and injects delays, loss and partitions.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -22,37 +22,36 @@ use crate::identity::incarnation::{self, IncarnationHistory, Start, Starts};
 use crate::types::NodeId;
 use crate::types::error::RequestError;
 
-/// A boxed stream of messages. Where it comes from another node, it also ends when the connection breaks.
+/// A boxed stream of messages. A stream from a remote node ends if the connection drops.
 pub type MessageStream<T> = Pin<Box<dyn Stream<Item = T> + Send + 'static>>;
 
-/// A stream of answers. An error is its last item.
+/// A stream of responses that ends after the first error.
 pub type AnswerStream<T> = MessageStream<Result<T, Status>>;
 
-/// All unary calls between nodes, with their messages. The first list is for members of one cluster; any node can make the calls
-/// of the second.
+/// Invokes the macro `$with` with the list of all unary RPCs between nodes.
 ///
-/// `$with` is the macro that is called with the list.
+/// RPCs under `members` are restricted to members of the same cluster. RPCs under `anybody` are open to any node.
 macro_rules! questions {
     ($with:ident) => {
         $with! {
             members {
-                /// Votes, or says whether it would.
+                /// Requests a Raft vote or pre-vote.
                 vote: Vote(VoteRequest) -> VoteResponse,
-                /// Takes over leadership.
+                /// Requests that the target node take over leadership.
                 transfer_leader: TransferLeader(LeaderTransferRequest) -> LeaderTransferResponse,
-                /// Changes the membership.
+                /// Requests a change to the cluster membership.
                 admin: Admin(AdminRequest) -> AdminResponse,
-                /// Says what a node that has just started may have forgotten.
+                /// Fetches a peer's view of the caller's Raft state, so that a restarted node can detect lost data.
                 greet: Greet(GreetRequest) -> GreetResponse,
-                /// Says how the node is, and what it has noted.
+                /// Fetches a node's health report and recent events.
                 report: Report(ReportRequest) -> ReportResponse,
             }
             anybody {
-                /// Says who the node is.
+                /// Fetches a node's identity.
                 identify: Identify(IdentifyRequest) -> IdentifyResponse,
-                /// Takes the node into a cluster.
+                /// Requests that the target node join the caller's cluster.
                 adopt: Adopt(AdoptRequest) -> AdoptResponse,
-                /// Says where the node stands with the cluster that is being formed.
+                /// Exchanges bootstrap state with a node while a new cluster is being formed.
                 form: Form(FormRequest) -> FormResponse,
             }
         }
@@ -65,23 +64,23 @@ macro_rules! define_questions {
         members { $($(#[$doc:meta])* $ask:ident: $Kind:ident($Request:ident) -> $Response:ident,)* }
         anybody { $($(#[$open_doc:meta])* $open_ask:ident: $OpenKind:ident($OpenRequest:ident) -> $OpenResponse:ident,)* }
     ) => {
-        /// A question of one node to another.
+        /// A unary request from one node to another.
         #[derive(Debug, Clone)]
         pub enum Question {
             $($(#[$doc])* $Kind(internal::$Request),)*
             $($(#[$open_doc])* $OpenKind(internal::$OpenRequest),)*
         }
 
-        /// The answer to the [`Question`] of the same name.
+        /// The response to a [`Question`]. Each variant matches the request variant of the same name.
         #[derive(Debug, Clone)]
-        #[expect(clippy::large_enum_variant, reason = "an answer is moved a few times and never kept")]
+        #[expect(clippy::large_enum_variant, reason = "responses are short-lived and rarely moved")]
         pub enum Answer {
             $($(#[$doc])* $Kind(internal::$Response),)*
             $($(#[$open_doc])* $OpenKind(internal::$OpenResponse),)*
         }
 
         impl Question {
-            /// Its name.
+            /// Returns the name of the RPC.
             pub fn name(&self) -> &'static str {
                 match self {
                     $(Self::$Kind(_) => stringify!($Kind),)*
@@ -89,7 +88,7 @@ macro_rules! define_questions {
                 }
             }
 
-            /// Whether only a member of the same cluster may ask it.
+            /// Returns `true` if only members of the same cluster may send this request.
             pub fn is_for_members(&self) -> bool {
                 match self {
                     $(Self::$Kind(_) => true,)*
@@ -111,11 +110,11 @@ macro_rules! answered {
         ///
         /// # Errors
         ///
-        /// Those of [`Peer::ask`].
+        /// Returns the same errors as [`Peer::ask`].
         pub async fn $ask(&self, request: internal::$Request) -> Result<internal::$Response, Status> {
             match self.ask(Question::$Kind(request)).await? {
                 Answer::$Kind(answer) => Ok(answer),
-                other => Err(Status::internal(format!("{other:?} is the answer to another question"))),
+                other => Err(Status::internal(format!("the response type does not match the request: {other:?}"))),
             }
         }
     };
@@ -123,80 +122,84 @@ macro_rules! answered {
 
 questions!(define_questions);
 
-/// Whether a call failed because its address takes no connections: there is a machine, and no node on it.
+/// Returns `true` if the RPC failed with "connection refused", meaning that the host is up but no node is listening.
 pub fn is_refused(status: &Status) -> bool {
     let causes = iter::successors(status.source(), |&error| error.source());
     let mut failures = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     failures.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// The calls between nodes; `peer.proto` says what each means. A call that does not arrive is [`tonic::Code::Unavailable`].
+/// The RPC interface between nodes. See `peer.proto` for the meaning of each call.
 ///
-/// Deadlines are the caller's: it drops the future, or the stream, when it has waited enough.
+/// An undeliverable call fails with [`tonic::Code::Unavailable`]. Callers enforce their own timeouts by dropping the
+/// future or stream.
 #[tonic::async_trait]
 pub trait Peer: Send + Sync + 'static {
-    /// Log entries and heartbeats, answered in order.
+    /// Streams log entries or heartbeats to the peer. Responses arrive in request order.
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status>;
-    /// A whole snapshot.
+    /// Sends a complete snapshot as a stream of chunks.
     async fn snapshot(&self, chunks: MessageStream<SnapshotChunk>) -> Result<SnapshotResponse, Status>;
-    /// Requests of a follower's clients.
+    /// Forwards client requests from a follower to the leader.
     async fn forward(&self, requests: MessageStream<ForwardRequest>) -> Result<AnswerStream<ForwardResponse>, Status>;
-    /// Everything that has one answer. Each [`Question`] has a method of its own, too.
+    /// Sends a unary request. `dyn Peer` also provides a typed method for each [`Question`] variant.
     async fn ask(&self, question: Question) -> Result<Answer, Status>;
 }
 
-/// What shares a connection. Large transfers must not delay heartbeats, so each kind has its own.
+/// The kind of traffic on a connection between nodes. Each kind has its own connection, so that large transfers cannot
+/// delay heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionClass {
-    /// Log entries.
+    /// Log replication.
     Log,
-    /// Heartbeats, votes, transfer of leadership.
+    /// Heartbeats, votes and leadership transfers.
     Heartbeat,
-    /// Snapshots.
+    /// Snapshot transfers.
     Snapshot,
-    /// Forwarded requests, joining, administration.
+    /// Forwarded client requests, join requests and admin requests.
     Forward,
 }
 
-/// Who is called.
+/// The destination of an RPC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// The node that is meant; `None` while only its address is known, which [`Question::Identify`] changes.
+    /// ID of the destination node, or `None` if only its address is known. Use [`Question::Identify`] to look up the
+    /// ID.
     pub node_id: Option<NodeId>,
-    /// Where it answers, host:port. A name is resolved on every connection.
+    /// The node's RPC address as `host:port`. Host names are resolved on every connection attempt.
     pub rpc_addr: String,
 }
 
-/// Who calls and who is meant: travels with each call and is checked by the receiver before anything else.
+/// Metadata that identifies the sender and intended recipient of an RPC. The receiver validates it before processing
+/// the request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// The caller's cluster.
+    /// The sender's cluster ID.
     pub cluster_id: String,
-    /// The caller.
+    /// The sender's node ID.
     pub from: NodeId,
-    /// The node that is meant.
+    /// The intended recipient's node ID.
     pub to: NodeId,
-    /// Which start of the caller this is.
+    /// The sender's recent incarnations. A node gets a new incarnation each time it starts.
     pub start: IncarnationHistory,
-    /// Which start of the node that is meant the caller knows.
+    /// The recipient's latest incarnation, as known to the sender.
     pub known: Option<Start>,
 }
 
 impl Envelope {
-    /// Refuses a call that was meant for another cluster or another node.
+    /// Checks that the RPC is addressed to the given cluster and node.
     ///
     /// # Errors
     ///
-    /// `FAILED_PRECONDITION`, naming both sides.
+    /// Returns `FAILED_PRECONDITION` with the expected and actual IDs if they do not match.
     pub fn check(&self, cluster_id: Option<&str>, node_id: NodeId) -> Result<(), Status> {
         match cluster_id {
             _ if mutant!(EnvelopeIgnored) => Ok(()),
             None => Err(Status::failed_precondition(format!(
-                "node {node_id} is in no cluster yet; node {} of cluster {} called it",
+                "node {node_id} has not joined a cluster yet, but received a request from node {} of cluster {}",
                 self.from, self.cluster_id
             ))),
             Some(ours) if ours != self.cluster_id => Err(Status::failed_precondition(format!(
-                "node {node_id} belongs to cluster {ours}, not to {} of node {}: two clusters share an address",
+                "node {node_id} belongs to cluster {ours}, but received a request from cluster {} (node {}): two clusters share an address",
                 self.cluster_id, self.from
             ))),
             Some(_) if self.to != node_id => Err(Status::failed_precondition(format!(
@@ -208,31 +211,32 @@ impl Envelope {
     }
 }
 
-/// The node on whose behalf calls are made. Its cluster may be known only later.
+/// The local node's identity, used to send and validate RPCs.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// The node.
+    /// The local node's ID.
     pub node_id: NodeId,
-    /// Its cluster; `None` while it is in none.
+    /// The local node's cluster ID, or `None` until it joins a cluster.
     pub cluster_id: watch::Receiver<Option<String>>,
-    /// Which start of it this is, and what it knows of the others'.
+    /// The incarnations of this node and its peers, used to detect stale copies of a data directory.
     pub starts: Starts,
 }
 
 impl Caller {
-    /// What a call to `to` carries now.
+    /// Builds the identifying metadata for an RPC to node `to`.
     pub fn envelope(&self, to: NodeId) -> Envelope {
         let cluster_id = self.cluster_id.borrow().clone().unwrap_or_default();
         let (start, known) = (self.starts.own().clone(), self.starts.known(to));
         Envelope { cluster_id, from: self.node_id, to, start, known }
     }
 
-    /// Lets in a call of another node to this one, or refuses it.
+    /// Validates the sender and recipient of an incoming RPC.
     ///
     /// # Errors
     ///
-    /// As [`Envelope::check`]; `DATA_LOSS` if the caller's start contradicts what this node knows, so that the caller has to
-    /// end; `UNAVAILABLE` if this node has to.
+    /// - Any error from [`Envelope::check`].
+    /// - `DATA_LOSS` if the sender's data directory is stale. The sender must shut down.
+    /// - `UNAVAILABLE` if this node's data directory is stale. This node must shut down.
     pub fn admit(&self, envelope: &Envelope) -> Result<(), Status> {
         envelope.check(self.cluster_id.borrow().as_deref(), self.node_id)?;
         if let Some(known) = envelope.known {
@@ -240,16 +244,17 @@ impl Caller {
         }
         self.check_takes_part()?;
         self.starts.hear(envelope.from, &envelope.start).map_err(|contradiction| {
-            tracing::warn!(node_id = envelope.from, %contradiction, "a call is refused: the caller's data directory is a copy");
+            tracing::warn!(node_id = envelope.from, %contradiction, "rejected a request from a node running on an old copy of its data directory");
             Status::data_loss(incarnation::old_copy(self.node_id, contradiction))
         })
     }
 
-    /// Refuses everything once others have refused this node. A call that was let in and had to wait asks again.
+    /// Checks that no peer has rejected this node for having a stale data directory. RPC handlers should repeat this
+    /// check after waiting.
     ///
     /// # Errors
     ///
-    /// `UNAVAILABLE`: the node is about to end.
+    /// Returns `UNAVAILABLE` if this node has been rejected and is about to shut down.
     pub fn check_takes_part(&self) -> Result<(), Status> {
         match *self.starts.refused().borrow() {
             None => Ok(()),
@@ -260,19 +265,21 @@ impl Caller {
         }
     }
 
-    /// Lets in the answer of the node `from`, whose start this is.
+    /// Validates the incarnation that node `from` reported in a response.
     ///
     /// # Errors
     ///
-    /// `UNAVAILABLE` if a node must not be listened to whose start contradicts what this node knows.
+    /// Returns `UNAVAILABLE` if that node is running from a stale copy of its data directory. The response must then be
+    /// ignored.
     pub fn admit_answer(&self, from: NodeId, start: &IncarnationHistory) -> Result<(), Status> {
         self.starts.hear(from, start).map_err(|contradiction| {
-            tracing::warn!(node_id = from, %contradiction, "an answer is ignored: the data directory behind it is a copy");
-            Status::unavailable(format!("node {from} answers from an old copy of its data directory: {contradiction}"))
+            tracing::warn!(node_id = from, %contradiction, "ignored a response from a node running on an old copy of its data directory");
+            Status::unavailable(format!("node {from} is running on an old copy of its data directory: {contradiction}"))
         })
     }
 
-    /// Looks at how another node has refused a call: this one may have to end.
+    /// Inspects an error from a peer. `DATA_LOSS` means that this node's data directory is stale, and triggers a
+    /// shutdown.
     pub fn note_refusal(&self, status: &Status) {
         if status.code() == tonic::Code::DataLoss {
             self.starts.refuse(status.message());
@@ -280,30 +287,32 @@ impl Caller {
     }
 }
 
-/// Reaches other nodes.
+/// A transport for RPCs to other nodes.
 pub trait PeerNetwork: Send + Sync + 'static {
-    /// A way for `caller` to call `target`. Nothing is connected before the first call, and a broken connection is made
-    /// again by the next one.
+    /// Returns a client for RPCs from `caller` to `target`. The client connects lazily and reconnects on the next call
+    /// after a failure.
     fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer>;
 
-    /// Addresses at which a node may answer besides that of the membership, in the order in which to try them.
+    /// Returns fallback addresses for a node, in order of preference. These are tried after the address in the
+    /// membership.
     fn addresses_of(&self, _node_id: NodeId) -> Vec<String> {
         Vec::new()
     }
 
-    /// The same, each once, with that of the membership first.
+    /// Returns all addresses to try for a node: first the address in the membership, then any different fallback
+    /// addresses.
     fn all_addresses_of(&self, node_id: NodeId, of_membership: &str) -> Vec<String> {
         let others = self.addresses_of(node_id).into_iter().filter(|other| other != of_membership);
         [of_membership.to_owned()].into_iter().chain(others).collect()
     }
 }
 
-/// Whole milliseconds, as deadlines travel.
+/// Converts a timeout to whole milliseconds for the wire, saturating at `u32::MAX`.
 pub fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
 
-/// How an error of a membership change travels; [`admin_error`] is the way back.
+/// Converts a membership change error to a gRPC status. The inverse of [`admin_error`].
 pub(crate) fn admin_status(error: &RequestError) -> Status {
     let message = error.to_string();
     match error {
@@ -315,7 +324,7 @@ pub(crate) fn admin_status(error: &RequestError) -> Status {
     }
 }
 
-/// The error that a leader answered a membership change with.
+/// Converts the leader's gRPC status for a failed membership change back into a `RequestError`.
 pub(crate) fn admin_error(status: &Status) -> RequestError {
     let message = status.message().to_owned();
     match status.code() {
@@ -332,7 +341,7 @@ pub(crate) mod tests {
     use super::*;
 
     #[test]
-    fn admin_errors_come_back_as_they_were() {
+    fn admin_errors_round_trip() {
         let errors = [
             RequestError::Refused("no quorum".into()),
             RequestError::NotFound("no member".into()),
@@ -362,24 +371,24 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_old_copy_is_refused_by_who_knows_better_and_ends() {
+    fn stale_copy_stops_after_peer_rejects_it() {
         let (now, copy, witness) = (caller(1, &[11, 12]), caller(1, &[11, 13]), caller(2, &[21]));
-        witness.admit(&now.envelope(2)).expect("the first that is heard of");
+        witness.admit(&now.envelope(2)).expect("the first incarnation seen should be accepted");
         let refused = witness.admit(&copy.envelope(2)).expect_err("a copy");
         assert_eq!(refused.code(), tonic::Code::DataLoss);
-        witness.admit_answer(1, copy.starts.own()).expect_err("nor is it listened to");
+        witness.admit_answer(1, copy.starts.own()).expect_err("responses from a stale copy should be rejected");
         copy.note_refusal(&refused);
         assert!(copy.starts.refused().borrow().is_some());
-        copy.admit(&caller(3, &[31]).envelope(1)).expect_err("it takes part in nothing");
-        now.admit(&witness.envelope(1)).expect("the original goes on");
+        copy.admit(&caller(3, &[31]).envelope(1)).expect_err("a stale copy should reject all requests");
+        now.admit(&witness.envelope(1)).expect("the original node should be unaffected");
     }
 
     #[test]
-    fn an_old_copy_ends_when_somebody_calls_who_knows_better() {
+    fn stale_copy_stops_when_caller_knows_newer_incarnation() {
         let (now, copy, witness) = (caller(1, &[11, 12]), caller(1, &[11]), caller(2, &[21]));
-        witness.admit_answer(1, now.starts.own()).expect("the first that is heard of");
+        witness.admit_answer(1, now.starts.own()).expect("the first incarnation seen should be accepted");
         let refused = copy.admit(&witness.envelope(1)).expect_err("a copy");
-        assert_eq!(refused.code(), tonic::Code::Unavailable, "it is not the caller that has to end");
+        assert_eq!(refused.code(), tonic::Code::Unavailable, "the error must not shut down the caller");
         assert!(copy.starts.refused().borrow().is_some());
     }
 }

@@ -1,9 +1,9 @@
-//! A histogram of durations: atomics in a fixed table, so that observing one never allocates, locks or waits.
+//! A lock-free histogram of durations with fixed buckets. Recording a sample never allocates or blocks.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What a call, a commit or a sync may take, in steps of about two.
+/// Standard bucket bounds for RPC, commit and sync latencies. Each bound is roughly twice the previous one.
 static LATENCIES: [Duration; 15] = [
     Duration::from_micros(100),
     Duration::from_micros(250),
@@ -22,42 +22,42 @@ static LATENCIES: [Duration; 15] = [
     Duration::from_secs(10),
 ];
 
-/// The steps between these two, both included.
+/// Returns the standard latency bucket bounds in the range `from..=to`.
 pub fn latencies(from: Duration, to: Duration) -> &'static [Duration] {
     let begin = LATENCIES.partition_point(|step| *step < from);
     let end = LATENCIES.partition_point(|step| *step <= to);
     &LATENCIES[begin..end]
 }
 
-/// Counts durations by size.
+/// A histogram of durations with fixed buckets.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static [Duration],
-    /// One for each bound, and one for what is above all of them.
+    /// Sample count for each bucket, followed by an overflow bucket.
     counts: Box<[AtomicU64]>,
     sum_nanos: AtomicU64,
 }
 
-/// What a [`Histogram`] has counted.
+/// A point-in-time copy of a [`Histogram`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistogramSnapshot {
-    /// The largest duration of each bucket, ascending.
+    /// Inclusive upper bound of each bucket, in ascending order.
     pub bounds: &'static [Duration],
-    /// Durations in each bucket, not in those below it; the last is for what is above all bounds.
+    /// Number of samples in each bucket (not cumulative). The last element counts samples above the highest bound.
     pub counts: Vec<u64>,
-    /// All of them together.
+    /// Sum of all recorded durations.
     pub sum: Duration,
 }
 
 impl Histogram {
-    /// An empty histogram. The bounds ascend; a duration equal to a bound is in that bound's bucket.
+    /// Creates an empty histogram. `bounds` are the inclusive upper bounds of the buckets and must be sorted.
     pub fn new(bounds: &'static [Duration]) -> Self {
         debug_assert!(bounds.is_sorted());
         let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Self { bounds, counts, sum_nanos: AtomicU64::new(0) }
     }
 
-    /// Counts one duration.
+    /// Records one sample.
     pub fn observe(&self, duration: Duration) {
         let bucket = self.bounds.partition_point(|bound| *bound < duration);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
@@ -65,7 +65,7 @@ impl Histogram {
         self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// What was counted so far. A duration that is being counted meanwhile may be in the counts and not yet in the sum.
+    /// Returns the current counts. A concurrently recorded sample may appear in the counts but not yet in the sum.
     pub fn snapshot(&self) -> HistogramSnapshot {
         HistogramSnapshot {
             bounds: self.bounds,
@@ -76,7 +76,7 @@ impl Histogram {
 }
 
 impl HistogramSnapshot {
-    /// How many durations there were.
+    /// Returns the total number of samples.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_are_those_between_two_of_them() {
+    fn latencies_returns_inclusive_range() {
         let steps = |from, to| latencies(Duration::from_micros(from), Duration::from_micros(to));
         assert_eq!(steps(100, 10_000_000), LATENCIES);
         assert_eq!(steps(250, 1000), [250, 500, 1000].map(Duration::from_micros));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn each_duration_is_in_the_bucket_of_its_size() {
+    fn samples_land_in_correct_buckets() {
         static BOUNDS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
         let histogram = Histogram::new(&BOUNDS);
         for millis in [0, 1, 2, 10, 11, 5000] {

@@ -1,4 +1,5 @@
-//! What a node needs from the world, and what stands in for it in tests. All that is not deterministic comes in here.
+//! Abstractions over tasks, time and disks. All nondeterminism enters through this module, so that tests can simulate
+//! it.
 
 pub mod disk;
 pub mod histogram;

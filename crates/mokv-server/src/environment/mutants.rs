@@ -1,9 +1,10 @@
-//! Bugs on purpose: each breaks one promise, and the simulator has to notice, or a unit test (`make mutants`).
+//! Deliberate bugs for mutation testing. Each mutant breaks one guarantee, and `make mutants` checks that the simulator
+//! or a unit test catches it.
 //!
-//! They exist only under `--cfg mokv_mutants`; otherwise `mutant!` is `false` and nothing of them is compiled. One at a
-//! time is active, in one thread.
+//! Mutants are only compiled with `--cfg mokv_mutants`. In normal builds, `mutant!` is always `false`. At most one
+//! mutant is active per thread.
 
-/// Whether this mutant is active. Stands where the bug would.
+/// Evaluates to `true` if the named mutant is active. Use it to guard a deliberately injected bug.
 macro_rules! mutant {
     ($mutant:ident) => {{
         #[cfg(mokv_mutants)]
@@ -24,17 +25,18 @@ mod active {
 
     macro_rules! mutants {
         ($($(#[doc = $doc:literal])+ $mutant:ident,)+) => {
-            /// A bug.
+            /// A bug that can be injected for mutation testing.
             #[derive(Debug, Clone, Copy, PartialEq, Eq)]
             pub enum Mutant {
                 $($(#[doc = $doc])+ $mutant,)+
             }
 
             impl Mutant {
-                /// All of them.
+                /// The list of all mutants.
                 pub const ALL: &'static [Self] = &[$(Self::$mutant,)+];
 
-                /// Whether seeds notice it. Of the others each has a test that has to fail with it, called `planted_...`.
+                /// Returns `true` if randomized simulation is expected to catch this mutant. Every other mutant has a
+                /// dedicated `planted_...` test.
                 pub fn is_for_seeds(self) -> bool {
                     !matches!(self,
                         Self::RefusalHidesAttempt
@@ -52,7 +54,7 @@ mod active {
                     )
                 }
 
-                /// What is wrong.
+                /// Returns a description of the injected bug.
                 pub fn describe(self) -> &'static str {
                     match self {
                         $(Self::$mutant => concat!($($doc),+),)+
@@ -65,107 +67,107 @@ mod active {
     mutants! {
         /// Log entries are acknowledged before they are synced.
         AcknowledgeBeforeSync,
-        /// Entries are acknowledged while those before them wait for the sync (openraft #1960).
+        /// Log entries are acknowledged while earlier entries are still waiting to be synced (openraft #1960).
         FlushedOutOfOrder,
         /// The log is never synced.
         SkipLogSync,
-        /// A vote is answered before it is on the disk.
+        /// A vote is granted before it is persisted.
         VoteBeforeSync,
-        /// A new segment's name is not made durable.
+        /// The directory is not synced after a log segment is created.
         SegmentNameNotDurable,
-        /// A file is renamed before its content is durable.
+        /// A file is renamed before its contents are synced.
         RenameBeforeSync,
-        /// A truncation of the log is not written.
+        /// A log truncation is not persisted.
         TruncationForgotten,
-        /// A damaged record is taken for an unfinished one at the end of the log, even if durable records follow it.
+        /// A corrupt record is treated as a torn final write, even if durable records follow it.
         DamageTakenForTornTail,
-        /// A restarted leader leads on in its term.
+        /// A restarted leader resumes its old term without an election.
         LeaderRestored,
-        /// The leader takes a refused append for a match.
+        /// The leader treats a rejected append request as successful.
         ConflictTakenForMatch,
-        /// A stream of appends is opened again without a pause.
+        /// A failed append stream is reopened without backoff.
         BusyRetry,
-        /// A snapshot lacks the sessions' answers.
+        /// Snapshots omit the cached responses of client sessions.
         SnapshotLosesAnswers,
-        /// A snapshot that is received does not replace the sessions.
+        /// Installing a snapshot does not replace the existing client sessions.
         SnapshotKeepsOldSessions,
-        /// A session does not remember what it answered.
+        /// A session does not cache its responses, so retries are not deduplicated.
         SessionForgets,
-        /// A write without a request id is sent again when its outcome is unknown.
+        /// A write without a request ID is retried after an unknown outcome.
         RetryWithoutId,
-        /// A forwarded write whose stream broke is said to have failed.
+        /// A forwarded write is reported as failed when its stream breaks, although its outcome is unknown.
         UnknownSaidToHaveFailed,
-        /// A refusal of the last attempt hides the attempts before it.
+        /// A write is reported as rejected even though an earlier attempt may have succeeded.
         RefusalHidesAttempt,
-        /// A linearizable read asks nobody.
+        /// A linearizable read is served without obtaining a read index.
         ReadWithoutIndex,
-        /// The leader answers with a read index without asking a majority.
+        /// The leader returns a read index without confirming its leadership with a quorum.
         ReadIndexUnconfirmed,
-        /// A read joins a round that has begun before it.
+        /// A read reuses a read index request that started before the read arrived.
         ReadJoinsRunningRound,
         /// A read does not wait until the node has applied the read index.
         ReadBeforeApply,
-        /// A local read ignores the revision that it is to show.
+        /// A local read ignores the requested minimum revision.
         MinRevisionIgnored,
-        /// A list shows the present rather than its revision.
+        /// A list request returns the latest data instead of the data at its revision.
         ListOfAnotherRevision,
-        /// Deleting nothing takes a revision.
+        /// A delete that matches no keys still increments the revision.
         NothingTakesRevision,
-        /// A key that was deleted goes on with its old version.
+        /// A deleted and recreated key continues from its old version number.
         VersionLivesOn,
-        /// A node that did not propose a batch applies its last command first.
+        /// Followers apply the commands of a batch in a different order than the leader.
         FollowersReorder,
-        /// A call that is meant for another node is answered.
+        /// A node accepts RPCs that are addressed to a different node.
         EnvelopeIgnored,
-        /// A change of the membership is taken for done before it is committed.
+        /// A membership change is treated as complete before it is committed.
         MembershipUncommitted,
-        /// A snapshot is asked for when there is nothing to take one of.
+        /// A snapshot is requested even though no new entries have been applied.
         SnapshotOfNothing,
-        /// A log that has failed does not stop the node.
+        /// The node keeps running after a fatal log error.
         LogFailureIgnored,
-        /// Calls are accepted no matter for which start of the node they were meant.
+        /// RPCs are accepted without checking node incarnations, so stale data directories go undetected.
         IncarnationIgnored,
-        /// A start is not on the disk when others hear of it.
+        /// A node announces its new incarnation to peers before persisting it.
         StartBeforeSync,
-        /// The first vote after a start is granted without asking anybody.
+        /// A restarted node grants its first vote without checking its state with its peers.
         FirstVoteUnasked,
-        /// A write does not look at its condition.
+        /// A conditional write ignores its condition.
         ConditionIgnored,
-        /// A key ends before its deadline.
+        /// A key expires before its deadline.
         ExpireEarly,
-        /// The leader's cluster time passes twice as fast as real time.
+        /// The leader advances the cluster time at twice the real rate.
         LogTimeRunsFast,
-        /// A keep-alive is in the leader's memory alone.
+        /// A lease renewal is kept only in the leader's memory and is not replicated.
         RenewalInMemory,
-        /// A new leader renews the leases that it found.
+        /// A newly elected leader renews all existing leases.
         NewLeaderRenewsAll,
-        /// While nothing is written, no entry tells the time.
+        /// An idle leader does not append entries to advance the cluster time.
         TimeUntold,
-        /// A watch skips what was forgotten, without a check whether that held something for the watch.
+        /// A watch skips compacted revisions without checking whether they contained matching events.
         ForgottenUnsearched,
-        /// A local read ignores how old it may be.
+        /// A local read ignores its staleness limit.
         StaleReadServed,
-        /// A node votes after a start as if it had never acknowledged a leader.
+        /// A restarted node votes without waiting for the previous leader's lease to expire.
         LeaseForgotten,
-        /// A leader that does not answer in time is taken for gone.
+        /// A leader that is slow to respond is treated as if its process had exited.
         SilentLeaderTakenForGone,
-        /// The log is dropped though a member that receives a snapshot needs it next.
+        /// The leader purges log entries that a follower will need after receiving its snapshot.
         LogOfReceiverDropped,
-        /// A transaction takes all its comparisons for true.
+        /// A transaction treats all of its comparisons as true.
         TxnComparesNothing,
-        /// A decision that leases are over is carried out whoever leads meanwhile.
+        /// A lease expiry decided in one term is still applied in a later term.
         ExpiryOfAnotherTerm,
-        /// In a new cluster with `auth: true`, adding a user counts as switching permissions on.
+        /// In a new cluster with `auth: true`, adding a user is mistaken for enabling access control.
         UserOpensNewCluster,
-        /// A watch that waits does not see the change that wakes it.
+        /// An idle watch misses the event that wakes it up.
         WatchSkipsRevision,
-        /// A backup has entries that are not committed.
+        /// A backup includes uncommitted entries.
         BackupUnapplied,
-        /// A backup is taken for whole though entries are missing in it.
+        /// A backup with missing entries is treated as complete.
         BackupIgnoresGap,
-        /// A snapshot is removed from a backup while it is needed.
+        /// A snapshot is deleted from a backup while it is still needed.
         BackupForgetsEarly,
-        /// The key that signs tokens is stored in a backup.
+        /// A backup includes the token signing key.
         BackupKeepsSecret,
     }
 
@@ -173,12 +175,12 @@ mod active {
         static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) };
     }
 
-    /// From now on this mutant, or none, is active in this thread.
+    /// Sets the active mutant for the current thread. `None` disables mutation.
     pub fn activate(mutant: Option<Mutant>) {
         ACTIVE.set(mutant);
     }
 
-    /// Whether this mutant is active in this thread.
+    /// Returns `true` if `mutant` is active on the current thread.
     pub fn is_active(mutant: Mutant) -> bool {
         ACTIVE.get() == Some(mutant)
     }

@@ -1,32 +1,33 @@
-//! What the operating system says of this process.
+//! Resource usage of the current process, as reported by the operating system.
 
-// Only for metrics and reports. No decision depends on it, so a simulator need not replace it.
+// Direct file access is fine here. The values are only used for metrics and reports, so the simulator does not need to
+// control them.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
 
 use rustix::process::{Resource, getrlimit};
 
-/// Folders that list the open files of a process, on Linux and on macOS.
+/// Directories that list the process's open file descriptors, on Linux and macOS respectively.
 const OPEN_FILES: [&str; 2] = ["/proc/self/fd", "/dev/fd"];
 
-/// What the process uses. Each value is missing where the system does not tell.
+/// Resource usage of the process. A field is `None` if the platform does not provide it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ProcessStats {
-    /// Memory in use, in bytes.
+    /// Resident memory size in bytes.
     pub resident_bytes: Option<u64>,
-    /// Processor time used, in seconds.
+    /// Total user and system CPU time in seconds.
     pub cpu_seconds: Option<f64>,
-    /// Open files and sockets.
+    /// Number of open file descriptors, including sockets.
     pub open_fds: Option<u64>,
-    /// How many there may be.
+    /// Soft limit on the number of open file descriptors.
     pub max_fds: Option<u64>,
-    /// Threads.
+    /// Number of OS threads.
     pub threads: Option<u64>,
 }
 
 impl ProcessStats {
-    /// Asks the system.
+    /// Reads the current resource usage from the operating system.
     pub fn read() -> Self {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -40,13 +41,14 @@ impl ProcessStats {
     }
 }
 
-/// The number behind a name in /proc/self/status.
+/// Parses the numeric field `name` from the contents of `/proc/self/status`.
 fn field(status: &str, name: &str) -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-/// Time in user and kernel mode from /proc/self/stat: fields 14 and 15. The second field, the process's name, is in
-/// parentheses and may hold anything, so counting begins behind it.
+/// Returns user plus system CPU ticks (fields 14 and 15 of `/proc/self/stat`).
+///
+/// Fields are counted from the last `)`, because the process name may contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut times = rest.split_whitespace().skip(11).map(str::parse::<u64>);
@@ -58,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_any_process_name() {
+    fn parses_stat_with_unusual_process_name() {
         let stat = "42 (a ) (b) S 1 42 42 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 8 0 100 1 1";
         assert_eq!(cpu_ticks(stat), Some(300));
         assert_eq!(cpu_ticks(""), None);

@@ -1,10 +1,10 @@
-//! Tasks: how the tasks of one node start, end together, and get their random numbers.
+//! Per-node task management and random number generation.
 //!
-//! A node is started inside [`Tasks::scope`]. From then on everything that it starts, openraft's tasks included,
-//! belongs to its [`Tasks`]: [`Tasks::abort`] ends them at once, as a crash would, and all their random numbers come
-//! from the node's seed. Time needs nothing here: all code uses `tokio::time`, which a simulator pauses.
+//! A node starts inside [`Tasks::scope`], and every task it spawns, including openraft's, belongs to its [`Tasks`].
+//! [`Tasks::abort`] cancels them all to simulate a crash. All random numbers derive from the node's seed. Timers need
+//! no wrapper, because the simulator can pause `tokio::time`.
 
-// This module is the one place that may start tasks.
+// This module implements task spawning, so it is allowed to spawn tasks and threads directly.
 #![allow(clippy::disallowed_methods)]
 
 use std::fmt;
@@ -22,23 +22,24 @@ use rand::rngs::{SmallRng, SysRng};
 use rand::{Rng, SeedableRng, TryRng};
 use tokio::task::{AbortHandle, JoinHandle};
 
-/// A boxed task.
+/// A boxed future that can be spawned as a task.
 pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 
 tokio::task_local! {
     static NODE: Tasks;
 }
 
-/// Where tasks that block on the disk run.
+/// Selects how to run tasks that block on disk I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskTasks {
-    /// Each on a thread of its own: production.
+    /// Runs each disk task on a dedicated thread. Used in production.
     Threads,
-    /// As ordinary tasks: a simulator, whose disk does not block. Such a node can also be [paused](Tasks::pause).
+    /// Runs disk tasks as ordinary async tasks. Used with the simulated disk, which never blocks. This mode also
+    /// supports [pausing](Tasks::pause) the node.
     Inline,
 }
 
-/// The tasks and the random numbers of one node. Cheap to clone; clones are the same node.
+/// A node's task spawner and seeded random number generator. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
@@ -48,18 +49,18 @@ struct Inner {
     disk_tasks: DiskTasks,
     rng: Mutex<SmallRng>,
     running: Mutex<Running>,
-    /// While the node is paused: who is to be woken when it goes on.
+    /// Wakers of the tasks to resume, or `None` if the node is not paused.
     paused: Mutex<Option<Vec<Waker>>>,
 }
 
 struct Running {
     aborted: bool,
     handles: Vec<AbortHandle>,
-    /// Finished tasks are dropped from `handles` when it has grown to this.
+    /// Length of `handles` at which finished tasks are next removed from the list.
     sweep_at: usize,
 }
 
-/// Below this many handles a sweep is not worth its time.
+/// Minimum number of task handles to accumulate before removing finished ones.
 const SWEEP_MIN: usize = 64;
 
 impl fmt::Debug for Tasks {
@@ -69,7 +70,7 @@ impl fmt::Debug for Tasks {
 }
 
 impl Tasks {
-    /// The tasks of a node whose random numbers follow from `seed`.
+    /// Creates a task set whose random numbers are derived from `seed`.
     pub fn new(seed: u64, disk_tasks: DiskTasks) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -81,23 +82,23 @@ impl Tasks {
         }
     }
 
-    /// The tasks of a production node: seeded by the operating system, with threads for the disk.
+    /// Creates a task set for production, with a random seed from the OS and dedicated threads for disk I/O.
     pub fn from_os() -> io::Result<Self> {
         let seed = SysRng.try_next_u64().map_err(io::Error::other)?;
         Ok(Self::new(seed, DiskTasks::Threads))
     }
 
-    /// Runs a future as part of this node: what it starts belongs here.
+    /// Runs `future` in this node's context, so that the tasks it spawns belong to this node.
     pub async fn scope<F: Future>(&self, future: F) -> F::Output {
         NODE.scope(self.clone(), future).await
     }
 
-    /// The tasks of the node that the caller runs in. `None` outside of [`Tasks::scope`].
+    /// Returns the current node's task set, or `None` if called outside [`Tasks::scope`].
     pub fn current() -> Option<Self> {
         NODE.try_with(Clone::clone).ok()
     }
 
-    /// Starts a task. It ends with [`Tasks::abort`] at the latest.
+    /// Spawns a task that is cancelled when [`Tasks::abort`] is called.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -112,8 +113,9 @@ impl Tasks {
         handle
     }
 
-    /// Starts a task that may block on the disk: on a thread of its own in production. It cannot be aborted there; it
-    /// ends when what it serves hangs up.
+    /// Spawns a task that may block on disk I/O.
+    ///
+    /// In production the task gets a dedicated thread and cannot be aborted, so it must exit when its channels close.
     pub fn spawn_disk(&self, name: &str, task: BoxTask) -> io::Result<()> {
         match self.inner.disk_tasks {
             DiskTasks::Inline => {
@@ -127,7 +129,7 @@ impl Tasks {
         Ok(())
     }
 
-    /// Runs a disk job to its end on a disk task and waits for its result.
+    /// Runs `job` on a task that may block on disk I/O, and returns its result.
     pub async fn run_disk<T, F>(&self, name: &str, job: F) -> io::Result<T>
     where
         T: Send + 'static,
@@ -135,10 +137,10 @@ impl Tasks {
     {
         let (done, result) = tokio::sync::oneshot::channel();
         self.spawn_disk(name, async move { drop(done.send(job.await)) }.boxed())?;
-        result.await.map_err(|_| io::Error::other("the disk task ended before its job"))?
+        result.await.map_err(|_| io::Error::other("the disk task stopped before completing the operation"))?
     }
 
-    /// Ends all tasks where they stand, as a crash would; what is started later ends at once.
+    /// Aborts all of the node's tasks, as in a crash. Tasks spawned later are aborted immediately.
     pub fn abort(&self) {
         let mut running = self.lock_running();
         running.aborted = true;
@@ -147,18 +149,18 @@ impl Tasks {
         }
     }
 
-    /// Stops all tasks of a simulated node where they stand, as SIGSTOP does, until [`Tasks::resume`]. Time goes on.
+    /// Suspends all tasks of a simulated node until [`Tasks::resume`] is called, like SIGSTOP. The clock keeps running.
     pub fn pause(&self) {
         self.lock_paused().get_or_insert_default();
     }
 
-    /// Lets the tasks go on.
+    /// Resumes the tasks of a paused node.
     pub fn resume(&self) {
         let waiting = self.lock_paused().take();
         waiting.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// A generator of its own, seeded by the node's.
+    /// Returns a new random number generator, seeded from the node's generator.
     pub fn rng(&self) -> SmallRng {
         let mut rng = self.inner.rng.lock().unwrap_or_else(PoisonError::into_inner);
         SmallRng::seed_from_u64(rng.next_u64())
@@ -186,7 +188,7 @@ impl Tasks {
     }
 }
 
-/// A task of a node that a simulator may pause.
+/// Wraps a task so that it is not polled while its node is paused.
 struct Pausable<T> {
     task: Pin<Box<dyn Future<Output = T> + Send>>,
     tasks: Tasks,
@@ -204,19 +206,19 @@ impl<T> Future for Pausable<T> {
     }
 }
 
-/// Wall time, for what people read (metrics, logs). Nothing is decided by it.
+/// A source of wall-clock time for metrics and logs. Correctness never depends on this clock.
 #[derive(Debug, Clone, Copy)]
 pub enum WallClock {
-    /// The operating system's.
+    /// The operating system's clock.
     System,
-    /// A simulator's: this much after the epoch, for ever.
+    /// A simulated clock that is frozen at the given time since the Unix epoch.
     Fixed(Duration),
-    /// A simulated clock, for which this instant is the Unix epoch.
+    /// A simulated clock that treats the given instant as the Unix epoch.
     Since(tokio::time::Instant),
 }
 
 impl WallClock {
-    /// Time since the Unix epoch; zero if the clock is set before it.
+    /// Returns the time since the Unix epoch, or zero if the clock is set before the epoch.
     pub fn now(self) -> Duration {
         match self {
             Self::System => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
@@ -226,7 +228,7 @@ impl WallClock {
     }
 }
 
-/// openraft's runtime: tokio, with tasks and random numbers of the node that runs ([`Tasks::current`]).
+/// The async runtime for openraft. Wraps tokio, but uses [`Tasks::current`] to spawn tasks and generate random numbers.
 #[derive(Debug)]
 pub struct NodeRuntime(TokioRuntime);
 
@@ -292,7 +294,7 @@ impl AsyncRuntime for NodeRuntime {
         self.0.block_on(future)
     }
 
-    /// Runs the function where it is: openraft's own default would start a thread.
+    /// Runs `f` inline instead of on a new thread, which is openraft's default.
     async fn spawn_blocking<F, T>(f: F) -> Result<T, io::Error>
     where
         F: FnOnce() -> T + Send + 'static,
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_paused_node_stands_still_and_goes_on() {
+    async fn pause_and_resume_control_tasks() {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let (step, steps) = tokio::sync::watch::channel(0);
         tasks.spawn(async move {

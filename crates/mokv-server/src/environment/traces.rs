@@ -1,5 +1,6 @@
-//! Spans of calls for OpenTelemetry, each with the moments at which it went on. Off unless the binary has installed an exporter, and then an event
-//! costs a look at a flag. Keys and values are never in them.
+//! OpenTelemetry spans for RPCs, with an event for each processing stage. Spans never contain keys or values.
+//!
+//! Tracing is disabled until the binary installs an exporter. While it is disabled, an event costs one atomic load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,24 +12,25 @@ use tonic::codegen::http::HeaderMap;
 
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
-/// From now on calls have spans. To be called when the global tracer provider and propagator are set.
+/// Enables tracing. Call this after setting the global tracer provider and propagator.
 pub fn switch_on() {
     IS_ON.store(true, Ordering::Relaxed);
 }
 
-/// Adds an event to the span of the call that is being answered.
+/// Adds an event to the span of the current request.
 pub fn event(name: &'static str) {
     if IS_ON.load(Ordering::Relaxed) {
         Context::map_current(|context| context.span().add_event(name, Vec::new()));
     }
 }
 
-/// The span of a call.
+/// The OpenTelemetry span of one RPC.
 #[derive(Debug)]
 pub struct CallSpan(Context);
 
 impl CallSpan {
-    /// Begins the span of a gRPC call, below that of its caller if the headers name one. `None` while traces are off.
+    /// Starts a span for a gRPC call, using the parent span from `headers` if present. Returns `None` if tracing is
+    /// disabled.
     pub fn begin(path: &str, headers: &HeaderMap) -> Option<Self> {
         if !IS_ON.load(Ordering::Relaxed) {
             return None;
@@ -41,8 +43,9 @@ impl CallSpan {
         Some(Self::start(name.to_owned(), &parent, attributes.into()))
     }
 
-    /// Begins the span of operations that came in one message of a stream and are answered together. It has no parent, because the
-    /// stream may live for weeks. `None` while traces are off.
+    /// Starts a span for a batch of operations received on a stream. Returns `None` if tracing is disabled.
+    ///
+    /// The span has no parent, because the stream may stay open for weeks.
     pub fn of_operations(name: &str, count: usize) -> Option<Self> {
         let attributes = || vec![KeyValue::new("mokv.operations", i64::try_from(count).unwrap_or(i64::MAX))];
         IS_ON.load(Ordering::Relaxed).then(|| Self::start(name.to_owned(), &Context::new(), attributes()))
@@ -54,12 +57,12 @@ impl CallSpan {
         Self(parent.with_span(span.start_with_context(&tracer, parent)))
     }
 
-    /// Events on this thread belong to the span until the guard is dropped.
+    /// Makes this the current span on this thread until the guard is dropped.
     pub fn enter(&self) -> ContextGuard {
         self.0.clone().attach()
     }
 
-    /// Ends the span with the status of the call.
+    /// Records the gRPC status code and ends the span.
     pub fn end(self, code: Code) {
         let span = self.0.span();
         span.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(code as i32)));

@@ -1,8 +1,10 @@
-//! Which crashes are tried at one moment of a simulated disk, and how many there were.
+//! Enumerates the possible outcomes of a crash on a simulated disk.
 //!
-//! An atom is one sector, one size or one name, so a choice of atoms is a choice of what was torn, too. Where few atoms are
-//! pending, every choice is tried. Where there are many: none, all, each one alone, all but each one, each prefix, each
-//! suffix, and some pairs, alone and missing, that follow from the seed.
+//! A crash preserves an arbitrary subset of the unsynced changes, called atoms. An atom is one sector write, file size
+//! change or directory update, so the subsets also cover torn writes.
+//!
+//! With few pending atoms, every subset is tested. With many, the sample contains every prefix, every single atom, some
+//! random pairs, and the complement of each.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +13,21 @@ use rand::{RngExt, SeedableRng};
 
 use super::sim::SimDisk;
 
-/// With up to this many pending atoms, every combination is tried: 2^6 = 64.
+/// Maximum number of unsynced changes for which every subset is tested (2^6 = 64 crashes).
 const ALL_CHOICES_MAX: usize = 6;
 
-/// Pairs of atoms that are tried where not all choices are.
+/// Number of random pairs of unsynced changes to test when there are too many to test every subset.
 const PAIRS: usize = 8;
 
-/// Tries crashes, and counts them.
+/// Generates post-crash disk states and counts how many were tested.
 pub(crate) struct CrashPoints {
     rng: SmallRng,
-    /// Moments at which crashes were tried, and of these those where all choices were.
+    /// Number of crash points visited. `moments_exhausted` counts the points at which every outcome was tested.
     moments: usize,
     moments_exhausted: usize,
     pending_max: usize,
     crashes: usize,
-    /// Crashes during the recovery from one.
+    /// Number of crashes simulated during recovery from an earlier crash.
     second_crashes: usize,
 }
 
@@ -35,7 +37,7 @@ impl CrashPoints {
         Self { rng, moments: 0, moments_exhausted: 0, pending_max: 0, crashes: 0, second_crashes: 0 }
     }
 
-    /// The disks that a crash at this moment may leave.
+    /// Returns disk states that could result from a crash at this point.
     pub(crate) fn crashes(&mut self, disk: &SimDisk) -> Vec<SimDisk> {
         let pending = disk.pending();
         let choices: Vec<Vec<bool>> = if pending <= ALL_CHOICES_MAX {
@@ -50,7 +52,7 @@ impl CrashPoints {
         choices.into_iter().map(|kept| disk.crash(|atom| kept[atom])).collect()
     }
 
-    /// Each choice once.
+    /// Returns a sample of distinct bit masks. Each mask selects the unsynced changes that survive a crash.
     fn some_choices(&mut self, pending: usize) -> BTreeSet<Vec<bool>> {
         let choice = |kept: &dyn Fn(usize) -> bool| (0..pending).map(kept).collect::<Vec<bool>>();
         let mut choices = BTreeSet::from([choice(&|_| false), choice(&|_| true)]);
@@ -68,14 +70,14 @@ impl CrashPoints {
         choices
     }
 
-    /// Of the disks that a crash may leave at moments of a recovery: nothing, all, and a choice that follows from the seed.
+    /// Simulates three crashes during recovery, which keep none, all and a random half of the unsynced changes.
     pub(crate) fn second_crashes(&mut self, during: &SimDisk) -> [SimDisk; 3] {
         self.second_crashes += 3;
         let rng = &mut self.rng;
         [during.crash(|_| false), during.crash(|_| true), during.crash(|_| rng.random_bool(0.5))]
     }
 
-    /// Says what was tried, to who runs the test with `--nocapture`, and makes sure that it was enough.
+    /// Prints crash statistics (visible with `--nocapture`) and asserts that enough crashes were tested.
     #[allow(clippy::print_stdout, reason = "shown by --nocapture only")]
     pub(crate) fn report(&self, what: &str, crashes_min: usize, second_crashes_min: usize) {
         let Self { moments, moments_exhausted, pending_max, crashes, second_crashes, .. } = self;

@@ -1,16 +1,16 @@
-//! The disk: every byte that the server keeps goes through these calls.
+//! File system abstraction for all of the server's persistent data.
 //!
-//! [`OsDisk`] is the production implementation. A simulator implements the same traits with pending writes, torn
-//! sectors and failing syncs.
+//! [`OsDisk`] is the production implementation. The simulator implements the same traits and injects lost writes, torn
+//! writes and sync failures.
 //!
 //! # Contract
 //!
-//! - What was written is durable once [`File::sync`] has returned, a name once [`Disk::sync_dir`] of its directory has.
-//!   Before that a crash may keep all of it, none of it, or any 512-byte sectors of it.
-//! - After a failed sync nothing is known about the unsynced bytes, and another sync proves nothing: the caller stops
-//!   the process.
-//! - The futures of [`OsDisk`] block the thread that polls them. They are only awaited in tasks started with
-//!   [`Tasks::spawn_disk`](crate::environment::runtime::Tasks::spawn_disk), which own a thread in production.
+//! - File contents are durable after [`File::sync`], and directory entries after [`Disk::sync_dir`]. Before that, a
+//!   crash may preserve any subset of the changes, in units of 512-byte sectors.
+//! - After a failed sync, the state of unsynced data is unknown, even if a retry succeeds. The caller must stop the
+//!   process.
+//! - The futures returned by [`OsDisk`] block the polling thread. Only await them in tasks started with
+//!   [`Tasks::spawn_disk`](crate::environment::runtime::Tasks::spawn_disk), which get a dedicated thread in production.
 
 use crate::environment::mutants::mutant;
 use std::future::Future;
@@ -26,48 +26,51 @@ pub mod sim;
 
 pub use os::OsDisk;
 
-/// A boxed future of a disk call.
+/// The boxed future returned by disk operations.
 pub type DiskFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
-/// How to open a file.
+/// The access mode for opening a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, for reading.
+    /// Opens an existing file for reading.
     Read,
-    /// An existing file, for reading and writing.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// A new file; fails with [`io::ErrorKind::AlreadyExists`] if there is one.
+    /// Creates a new file. Fails with [`io::ErrorKind::AlreadyExists`] if the file exists.
     CreateNew,
 }
 
-/// Names: directories and what they hold.
+/// File system operations on paths and directories.
 pub trait Disk: Send + Sync + 'static {
-    /// Creates a directory and its missing parents, durably. No error if it exists.
+    /// Creates a directory and any missing parents, and syncs them to disk. Succeeds if the directory already exists.
     fn create_dir<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// The names of the files in a directory, sorted.
+    /// Returns the sorted names of the entries in `dir`.
     fn list<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, Vec<String>>;
 
-    /// Opens a file. The name of a new one is durable only after [`Disk::sync_dir`].
+    /// Opens or creates a file. A new file is not durable until [`Disk::sync_dir`] is called.
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Arc<dyn File>>;
 
-    /// Renames a file within its directory, replacing what had the new name. Durable after [`Disk::sync_dir`].
+    /// Renames a file within its directory, replacing any existing file at `to`. Call [`Disk::sync_dir`] to make the
+    /// rename durable.
     fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Removes a file. Durable after [`Disk::sync_dir`].
+    /// Removes a file. Call [`Disk::sync_dir`] to make the removal durable.
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Makes the names in a directory durable.
+    /// Syncs a directory, making file creations, renames and removals in it durable.
     fn sync_dir<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Locks a file (creating it) until the returned guard is dropped or the process ends. Fails at once with
-    /// [`io::ErrorKind::WouldBlock`] if another process has it.
+    /// Takes an exclusive lock on a file, creating the file if needed. The lock is released when the guard is dropped
+    /// or the process exits.
+    ///
+    /// Fails immediately with [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     fn lock<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Box<dyn Lock>>;
 }
 
-/// One open file. Reads and writes name their place; there is no cursor.
+/// An open file. All reads and writes take an explicit offset.
 pub trait File: Send + Sync + 'static {
-    /// The length in bytes.
+    /// Returns the file size in bytes.
     fn size(&self) -> DiskFuture<'_, u64>;
 
     /// Reads exactly `len` bytes, or fails with [`io::ErrorKind::UnexpectedEof`].
@@ -76,31 +79,33 @@ pub trait File: Send + Sync + 'static {
     /// Writes all of `data`, extending the file where needed.
     fn write_at<'a>(&'a self, offset: u64, data: &'a [u8]) -> DiskFuture<'a, ()>;
 
-    /// Makes the file `size` bytes long: cut, or extended by zeros that have their room on the disk
-    /// ([`io::ErrorKind::StorageFull`] otherwise), so that later writes below `size` need no new blocks.
+    /// Truncates or zero-extends the file to `size` bytes.
+    ///
+    /// The new space is allocated on disk, so later writes within `size` need no new blocks. Fails with
+    /// [`io::ErrorKind::StorageFull`] if the disk is full.
     fn set_size(&self, size: u64) -> DiskFuture<'_, ()>;
 
-    /// Makes content and size durable (`fdatasync`).
+    /// Flushes the file's contents and size to disk (`fdatasync`).
     fn sync(&self) -> DiskFuture<'_, ()>;
 }
 
-/// Holds a lock while it lives.
+/// A guard that releases a file lock when dropped.
 pub trait Lock: Send + Sync + 'static {}
 
-/// The name under which [`write_atomically`] prepares a file. One that is found at a start was never finished.
+/// Returns the temporary path that [`write_atomically`] uses for `path`. If this file exists at startup, a write was
+/// interrupted.
 pub fn unfinished(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");
     name.into()
 }
 
-/// Puts `bytes` under the name `path`, durably: after a crash the name has either all of its old content or all of the
-/// new one. One writer per name at a time.
+/// Atomically and durably replaces the contents of `path` with `bytes`. Must not be called concurrently for the same
+/// path.
 ///
 /// # Errors
 ///
-/// As the disk reports them. The old content is untouched, unless only the last step failed, which makes the new name
-/// durable.
+/// Returns any I/O error. The old contents are preserved, unless the error came from the final directory sync.
 pub async fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = unfinished(path);
     remove_if_present(disk, &unfinished).await?;
@@ -113,22 +118,22 @@ pub async fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io:
     disk.sync_dir(parent(path)).await
 }
 
-/// Reads a whole file.
+/// Reads the entire contents of a file.
 ///
 /// # Errors
 ///
-/// As the disk reports them; [`io::ErrorKind::NotFound`] if there is no such file.
+/// Returns any I/O error, including [`io::ErrorKind::NotFound`] if the file does not exist.
 pub async fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path, OpenMode::Read).await?;
     let size = file.size().await?;
     file.read_at(0, usize::try_from(size).map_err(io::Error::other)?).await
 }
 
-/// Removes a file that may not be there. Durable after [`Disk::sync_dir`].
+/// Removes a file if it exists. Call [`Disk::sync_dir`] to make the removal durable.
 ///
 /// # Errors
 ///
-/// As the disk reports them, except [`io::ErrorKind::NotFound`].
+/// Returns any I/O error other than [`io::ErrorKind::NotFound`].
 pub async fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     match disk.remove(path).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -136,7 +141,7 @@ pub async fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     }
 }
 
-/// The directory that holds a name. A bare name is in the working directory.
+/// Returns the parent directory of `path`, or `.` for a bare file name.
 pub(crate) fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -1,9 +1,9 @@
-//! The operating system's disk.
+//! The `Disk` implementation for the real file system.
 //!
-//! What std does not reach (locks, reserving room) goes through rustix. Directories and files are made for the owner
-//! alone: they hold everybody's data.
+//! File locking and preallocation use rustix. New files and directories are accessible only to their owner, because
+//! they contain the data of all users.
 
-// This module is the one place that may use files directly.
+// This module implements the disk abstraction, so it is allowed to access files directly.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -18,13 +18,13 @@ use rustix::{fs::FallocateFlags, io::Errno};
 
 use super::{Disk, DiskFuture, File, Lock, OpenMode};
 
-/// Zeros are written in pieces of this many bytes: few calls, and no buffer worth mentioning.
+/// Buffer size for zero-filling a file. Large enough to need few system calls without using much memory.
 const ZEROS_BYTES: usize = 256 * 1024;
 
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// The operating system's files. Its futures block the thread that polls them.
+/// A `Disk` backed by the real file system. Its futures block the polling thread.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OsDisk;
 
@@ -75,11 +75,12 @@ impl Disk for OsDisk {
     }
 }
 
-/// Whether a path is on a file system in memory, whose content a reboot loses. `false` where that can't be found out.
+/// Returns `true` if `path` is on an in-memory file system such as tmpfs. Returns `false` if the type cannot be
+/// determined.
 pub fn is_in_memory(path: &Path) -> bool {
     #[cfg(target_os = "linux")]
     {
-        /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of `linux/magic.h`.
+        /// The `TMPFS_MAGIC` and `RAMFS_MAGIC` constants from `linux/magic.h`.
         const IN_MEMORY: [u64; 2] = [0x0102_1994, 0x8584_58f6];
         rustix::fs::statfs(path).is_ok_and(|found| IN_MEMORY.contains(&(found.f_type as u64 & 0xffff_ffff)))
     }
@@ -90,7 +91,7 @@ pub fn is_in_memory(path: &Path) -> bool {
     }
 }
 
-/// Creates a directory and its parents, durably.
+/// Creates a directory and any missing parents, and syncs them to disk.
 fn create_dir(dir: &Path) -> io::Result<()> {
     let parent = super::parent(dir);
     let create = || fs::DirBuilder::new().mode(DIR_MODE).create(dir);
@@ -101,8 +102,8 @@ fn create_dir(dir: &Path) -> io::Result<()> {
             create()?;
             sync_dir(parent)
         }
-        // It may have been made by a process that died before it made the name durable. A parent that may not be read
-        // belongs to somebody else, who made this directory for us.
+        // Sync the parent even if the directory exists, in case an earlier process died before syncing. Ignore a
+        // permission error, which means that another user created the directory for us.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => match sync_dir(parent) {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
             _ => Ok(()),
@@ -116,7 +117,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 struct OsLock {
-    /// Closing it gives the lock back.
+    /// The locked file. Closing it releases the lock.
     _file: fs::File,
 }
 
@@ -125,8 +126,10 @@ impl Lock for OsLock {}
 struct OsFile(fs::File);
 
 impl OsFile {
-    /// Extends the file by zeros that were written, not only promised: the first write to a block that was merely
-    /// allocated changes the file system's metadata, which a sync then has to write too.
+    /// Extends the file by writing actual zeros.
+    ///
+    /// `fallocate` alone is not enough. The first write to each allocated block would update file system metadata,
+    /// which slows down later syncs.
     fn grow(&self, from: u64, to: u64) -> io::Result<()> {
         reserve(&self.0, from, to - from)?;
         let zeros = vec![0; ZEROS_BYTES.min(usize::try_from(to - from).unwrap_or(ZEROS_BYTES))];
@@ -140,7 +143,8 @@ impl OsFile {
     }
 }
 
-/// Reserves room on the disk, so that a full disk is found before anything is written. Not all file systems can.
+/// Preallocates disk space, so that a full disk is detected before writing. Does nothing if the file system lacks
+/// `fallocate`.
 #[cfg(target_os = "linux")]
 fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), from, len) {
@@ -149,7 +153,8 @@ fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<()> {
     }
 }
 
-/// Reserves nothing: macOS would want room for the whole file again. The zeros that follow find out whether the disk is full.
+/// Does nothing on this platform, because preallocating on macOS would require space for the whole file again. Writing
+/// the zeros detects a full disk instead.
 #[cfg(not(target_os = "linux"))]
 fn reserve(_: &fs::File, _: u64, _: u64) -> io::Result<()> {
     Ok(())
@@ -208,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_are_created_listed_renamed_and_removed() {
+    async fn creates_lists_renames_and_removes_files() {
         let dir = tempfile::tempdir().expect("directory");
         let inner = dir.path().join("a/b");
         for _ in 0..2 {
@@ -227,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_is_held_once_and_given_back() {
+    async fn lock_is_exclusive_and_released_on_drop() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("LOCK");
         let lock = OsDisk.lock(&path).await.expect("lock");

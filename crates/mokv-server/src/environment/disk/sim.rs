@@ -1,11 +1,11 @@
-//! A simulated disk, in memory: what was not synced is pending, and a crash keeps of it whatever the caller chooses.
+//! An in-memory disk for simulating crashes and I/O errors.
 //!
-//! Pending changes are **atoms**: the image of one 512-byte sector, a file's new size, a name that came, went or was
-//! replaced. A crash may keep any of them and lose any other, which covers reordering and tearing. A failing sync loses
-//! the file's pending atoms for ever, though they stay readable until the crash, as Linux does it.
+//! Unsynced changes are tracked as **atoms**. An atom is a write to one 512-byte sector, a file size change or a
+//! directory update. The caller chooses which atoms survive a crash, which models both reordered and torn writes. As on
+//! Linux, a failed sync discards the file's unsynced data, although it stays readable until the crash.
 //!
-//! Of the calls only [`File::sync`] yields, and [`File::set_size`] when it is told to: requests pile up while a sync runs,
-//! as they do in production.
+//! [`File::sync`] yields to the runtime, so that requests queue up during a sync as they do in production. No other
+//! operation yields, except a deliberately stalled [`File::set_size`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Disk, DiskFuture, File, Lock, OpenMode};
 
-/// What a device writes as a whole or not at all.
+/// Sector size in bytes. A disk writes each sector atomically.
 pub const SECTOR: usize = 512;
 
 type FileId = usize;
 
-/// One pending change that a crash keeps or loses as a whole.
+/// An unsynced change that either survives a crash completely or is lost completely.
 #[derive(Debug, Clone)]
 enum Atom {
     Sector { file: FileId, at: usize, image: Vec<u8> },
@@ -49,9 +49,9 @@ impl Atom {
 
 #[derive(Debug, Clone, Default)]
 struct Content {
-    /// What reads see.
+    /// File contents as seen by reads, including unsynced writes.
     live: Arc<Vec<u8>>,
-    /// What a crash leaves at least.
+    /// File contents that have been synced and will survive a crash.
     durable: Arc<Vec<u8>>,
 }
 
@@ -60,26 +60,27 @@ struct State {
     files: Vec<Content>,
     names: BTreeMap<PathBuf, FileId>,
     durable_names: BTreeMap<PathBuf, FileId>,
-    /// Directories are durable from the call on.
+    /// Existing directories. In the simulation, creating a directory is immediately durable.
     dirs: BTreeSet<PathBuf>,
     pending: Vec<Atom>,
     locks: BTreeSet<PathBuf>,
-    /// All files together may be this long.
+    /// Maximum total size of all files in bytes, or `None` for no limit.
     capacity: Option<usize>,
-    /// If true, writes that would extend a file block.
+    /// While `true`, calls to `set_size` block.
     growth_is_stalled: bool,
     syncs_to_fail: usize,
     writes_to_fail: usize,
-    /// The call that fails, and how.
+    /// Index of the disk operation that should fail, and the error to return.
     call_to_fail: Option<(usize, io::ErrorKind)>,
-    /// The number of calls that changed something.
+    /// Number of mutating disk operations so far.
     calls: usize,
-    /// The state before each such call, if that is recorded.
+    /// The disk state before each mutating operation. `None` unless recording is enabled.
     history: Option<Vec<State>>,
 }
 
 impl State {
-    /// Counts and records a call, or fails it: then it changes nothing.
+    /// Counts and records a mutating operation before it runs. Returns an error if a failure was injected for this
+    /// operation.
     fn before_change(&mut self) -> io::Result<()> {
         if self.history.is_some() {
             let image = Self { history: None, ..self.without_history() };
@@ -118,7 +119,7 @@ impl State {
         }
     }
 
-    /// Applies the pending atoms that are meant, in their order.
+    /// Makes the pending changes that match the predicate durable, in their original order.
     fn settle(&mut self, meant: impl Fn(&Atom) -> bool) {
         let (settled, pending) = std::mem::take(&mut self.pending).into_iter().partition(meant);
         self.pending = pending;
@@ -158,7 +159,7 @@ impl State {
     }
 }
 
-/// A disk in memory. Clones are the same disk.
+/// A simulated in-memory disk. Clones share the same contents.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -169,8 +170,9 @@ impl SimDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk as a crash at this moment leaves it. Pending atoms are numbered in the order of their calls; `keep` says
-    /// which of them have reached the disk.
+    /// Returns a copy of the disk as it would be after a power loss.
+    ///
+    /// `keep` is called with the index of each unsynced change, oldest first, and returns whether that change survives.
     pub fn crash(&self, mut keep: impl FnMut(usize) -> bool) -> Self {
         let mut state = self.lock_state().without_history();
         for (number, atom) in std::mem::take(&mut state.pending).into_iter().enumerate() {
@@ -185,7 +187,7 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Returns an independent copy of the disk as it is. What is pending stays pending, as when a process is killed.
+    /// Returns a copy of the disk as it would be after killing the process. Unsynced changes remain pending.
     pub fn copy(&self) -> Self {
         let mut state = self.lock_state().without_history();
         state.locks.clear();
@@ -193,24 +195,24 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The number of pending atoms.
+    /// Returns the number of unsynced changes.
     pub fn pending(&self) -> usize {
         self.lock_state().pending.len()
     }
 
-    /// The number of calls so far that changed something.
+    /// Returns the number of mutating disk operations so far.
     pub fn calls(&self) -> usize {
         self.lock_state().calls
     }
 
-    /// From now on keeps what the disk is before each call that changes something.
+    /// Resets the operation counter and starts recording the disk state before each mutating operation.
     pub fn record(&self) {
         let mut state = self.lock_state();
         state.calls = 0;
         state.history = Some(Vec::new());
     }
 
-    /// Ends the recording and returns the disk's states: item `n` is the state after `n` calls.
+    /// Stops recording and returns the recorded states. Element `n` is the disk after `n` operations.
     pub fn recorded(&self) -> Vec<Self> {
         let mut state = self.lock_state();
         let mut images = state.history.take().unwrap_or_default();
@@ -218,44 +220,45 @@ impl SimDisk {
         images.into_iter().map(|image| Self { state: Arc::new(Mutex::new(image)) }).collect()
     }
 
-    /// How long all files together may be.
+    /// Returns the disk capacity in bytes, or `None` if it is unlimited.
     pub fn capacity(&self) -> Option<usize> {
         self.lock_state().capacity
     }
 
-    /// Lets all files together be at most this many bytes long.
+    /// Sets the disk capacity in bytes. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<usize>) {
         self.lock_state().capacity = bytes;
     }
 
-    /// The length of all files together.
+    /// Returns the total size of all files in bytes.
     pub fn used(&self) -> usize {
         let state = self.lock_state();
         state.names.values().map(|file| state.files[*file].live.len()).sum()
     }
 
-    /// Lets [`File::set_size`] wait for as long as this is set.
+    /// Blocks or unblocks calls to [`File::set_size`].
     pub fn stall_growth(&self, stall: bool) {
         self.lock_state().growth_is_stalled = stall;
     }
 
-    /// Fails the next syncs of files; what was pending then is lost.
+    /// Makes the next `count` file syncs fail. A failed sync discards the file's unsynced changes.
     pub fn fail_syncs(&self, count: usize) {
         self.lock_state().syncs_to_fail = count;
     }
 
-    /// Fails the next writes, which write nothing.
+    /// Makes the next `count` writes fail without writing any data.
     pub fn fail_writes(&self, count: usize) {
         self.lock_state().writes_to_fail = count;
     }
 
-    /// Fails the call that comes after so many others that changed something. What a sync of a file should have made
-    /// durable is lost then; all other calls change nothing.
+    /// Makes the mutating operation with zero-based index `calls` fail with `kind`.
+    ///
+    /// A failed file sync discards the file's unsynced changes. Any other failed operation has no effect.
     pub fn fail_call(&self, calls: usize, kind: io::ErrorKind) {
         self.lock_state().call_to_fail = Some((calls, kind));
     }
 
-    /// Changes a file behind the back of its owner.
+    /// Modifies a file's contents directly, for example to simulate corruption.
     pub fn edit(&self, path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.lock_state();
         let file = state.file(path).expect("a file to edit");
@@ -264,13 +267,13 @@ impl SimDisk {
         state.files[file] = Content { live: Arc::new(bytes.clone()), durable: Arc::new(bytes) };
     }
 
-    /// A file's content.
+    /// Returns the current contents of a file.
     pub fn content(&self, path: &Path) -> Vec<u8> {
         let state = self.lock_state();
         state.files[state.file(path).expect("a file")].live.to_vec()
     }
 
-    /// The paths of all files.
+    /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
         self.lock_state().names.keys().cloned().collect()
     }
@@ -451,12 +454,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_crash_keeps_what_was_synced_and_what_it_is_told() {
+    async fn crash_keeps_synced_and_selected_changes() {
         let (disk, path) = disk_with_dir().await;
         let file = disk.open(&path, OpenMode::CreateNew).await.expect("create");
         file.set_size(4 * SECTOR as u64).await.expect("size");
         file.sync().await.expect("sync");
-        assert!(disk.crash(|_| false).paths().is_empty(), "a name before its directory is synced");
+        assert!(disk.crash(|_| false).paths().is_empty(), "a new file should be lost until its directory is synced");
         disk.sync_dir(Path::new("/d")).await.expect("sync");
 
         file.write_at(SECTOR as u64 - 1, &[7; SECTOR + 2]).await.expect("write");
@@ -470,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_sync_loses_what_was_pending_for_ever() {
+    async fn failed_sync_discards_pending_writes() {
         let (disk, path) = disk_with_dir().await;
         write_atomically(&disk, &path, b"old").await.expect("write");
         let file = disk.open(&path, OpenMode::ReadWrite).await.expect("open");
