@@ -1,7 +1,7 @@
-//! The server's parts are layers: each knows only those below it, and within a layer no modules know each other in a circle.
-//! `ARCHITECTURE.md` says what each layer is for. Nor do the client's modules know each other in a circle.
+//! Enforces the layering described in `ARCHITECTURE.md`. A server layer may only import from lower layers. Import
+//! cycles are forbidden within a layer and within the client crate.
 //!
-//! This reads the paths that the code names, so it needs no list of files. Tests may name what they like.
+//! The checks scan the source for module paths, so new files are covered automatically. Test code is exempt.
 
 #![allow(missing_docs, clippy::disallowed_methods)]
 
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// From the top down.
+/// The server's layers, from highest to lowest.
 const LAYERS: [&str; 12] = [
     "server",
     "rpc",
@@ -25,13 +25,13 @@ const LAYERS: [&str; 12] = [
     "environment",
 ];
 
-/// The folders of `rpc`, from the top down. The files beside them put them together.
+/// The sublayers of `rpc`, from highest to lowest. Files directly in `rpc` may use all of them.
 const RPC_FOLDERS: [&str; 7] = ["web", "etcd", "inspect", "kv", "metrics", "call", "port"];
 
-/// What a file names: layers, and modules in them.
+/// The `(layer, module)` pairs that a source file references.
 type Named = BTreeSet<(String, Option<String>)>;
 
-/// The source files of a crate by their path below `src`, without those of tests.
+/// Returns the contents of a crate's non-test source files, keyed by path relative to `src`.
 fn sources(name: &str) -> BTreeMap<PathBuf, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(name).join("src");
     let (mut left, mut sources) = (vec![root.clone()], BTreeMap::new());
@@ -50,7 +50,7 @@ fn sources(name: &str) -> BTreeMap<PathBuf, String> {
     sources
 }
 
-/// The modules of a file that are compiled for tests only, as paths without an extension.
+/// Returns the paths, without extension, of the `#[cfg(test)]` modules that a file declares.
 fn test_modules(path: &Path, text: &str) -> Vec<PathBuf> {
     let folder = match path.ends_with("mod.rs") || path.ends_with("lib.rs") {
         true => path.parent().expect("a file").to_owned(),
@@ -61,7 +61,7 @@ fn test_modules(path: &Path, text: &str) -> Vec<PathBuf> {
     names.map(|name| folder.join(name)).collect()
 }
 
-/// What the code of a file names, but for its comments and the tests at its end.
+/// Returns the layers and modules that a file references, ignoring comments and its test module.
 fn named(path: &Path, text: &str) -> Named {
     let code = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: Vec<&str> = code.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
@@ -75,7 +75,7 @@ fn named(path: &Path, text: &str) -> Named {
             (layer.to_owned(), parts.next().map(|module| word(module).to_owned()))
         })
         .collect();
-    // Next to a file, `super` is its layer.
+    // In a file directly inside a layer's directory, `super` refers to that layer.
     if let Some(layer) = path.parent().and_then(Path::to_str).filter(|_| path.iter().count() == 2) {
         for rest in code.split("super::").skip(1) {
             let modules = match rest.strip_prefix('{') {
@@ -88,19 +88,19 @@ fn named(path: &Path, text: &str) -> Named {
     named
 }
 
-/// The identifier that some code begins with.
+/// Returns the identifier at the start of `code`.
 fn word(code: &str) -> &str {
     code.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-/// The layer and the module that a file belongs to. A layer's own file is no module.
+/// Returns the layer and module that a file belongs to. The module is `None` for the layer's root file.
 fn place(path: &Path) -> (String, Option<String>) {
     let path = path.with_extension("");
     let mut parts = path.iter().map(|part| part.to_str().expect("text").to_owned());
     (parts.next().expect("a name"), parts.next().filter(|module| module != "mod"))
 }
 
-/// The files in the folders of `rpc`, as if `rpc` was the whole crate.
+/// Returns the sources in the subdirectories of `rpc`, with paths rewritten as if `rpc` were the crate root.
 fn rpc_sources() -> BTreeMap<PathBuf, String> {
     let in_rpc = sources("mokv-server").into_iter().filter_map(|(path, text)| {
         let path = path.strip_prefix("rpc").ok().filter(|path| path.iter().count() > 1)?;
@@ -109,7 +109,7 @@ fn rpc_sources() -> BTreeMap<PathBuf, String> {
     in_rpc.collect()
 }
 
-/// Asserts that each file imports only from its own layer and from those after it in the list.
+/// Asserts that no file imports from a higher layer. `layers` is ordered from highest to lowest.
 fn assert_ordered(root: &str, layers: &[&str], sources: BTreeMap<PathBuf, String>) {
     let layer = |name: &str| layers.iter().position(|layer| *layer == name);
     let mut wrong = Vec::new();
@@ -118,14 +118,14 @@ fn assert_ordered(root: &str, layers: &[&str], sources: BTreeMap<PathBuf, String
         let used_in_it = named(&path, &text);
         let path = path.display();
         let Some(own_layer) = layer(&own) else {
-            wrong.push(format!("{root}/{path}: {own} is no layer; there are {}", layers.join(", ")));
+            wrong.push(format!("{root}/{path}: {own} is not a known layer; expected one of {}", layers.join(", ")));
             continue;
         };
         for (used, module) in used_in_it {
             if layer(&used).is_some_and(|used_layer| used_layer < own_layer) {
                 let module = module.map(|module| format!("/{module}")).unwrap_or_default();
                 wrong.push(format!(
-                    "{root}/{path} uses {root}/{used}{module}, but {own} is below {used}: have {used} hand in what it needs"
+                    "{root}/{path} uses {root}/{used}{module}, but {own} is below {used}: pass the dependency down from {used} instead"
                 ));
             }
         }
@@ -134,22 +134,22 @@ fn assert_ordered(root: &str, layers: &[&str], sources: BTreeMap<PathBuf, String
 }
 
 #[test]
-fn no_layer_knows_one_above_it() {
+fn layers_do_not_import_upwards() {
     assert_ordered("src", &LAYERS, sources("mokv-server"));
 }
 
 #[test]
-fn no_folder_of_rpc_knows_one_above_it() {
+fn rpc_sublayers_do_not_import_upwards() {
     assert_ordered("src/rpc", &RPC_FOLDERS, rpc_sources());
 }
 
-/// What each module uses.
+/// A dependency graph that maps each module to the modules it imports.
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
-/// The modules of a circle, from one of them round to itself.
+/// Finds a dependency cycle and returns it as a path that starts and ends at the same module.
 fn circle(uses: &Uses) -> Option<Vec<&String>> {
     uses.keys().find_map(|start| {
-        // Each module on the way, with the one that uses it.
+        // Map each visited module to its predecessor, so that the cycle can be reconstructed.
         let (mut reached, mut left) = (BTreeMap::new(), vec![start]);
         while let Some(module) = left.pop() {
             for used in uses[module].iter().filter(|used| *used != module && uses.contains_key(*used)) {
@@ -169,7 +169,7 @@ fn circle(uses: &Uses) -> Option<Vec<&String>> {
 }
 
 #[test]
-fn no_modules_of_a_layer_know_each_other_in_a_circle() {
+fn layers_have_no_import_cycles() {
     let mut layers: BTreeMap<String, Uses> = BTreeMap::new();
     for (path, text) in sources("mokv-server").into_iter().chain(rpc_sources()) {
         let (layer, Some(module)) = place(&path) else { continue };
@@ -177,12 +177,12 @@ fn no_modules_of_a_layer_know_each_other_in_a_circle() {
         layers.entry(layer.clone()).or_default().entry(module).or_default().extend(used);
     }
     for (layer, uses) in layers {
-        assert_eq!(circle(&uses), None, "modules of src/{layer} know each other in a circle");
+        assert_eq!(circle(&uses), None, "modules of src/{layer} have an import cycle");
     }
 }
 
 #[test]
-fn no_modules_of_the_client_know_each_other_in_a_circle() {
+fn client_has_no_import_cycles() {
     let mut uses = Uses::new();
     for (path, text) in sources("mokv-client") {
         uses.entry(place(&path).0).or_default().extend(named(&path, &text).into_iter().map(|used| used.0));

@@ -1,4 +1,4 @@
-//! What the audit log has of calls by etcd's API, whose errors are etcd's.
+//! Tests that etcd API calls appear correctly in the audit log, even though they use etcd's error codes.
 
 use std::fmt::{Debug, Write};
 use std::sync::{Mutex, PoisonError};
@@ -21,7 +21,7 @@ use crate::secure::Secure;
 
 static NOTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Keeps the lines of the audit log, as `name=value` with a blank behind each.
+/// A tracing subscriber that captures audit events as lines of `name=value` pairs, each followed by a space.
 struct Notes;
 
 impl Subscriber for Notes {
@@ -52,7 +52,7 @@ struct Line(String);
 
 impl Visit for Line {
     fn record_str(&mut self, field: &Field, value: &str) {
-        write!(self.0, "{field}={value} ").expect("a string takes everything");
+        write!(self.0, "{field}={value} ").expect("writing to a String cannot fail");
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
@@ -60,7 +60,7 @@ impl Visit for Line {
     }
 }
 
-/// Some line has all of these.
+/// Asserts that at least one audit log line contains all of `parts`.
 #[track_caller]
 fn assert_noted(parts: &[&str]) {
     let noted = NOTED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -68,7 +68,7 @@ fn assert_noted(parts: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_by_etcds_api_are_noted_as_others_are() {
+async fn etcd_calls_appear_in_audit_log() {
     tracing::subscriber::set_global_default(Notes).expect("the only one");
     let secure = Secure::with_permissions().await;
     let ca = Files { ca: Some(secure.dir.path().join("ca.crt")), ..Files::default() };

@@ -1,4 +1,4 @@
-//! Followers that are far behind, or new: by snapshot, while writes go on.
+//! Tests that new and lagging followers catch up from a snapshot during concurrent writes.
 
 use mokv_proto::api::Consistency;
 use mokv_server::node::NodeOptions;
@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::harness::{Cluster, eventually};
 
-/// Snapshots and segments so small that a test sees many of them.
+/// Lowers the snapshot threshold and segment size, so that a short test produces many snapshots and segments.
 fn tiny(options: &mut NodeOptions) {
     options.snapshot_log_bytes = 64 << 10;
     options.log.segment_bytes = 32 << 10;
@@ -23,7 +23,7 @@ async fn fill(cluster: &Cluster, through: usize, from: usize, to: usize) {
     }
 }
 
-/// Waits until the log in front of the snapshots has been dropped, so that only a snapshot can help.
+/// Waits until node `index` has a snapshot of the first writes, which allows their log entries to be purged.
 async fn wait_until_purged(cluster: &Cluster, index: usize) {
     eventually("a snapshot covers the first writes", || async {
         let status = cluster.nodes[index].status().await?;
@@ -33,7 +33,7 @@ async fn wait_until_purged(cluster: &Cluster, index: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_and_one_that_was_away_catch_up_by_snapshot() {
+async fn new_and_lagging_nodes_catch_up_by_snapshot() {
     let mut cluster = Cluster::start_with(3, tiny).await;
     let away = cluster.follower().await;
     fill(&cluster, cluster.leader().await, 0, 200).await;
@@ -74,7 +74,7 @@ async fn all_nodes_restart_from_snapshot_and_log_to_the_same_state() {
     cluster.wait_until_serving().await;
     cluster.assert_equal_states().await;
     let after = cluster.nodes[0].status().await.expect("status");
-    // The hash is another one: three more starts are in the state.
+    // Do not compare state hashes, because each node's restart is recorded in the state and changes the hash.
     assert_eq!((after.revision, after.keys), (before.revision, before.keys));
     for n in (0..1000).step_by(97) {
         let read = cluster.nodes[0].get_at(&format!("key-{n:05}"), Consistency::Local, 0).await.expect("local read");

@@ -1,4 +1,4 @@
-//! What the client builds on watches and leases, while nodes hang, break and come back.
+//! Tests the client's watches, leases, locks and elections while nodes hang, fail and recover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio::time::{Instant, timeout};
 use crate::door::{Door, State};
 use crate::harness::{Cluster, PATIENCE};
 
-/// Longer than a busy machine stands still, shorter than anybody wants to wait for a test.
+/// Idle timeout for watches. Long enough to tolerate pauses on a busy machine, but short enough to keep tests fast.
 const SILENCE: Duration = Duration::from_millis(900);
 
-/// A cluster of three, a client that goes through doors, and one that goes without.
+/// A three-node cluster with two clients. One connects through fault-injecting proxies, and the other connects
+/// directly.
 struct Behind {
     cluster: Cluster,
     doors: Vec<Door>,
@@ -33,12 +34,12 @@ async fn behind_doors() -> Behind {
     Behind { cluster, doors, through, direct }
 }
 
-/// Ends with the test's patience.
+/// Awaits `future`, panicking if it exceeds the test timeout.
 async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("in vain: {what}"))
+    timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"))
 }
 
-/// The revisions of the next changes, up to one.
+/// Collects the revisions of watch events up to and including revision `last`.
 async fn revisions_until(watch: &mut Watch, last: u64) -> Vec<u64> {
     let mut revisions = Vec::new();
     while revisions.last() != Some(&last) {
@@ -58,7 +59,7 @@ async fn a_watch_sees_every_revision_once_whichever_node_fails() {
     let mut watch = through.watch_range(KeyRange::prefix("k/")).silence(SILENCE).await.expect("a watch");
     let mut expected = watch.revision() + 1;
     for (round, state) in [State::Hangs, State::Shut, State::Hangs, State::Shut].into_iter().enumerate() {
-        // One of them, at a time, so that the one that serves is among them.
+        // Fail each node in turn, so that the node serving the watch is sure to be affected.
         for door in &doors {
             door.turn(state);
             let mut last = 0;
@@ -75,7 +76,7 @@ async fn a_watch_sees_every_revision_once_whichever_node_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_of_nobody_says_so_and_goes_on_later() {
+async fn watch_reports_outage_and_resumes() {
     let Behind { cluster: _cluster, doors, through, direct } = behind_doors().await;
     let watch = through.watch("a").silence(SILENCE).timeout(Duration::from_secs(1));
     let mut watch = watch.await.expect("a watch");
@@ -88,7 +89,7 @@ async fn a_watch_of_nobody_says_so_and_goes_on_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_missed_is_told_or_listed_again() {
+async fn compacted_watch_fails_or_relists() {
     let cluster = Cluster::start_with(1, |options| options.history_bytes = 64 << 10).await;
     let client = Client::connect(&cluster.nodes[0].addr.to_string()).expect("client");
     client.set("gone", "1").await.expect("a write");
@@ -99,7 +100,7 @@ async fn what_was_missed_is_told_or_listed_again() {
     let mut plain = client.watch_range(KeyRange::all()).await.expect("a watch");
     let begin = plain.revision();
 
-    // More than the windows of both and the history can hold.
+    // Write enough data to overflow both watches' flow control windows and the server's history.
     client.delete("gone").await.expect("a write");
     let value = vec![b'x'; 8 << 10];
     let mut last = 0;
@@ -111,7 +112,7 @@ async fn what_was_missed_is_told_or_listed_again() {
     while seen < last {
         match soon("a list", listing.next()).await.expect("no error") {
             WatchItem::Changes(changes) => {
-                assert_eq!(changes.revision, seen + 1, "no gap without a word");
+                assert_eq!(changes.revision, seen + 1, "the watch silently skipped a revision");
                 seen = changes.revision;
             }
             WatchItem::Listed { revision, pairs, again: listed_again } => {
@@ -127,7 +128,7 @@ async fn what_was_missed_is_told_or_listed_again() {
     let oldest = loop {
         match soon("an error", plain.next()).await {
             Ok(WatchItem::Changes(changes)) => {
-                assert_eq!(changes.revision, seen + 1, "no gap without a word");
+                assert_eq!(changes.revision, seen + 1, "the watch silently skipped a revision");
                 seen = changes.revision;
             }
             Ok(listed) => panic!("{listed:?}"),
@@ -137,20 +138,20 @@ async fn what_was_missed_is_told_or_listed_again() {
     };
     assert!(oldest > seen + 1 && oldest <= last, "{seen} {oldest} {last}");
     let rest = client.watch_range(KeyRange::all()).from_revision(oldest).await;
-    let mut rest = rest.expect("what is remembered can be watched");
+    let mut rest = rest.expect("the oldest retained revision should be watchable");
     assert_eq!(revisions_until(&mut rest, last).await, (oldest..=last).collect::<Vec<_>>());
     let error = client.watch_range(KeyRange::all()).from_revision(1).await.expect_err("forgotten");
     assert!(matches!(error, Error::Compacted { .. }), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_outlives_its_ttl_while_nodes_hang_and_ends_when_all_do() {
+async fn lease_is_lost_only_when_all_nodes_hang() {
     const TTL: Duration = Duration::from_secs(3);
     let Behind { cluster: _cluster, doors, through, direct } = behind_doors().await;
     let lease = through.grant_lease(TTL).await.expect("a lease");
     direct.set("worker", "here").lease(lease.id()).await.expect("a write");
     let began = Instant::now();
-    // One after the other hangs or breaks, for about twice the ttl in all.
+    // Stall or disconnect each node in turn, for about twice the lease's TTL in total.
     for state in [State::Hangs, State::Shut] {
         for door in &doors {
             door.turn(state);
@@ -170,7 +171,7 @@ async fn a_lease_outlives_its_ttl_while_nodes_hang_and_ends_when_all_do() {
     let gone = direct.watch("worker").list_first().await.expect("a watch");
     soon("the key is gone", until_absent(gone)).await;
     doors.iter().for_each(|door| door.turn(State::Open));
-    assert!(lease.is_lost(), "what is lost stays lost");
+    assert!(lease.is_lost(), "a lost lease should not recover");
     assert_eq!(lease.revoke().await, Ok(None));
 }
 
@@ -212,11 +213,11 @@ async fn leases_are_granted_shared_and_revoked() {
     let error = client.set("a", "1").lease(7).await.expect_err("no such lease");
     assert!(matches!(error, Error::NotFound(_)), "{error}");
 
-    // Somebody else revokes it: the holder learns it with the next renewal.
+    // If a lease is revoked externally, its holder finds out at the next renewal.
     let lease = client.grant_lease(Duration::from_secs(1)).await.expect("a lease");
     client.revoke_lease(lease.id()).await.expect("revoked");
     soon("the holder learns it", lease.lost()).await;
-    // And one that nobody holds runs out.
+    // A lease expires once its handle is dropped and renewals stop.
     let lease = client.grant_lease(Duration::from_secs(1)).await.expect("a lease");
     client.set("c", "1").lease(lease.id()).await.expect("a write");
     let watch = client.watch("c").list_first().await.expect("a watch");
@@ -226,13 +227,13 @@ async fn leases_are_granted_shared_and_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_held_by_one_at_a_time_in_the_order_of_coming() {
+async fn lock_is_exclusive_and_fifo() {
     let cluster = Cluster::start(3).await;
     let client = |index: usize| Client::connect(&cluster.nodes[index].addr.to_string()).expect("client");
     let first = client(0).lock("l").value("me").await.expect("free");
     assert_eq!(client(1).get(first.key()).await.expect("a read").expect("its key").value, "me");
     assert!(client(1).lock("l").try_lock().await.expect("an answer").is_none());
-    // Another name, though it begins like this one.
+    // The lock `l/7` is independent of the lock `l`, despite the shared prefix.
     let beside = client(1).lock("l/7").try_lock().await.expect("an answer").expect("free");
 
     let mut waiting = Vec::new();
@@ -245,7 +246,7 @@ async fn a_lock_is_held_by_one_at_a_time_in_the_order_of_coming() {
         })
         .await;
     }
-    // One who gives up does not hold up the others.
+    // A cancelled waiter must not block the waiters behind it.
     waiting.remove(1).abort();
     let mut tokens = vec![first.token()];
     assert!(holds(&client(2), &first).await);
@@ -255,7 +256,7 @@ async fn a_lock_is_held_by_one_at_a_time_in_the_order_of_coming() {
         tokens.push(guard.token());
         assert!(holds(&client(2), &guard).await);
         if place == 0 {
-            // Dropped, it is released, too.
+            // Dropping the guard also releases the lock.
             drop(guard);
         } else {
             guard.unlock().await.expect("released");
@@ -267,7 +268,7 @@ async fn a_lock_is_held_by_one_at_a_time_in_the_order_of_coming() {
     assert_eq!(client(0).count(KeyRange::all()).await.expect("a count").count, 0);
 }
 
-/// Whether what is guarded by the lock would be written.
+/// Returns `true` if a transaction conditioned on holding the lock succeeds.
 async fn holds(client: &Client, guard: &LockGuard) -> bool {
     client.txn(Txn::new().when(guard.is_held())).await.expect("an answer").succeeded
 }
@@ -284,7 +285,7 @@ async fn a_lock_is_lost_with_its_lease_and_goes_to_the_next() {
     assert!(!holds(&direct, &lost).await && holds(&direct, &next).await);
     doors.iter().for_each(|door| door.turn(State::Open));
 
-    // On a lease of the caller's: once, and not longer than that.
+    // A caller-supplied lease can queue for a lock only once. Revoking the lease cancels the wait.
     let lease = direct.grant_lease(Duration::from_secs(60)).await.expect("a lease");
     let waiting = tokio::spawn(direct.lock("l").lease(&lease).into_future());
     soon("it waits", async { while direct.get(format!("l/{}", lease.id())).await.expect("a read").is_none() {} }).await;
@@ -297,7 +298,7 @@ async fn a_lock_is_lost_with_its_lease_and_goes_to_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_election_has_one_winner_and_everybody_sees_who() {
+async fn observers_see_the_single_election_winner() {
     let cluster = Cluster::start(3).await;
     let client = |index: usize| Client::connect(&cluster.nodes[index].addr.to_string()).expect("client");
     let election = client(0).election("e");
@@ -320,7 +321,7 @@ async fn an_election_has_one_winner_and_everybody_sees_who() {
     assert_eq!((&seen.value[..], seen.token), (&b"two"[..], two.token()));
     assert_eq!(election.leader().await.expect("a leader"), Some(seen));
 
-    // Somebody takes its key away.
+    // Depose the election winner by deleting its key.
     let deposed = Txn::new().when(Compare::present(two.key())).then(TxnOp::delete(two.key()));
     assert!(client(0).txn(deposed).await.expect("an answer").succeeded);
     assert_eq!(soon("nobody leads", observer.next()).await, Ok(None));

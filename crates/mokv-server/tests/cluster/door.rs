@@ -1,4 +1,4 @@
-//! A door in front of a node, which a test can shut: what goes through it stops, or breaks.
+//! A TCP proxy that lets tests stall or drop the connections to a node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// What becomes of the bytes.
+/// The proxy's current failure mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Open,
-    /// Connections are taken and stay; nothing comes through: a node that hangs, or is cut off.
+    /// Accepts connections but forwards no data, simulating a hung or partitioned node.
     Hangs,
-    /// Connections break and are refused: a node that has died.
+    /// Closes all existing and new connections, simulating a crashed node.
     Shut,
 }
 
-/// A door. Dropped, it is shut.
+/// A fault-injecting TCP proxy in front of a node. Dropping it closes all connections.
 pub(crate) struct Door {
     pub(crate) addr: SocketAddr,
     state: Arc<watch::Sender<State>>,
@@ -62,7 +62,7 @@ async fn serve(listener: TcpListener, node: SocketAddr, mut state: watch::Receiv
 }
 
 async fn connect(near: TcpStream, node: SocketAddr, state: watch::Receiver<State>) {
-    // A node that is down: the near side learns it by the end of the connection.
+    // If the node is down, close the client's connection.
     let Ok(far) = TcpStream::connect(node).await else { return };
     let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
     tokio::select! {

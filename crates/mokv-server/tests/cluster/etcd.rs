@@ -1,4 +1,4 @@
-//! etcd's API on a cluster: what clients rely on beside the answers to single calls.
+//! Tests cluster-level guarantees of the etcd API that go beyond individual requests.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn get(key: &str, serializable: bool) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
 }
 
-/// With the metadata of Go's `WithRequireLeader`.
+/// Wraps `message` in a request with the metadata that the Go client's `WithRequireLeader` sets.
 fn with_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
@@ -50,7 +50,7 @@ fn assert_no_leader(status: &Status) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_writes_through_a_follower_reads_it_there_at_once() {
+async fn follower_provides_read_your_writes() {
     let cluster = Cluster::start(3).await;
     let follower = &cluster.nodes[cluster.follower().await];
     let mut kv = KvClient::new(channel(follower));
@@ -67,7 +67,7 @@ async fn who_writes_through_a_follower_reads_it_there_at_once() {
     }
 }
 
-/// A stream of watches, and how to ask for more of them.
+/// A bidirectional etcd watch stream.
 struct Watches {
     requests: mpsc::UnboundedSender<WatchRequest>,
     answers: Streaming<WatchResponse>,
@@ -99,7 +99,7 @@ impl Watches {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_cluster_tells_those_who_need_a_leader() {
+async fn require_leader_requests_fail_without_quorum() {
     let mut cluster = Cluster::start(3).await;
     let last = cluster.follower().await;
     let mut kv = KvClient::new(channel(&cluster.nodes[last]));
@@ -125,18 +125,18 @@ async fn a_node_that_lost_its_cluster_tells_those_who_need_a_leader() {
     assert_no_leader(&kv.range(with_leader(get("k", true))).await.expect_err("refused"));
     assert_no_leader(&kv.put(with_leader(put("k", "w"))).await.expect_err("refused"));
 
-    let found = kv.range(get("k", true)).await.expect("what the node has").into_inner();
+    let found = kv.range(get("k", true)).await.expect("a serializable read should not need a leader").into_inner();
     assert_eq!(&found.kvs[0].value[..], b"v");
     let reads = TxnRequest { success: vec![read(get("k", true))], ..TxnRequest::default() };
-    assert!(kv.txn(reads).await.expect("what the node has").into_inner().succeeded);
+    assert!(kv.txn(reads).await.expect("a serializable read should not need a leader").into_inner().succeeded);
     let status = MaintenanceClient::new(channel(&cluster.nodes[last])).status(StatusRequest {}).await;
     assert_eq!(status.expect("an answer").into_inner().leader, 0);
     let silent = timeout(Duration::from_millis(100), patient.answers.next()).await;
-    assert!(silent.is_err(), "who did not ask for a leader is patient: {silent:?}");
+    assert!(silent.is_err(), "a watch that does not require a leader should stay open: {silent:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_watch_does_not_wait_for_those_that_are_behind() {
+async fn lagging_watch_does_not_delay_new_watch() {
     const EVENTS: usize = 6000;
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
@@ -181,7 +181,7 @@ fn read(request: RangeRequest) -> RequestOp {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_in_parts_is_the_same_as_a_whole_one() {
+async fn range_stream_matches_unary_range() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(channel(&cluster.nodes[0]));
     for batch in 0..30 {
@@ -220,7 +220,7 @@ async fn a_range_in_parts_is_the_same_as_a_whole_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_may_name_a_missing_revision_where_it_is_not_done() {
+async fn txn_ignores_future_revision_in_untaken_branch() {
     let cluster = Cluster::start(1).await;
     let mut kv = KvClient::new(channel(&cluster.nodes[0]));
     kv.put(put("k", "v")).await.expect("a write");
@@ -247,7 +247,7 @@ async fn a_transaction_may_name_a_missing_revision_where_it_is_not_done() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_role_root_is_there_when_somebody_needs_it() {
+async fn root_role_is_implicit() {
     let cluster = Cluster::start(1).await;
     let mut auth = AuthClient::new(channel(&cluster.nodes[0]));
     auth.auth_disable(AuthDisableRequest {}).await.expect("permissions are off, which is no error");

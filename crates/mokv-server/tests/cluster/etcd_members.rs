@@ -1,4 +1,4 @@
-//! Members of the cluster through etcd's API.
+//! Tests membership management through the etcd API.
 
 use mokv_proto::api::GetServersResponse;
 use mokv_proto::cluster::ListMembersRequest;
@@ -46,7 +46,7 @@ async fn a_member_can_be_added_before_its_node_runs() {
     let why = "can only promote a learner member which is in sync with leader";
     assert_refused(promoted, Code::FailedPrecondition, why);
 
-    // Writes don't wait for it, and clients don't hear of it.
+    // A member that has not started must not block writes or be advertised to clients.
     KvClient::new(channel(&cluster.nodes[0])).put(put("k", "v")).await.expect("a write");
     let GetServersResponse { servers } = cluster.nodes[0].kv().get_servers(()).await.expect("servers").into_inner();
     assert_eq!(servers.len(), 1);
@@ -60,7 +60,7 @@ async fn a_member_can_be_added_before_its_node_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_answers_keeps_its_address_until_it_moves() {
+async fn reachable_member_keeps_its_address_until_it_moves() {
     let mut cluster = Cluster::start(3).await;
     let down = cluster.follower().await;
     let mut client = ClusterClient::new(channel(&cluster.nodes[cluster.leader().await]));

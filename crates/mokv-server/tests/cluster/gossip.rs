@@ -1,4 +1,4 @@
-//! The membership follows gossip. What gossip says is told by the test; everything below it is real.
+//! Tests that the Raft membership follows gossip. The nodes are real, but the tests supply the gossip state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ use tonic::Status;
 
 use crate::harness::{PATIENCE, eventually, free_addr, options};
 
-/// Nodes, and one gossip that all of them see.
+/// A set of test nodes that share one mock gossip view.
 struct World {
     nodes: BTreeMap<String, Host>,
     gossip: watch::Sender<Arc<Peers>>,
@@ -42,7 +42,7 @@ struct Host {
     node: Node,
     addr: SocketAddr,
     stop: watch::Sender<bool>,
-    /// What answers its calls, until it is told to stop.
+    /// The task that runs the node's RPC server.
     serving: JoinHandle<()>,
 }
 
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// A cluster of these nodes, the first of which forms it.
+    /// Starts a cluster of the named nodes. The first node bootstraps it.
     async fn of(names: &[&str]) -> Self {
         let mut world = Self::new();
         for name in names {
@@ -72,7 +72,7 @@ impl World {
         self.dir.path().join(name)
     }
 
-    /// Starts a node on the disk that it had, at a new address, and lets gossip know.
+    /// Starts a node at a new address, reusing its data directory, and marks it alive in gossip.
     async fn start(&mut self, name: &str, bootstrap: bool) -> Result<(), NodeError> {
         self.start_quietly(name, bootstrap).await?;
         self.say(name, PeerState::Alive);
@@ -85,7 +85,7 @@ impl World {
         self.start_with(name, options).await
     }
 
-    /// Starts a node that this world knows as `host`.
+    /// Starts a node with `options` and registers it under the name `host`.
     async fn start_with(&mut self, host: &str, options: NodeOptions) -> Result<(), NodeError> {
         let addr: SocketAddr = options.rpc_addr.parse().expect("an address");
         let tasks = Tasks::from_os().expect("seed");
@@ -102,14 +102,15 @@ impl World {
             .with(rpc::peer::peer_service(node.clone()))
             .with(rpc::peer::join_service(node.clone()));
         let listener = TcpListener::bind(addr).await.expect("port");
-        // Not one of the node's tasks: calls under way are answered after it has ended.
+        // Run the server outside the node's task set, so that in-flight requests still get a response after the node
+        // stops.
         let serving = server.serve(listener, async move { drop(stopped.wait_for(|stop| *stop).await) });
         let serving = tokio::spawn(async move { drop(serving.await) });
         self.nodes.insert(host.into(), Host { node, addr, stop, serving });
         Ok(())
     }
 
-    /// Ends a node at once.
+    /// Stops a node abruptly and marks it as failed in gossip.
     async fn kill(&mut self, name: &str) {
         let host = self.nodes.remove(name).expect("running");
         host.stop.send_replace(true);
@@ -118,7 +119,7 @@ impl World {
         self.say_of(name, PeerState::Failed);
     }
 
-    /// Gossip sees a node that runs in this state.
+    /// Publishes a running node's identity and address in gossip, with the given state.
     fn say(&self, name: &str, state: PeerState) {
         let host = &self.nodes[name];
         let identity = host.node.data_dir().identity();
@@ -134,7 +135,7 @@ impl World {
         self.gossip.send_modify(|peers| drop(Arc::make_mut(peers).insert(name.to_owned(), peer)));
     }
 
-    /// Gossip sees a node in this state, whether it runs or not.
+    /// Updates the gossip state of a known node, which does not have to be running.
     fn say_of(&self, name: &str, state: PeerState) {
         self.gossip.send_modify(|peers| {
             if let Some(peer) = Arc::make_mut(peers).get_mut(name) {
@@ -152,16 +153,17 @@ impl World {
         self.nodes[name].node.node_id()
     }
 
-    /// Members by name, and whether they vote, as the leader sees them.
+    /// Returns the leader's view of the membership as a map from name to `(node ID, is voter)`.
     fn members(&self) -> Result<BTreeMap<String, (NodeId, bool)>, Status> {
         let leader = self.leader().ok_or_else(|| Status::unavailable("nobody leads"))?;
         let members = self.nodes[&leader].node.membership().members().into_iter();
         Ok(members.map(|member| (member.name.clone(), (member.node_id, member.role() == Vote::Voter))).collect())
     }
 
-    /// Half-way through a change all vote that are in either set, and the loss of a few may be the loss of a quorum.
+    /// Waits until there are `count` voters and no membership change is in progress. Stopping nodes during joint
+    /// consensus could lose the quorum.
     async fn until_voters(&self, count: usize) -> BTreeMap<String, (NodeId, bool)> {
-        eventually("so many vote", || async {
+        eventually("the expected number of voters", || async {
             let members = self.members()?;
             let is_settled =
                 self.nodes.values().all(|host| host.node.raft().membership().state == MembersState::Settled);
@@ -171,9 +173,9 @@ impl World {
         .await
     }
 
-    /// A voter first becomes a learner and is removed after that.
+    /// Waits until the named nodes have been removed from the membership, not just demoted to learners.
     async fn until_removed(&self, names: &[&str]) {
-        eventually("they are members no more", || async {
+        eventually("the nodes are removed", || async {
             let members = self.members()?;
             if names.iter().any(|name| members.contains_key(*name)) {
                 return Err(Status::unavailable(format!("{members:?}")));
@@ -204,7 +206,7 @@ impl World {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_in_gossip_become_members_and_odd_numbers_of_them_vote() {
+async fn gossip_peers_join_and_voter_count_stays_odd() {
     let began = Instant::now();
     let mut world = World::of(&["a", "b", "c"]).await;
     eprintln!("three voters after {:?}", began.elapsed());
@@ -220,7 +222,7 @@ async fn nodes_in_gossip_become_members_and_odd_numbers_of_them_vote() {
     world.until_voters(5).await;
     world.serves().await;
 
-    // Another cluster has come into the same gossip.
+    // Add a node from a different cluster to the same gossip pool.
     world.start_quietly("z", true).await.expect("a start");
     world.say("z", PeerState::Alive);
     world.say_of("e", PeerState::Left);
@@ -237,7 +239,7 @@ async fn nodes_in_gossip_become_members_and_odd_numbers_of_them_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_disk_is_replaced_by_the_next_of_its_name() {
+async fn wiped_node_replaces_member_with_same_name() {
     let mut world = World::of(&["a", "b", "c"]).await;
     world.client().set("key", "value").await.expect("set");
     let lost = if world.leader().as_deref() == Some("c") { "b" } else { "c" };
@@ -280,7 +282,7 @@ async fn nodes_that_all_have_new_addresses_find_each_other() {
         }
     })
     .await;
-    let value = world.client().get("key").await.expect("a read").expect("is there").value;
+    let value = world.client().get("key").await.expect("a read").expect("the key exists").value;
     assert_eq!(&value[..], b"value");
     world.serves().await;
     world.end().await;
@@ -329,14 +331,14 @@ async fn leaders_leave_under_writes_and_no_acknowledged_write_is_lost() {
         let leaving =
             eventually("one leads", || async { world.leader().ok_or_else(|| Status::unavailable("nobody leads")) })
                 .await;
-        // Asked through another node.
+        // Send the leave request through a different node.
         let through = world.nodes.keys().find(|name| **name != leaving).expect("another").clone();
         let mut cluster = crate::harness::cluster_client(world.nodes[&through].addr);
         let mut request = tonic::Request::new(LeaveRequest { member: leaving.clone() });
         request.set_timeout(PATIENCE);
         cluster.leave(request).await.expect("it leaves");
         timeout(PATIENCE, world.nodes[&leaving].node.membership().left()).await.expect("its process may end");
-        // As the server does then: what is under way is answered first.
+        // Mimic the server's graceful shutdown by transferring leadership and draining in-flight requests.
         world.nodes[&leaving].node.hand_over(Duration::from_secs(3)).await;
         let host = world.nodes.get_mut(&leaving).expect("running");
         host.stop.send_replace(true);
@@ -353,7 +355,7 @@ async fn leaders_leave_under_writes_and_no_acknowledged_write_is_lost() {
     }
     for writer in 0..writers.len() {
         eventually("it writes on", || async {
-            let read = world.client().get(format!("key-{writer}")).await.expect("a read").expect("is there");
+            let read = world.client().get(format!("key-{writer}")).await.expect("a read").expect("the key exists");
             let count: u64 = String::from_utf8_lossy(&read.value).parse().expect("a number");
             if count > 100 { Ok(()) } else { Err(Status::unavailable("not often yet")) }
         })
@@ -362,14 +364,14 @@ async fn leaders_leave_under_writes_and_no_acknowledged_write_is_lost() {
     done.store(true, Ordering::SeqCst);
     for (writer, task) in writers.into_iter().enumerate() {
         let count = task.await.expect("no panic");
-        let read = world.client().get(format!("key-{writer}")).await.expect("a read").expect("is there");
+        let read = world.client().get(format!("key-{writer}")).await.expect("a read").expect("the key exists");
         assert_eq!(read.value, count.to_string(), "writer {writer}");
     }
     world.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_can_not_be_spared_stays_and_the_last_may_go() {
+async fn leave_preserves_quorum_but_last_node_may_leave() {
     let mut world = World::of(&["a", "b", "c"]).await;
     let leader = world.leader().expect("one leads");
     let others: Vec<String> = world.nodes.keys().filter(|name| **name != leader).cloned().collect();
@@ -399,7 +401,7 @@ async fn who_can_not_be_spared_stays_and_the_last_may_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_an_operator_removed_hears_of_it_and_stays_out() {
+async fn removed_node_is_notified_and_does_not_rejoin() {
     let mut world = World::of(&["a", "b", "c"]).await;
     let leader = world.leader().expect("one leads");
     let removed = world.nodes.keys().find(|name| **name != leader).expect("another").clone();
@@ -407,7 +409,8 @@ async fn a_node_that_an_operator_removed_hears_of_it_and_stays_out() {
     let request = RemoveMemberRequest { member: removed.clone(), force: false };
     cluster.remove_member(request).await.expect("it goes");
     timeout(PATIENCE, world.nodes[&removed].node.membership().left()).await.expect("its process may end");
-    // Gossip still has it as alive, and those who may join are looked at in the order of their names.
+    // The removed node is still alive in gossip. Nodes are added in name order, so once `z` has joined, the removed
+    // node must have been skipped.
     world.start("z", false).await.expect("a start");
     let members = eventually("the next one joins", || async {
         let members = world.members()?;
@@ -419,7 +422,7 @@ async fn a_node_that_an_operator_removed_hears_of_it_and_stays_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_newcomers_with_one_name_only_one_is_taken() {
+async fn only_one_of_two_nodes_with_same_name_joins() {
     let mut world = World::of(&["a"]).await;
     let mut addrs = Vec::new();
     for host in ["x", "y"] {

@@ -1,4 +1,4 @@
-//! A cluster in one process, and the conditions that tests wait for.
+//! Test harness that runs a cluster in one process and provides helpers for waiting on conditions.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -30,28 +30,28 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-/// Long enough for a busy machine; every wait ends as soon as its condition holds.
+/// Timeout for waiting on a test condition. It is generous so that tests pass on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long a node may take to stop.
+/// Grace period for a node to shut down.
 pub(crate) const GRACE: Duration = Duration::from_secs(30);
 
-/// A cluster whose nodes can be stopped and started again.
+/// A test cluster whose nodes can be stopped and restarted.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<TestNode>,
     options: fn(&mut NodeOptions),
-    /// The certificate of all nodes, if they have TLS.
+    /// TLS configuration shared by all nodes, or `None` for plaintext.
     tls: Option<Arc<ServerTls>>,
     dir: TempDir,
 }
 
-/// One node: its directory and its addresses outlive its runs.
+/// A node in a test cluster. It keeps its data directory and addresses across restarts.
 pub(crate) struct TestNode {
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
     metrics: SocketAddr,
     pub(crate) data_dir: PathBuf,
-    /// Calls it as a node, if it has TLS.
+    /// TLS connector that authenticates with a node certificate, or `None` for plaintext.
     connector: Option<Connector>,
     running: Option<Running>,
 }
@@ -62,17 +62,18 @@ struct Running {
 }
 
 impl Cluster {
-    /// Starts `count` nodes and makes them one cluster.
+    /// Starts a cluster of `count` nodes.
     pub(crate) async fn start(count: usize) -> Self {
         Self::start_with(count, |_| {}).await
     }
 
-    /// As [`Cluster::start`], with options changed.
+    /// Like [`Cluster::start`], but calls `options` to customize each node's configuration.
     pub(crate) async fn start_with(count: usize, options: fn(&mut NodeOptions)) -> Self {
         Self::start_secure(count, options, None).await
     }
 
-    /// As [`Cluster::start_with`], with TLS. Then tests call as nodes, unless they have clients of their own.
+    /// Like [`Cluster::start_with`], but with optional TLS. The harness's clients authenticate with the node
+    /// certificate.
     pub(crate) async fn start_secure(count: usize, options: fn(&mut NodeOptions), tls: Option<Arc<ServerTls>>) -> Self {
         let mut cluster = Self { nodes: Vec::new(), options, tls, dir: TempDir::new().expect("directory") };
         for _ in 0..count {
@@ -85,7 +86,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts one more node, which is in no cluster yet unless it is the first.
+    /// Starts a new node and returns its index. The first node bootstraps the cluster, and later nodes must be joined
+    /// explicitly.
     pub(crate) async fn add_node(&mut self) -> usize {
         let index = self.nodes.len();
         let name = format!("node-{index}");
@@ -102,7 +104,7 @@ impl Cluster {
         Some(Connector::new(Arc::new(tls), Fallback::None))
     }
 
-    /// Starts a node that is not running.
+    /// Starts node `index`. Panics if it is already running.
     pub(crate) async fn start_node(&mut self, index: usize) {
         let (change, connector) = (self.options, self.connector());
         let tls = self.tls.clone().map(|tls| rpc::Tls::new(tls, false));
@@ -154,21 +156,21 @@ impl Cluster {
         node.running = Some(Running { stop, ended });
     }
 
-    /// Stops a node as SIGTERM does.
+    /// Shuts down a node gracefully, as on SIGTERM.
     pub(crate) async fn stop_node(&mut self, index: usize) {
         let running = self.nodes[index].running.take().expect("running");
         drop(running.stop);
         running.ended.await.expect("no panic").expect("a clean stop");
     }
 
-    /// Starts a node that can't run, and returns what it says.
+    /// Starts a node that is expected to fail, and returns its error message.
     pub(crate) async fn start_refused(&mut self, index: usize) -> String {
         self.start_node(index).await;
         let running = self.nodes[index].running.take().expect("running");
         running.ended.await.expect("no panic").expect_err("refused").to_string()
     }
 
-    /// Makes a node a member.
+    /// Adds node `index` to the cluster, retrying until the request succeeds.
     pub(crate) async fn join(&self, index: usize, learner: bool) {
         let rpc_addr = self.nodes[index].addr.to_string();
         eventually("the node joins", || async {
@@ -178,7 +180,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until a linearizable read works through every running node.
+    /// Waits until every running node can serve a linearizable read.
     pub(crate) async fn wait_until_serving(&self) {
         for node in self.nodes.iter().filter(|node| node.running.is_some()) {
             eventually("a read works", || async {
@@ -191,7 +193,7 @@ impl Cluster {
         }
     }
 
-    /// The index of the node that leads.
+    /// Waits for a leader and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         eventually("there is a leader", || async {
             for (index, node) in self.nodes.iter().enumerate() {
@@ -204,13 +206,13 @@ impl Cluster {
         .await
     }
 
-    /// A running node that does not lead.
+    /// Returns the index of a running follower.
     pub(crate) async fn follower(&self) -> usize {
         let leader = self.leader().await;
         (0..self.nodes.len()).find(|index| *index != leader && self.nodes[*index].running.is_some()).expect("follower")
     }
 
-    /// Waits until all running nodes have applied the same entries, and checks that their states are the same.
+    /// Waits until all running nodes reach the same applied index, then asserts that their states match.
     pub(crate) async fn assert_equal_states(&self) {
         eventually("all have applied the same", || async {
             let mut statuses = Vec::new();
@@ -237,12 +239,12 @@ impl TestNode {
         self.connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.connect(&endpoint))
     }
 
-    /// A client of the public service.
+    /// Returns a client for this node's key-value service.
     pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel())
     }
 
-    /// A client of the operators' service.
+    /// Returns a client for this node's cluster administration service.
     pub(crate) fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel())
     }
@@ -281,7 +283,7 @@ impl TestNode {
         Ok(self.kv().get(with_timeout(request)).await?.into_inner())
     }
 
-    /// All pairs of a range, in the order in which they came.
+    /// Sends a list request and collects the key-value pairs in the order received.
     pub(crate) async fn list(&self, request: ListRequest) -> Result<Vec<GetResponse>, Status> {
         let mut stream = self.kv().list(with_timeout(request)).await?.into_inner();
         let mut pairs = Vec::new();
@@ -292,7 +294,7 @@ impl TestNode {
     }
 }
 
-/// The options of a node of a test.
+/// Returns the default options for a test node.
 pub(crate) fn options(name: &str, data_dir: PathBuf, addr: SocketAddr) -> NodeOptions {
     NodeOptions {
         raft: RaftOptions {
@@ -305,12 +307,12 @@ pub(crate) fn options(name: &str, data_dir: PathBuf, addr: SocketAddr) -> NodeOp
     }
 }
 
-/// A client of the operators' service of the node at this address.
+/// Returns a cluster administration client for the node at `addr`.
 pub(crate) fn cluster_client(addr: SocketAddr) -> ClusterClient<Channel> {
     ClusterClient::new(Endpoint::from_shared(format!("http://{addr}")).expect("address").connect_lazy())
 }
 
-/// An address that nobody uses, below those that the operating system gives to outgoing connections.
+/// Returns an unused loopback address. The port is below the ephemeral range, so outgoing connections cannot take it.
 pub(crate) fn free_addr() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let base = 10_000 + u16::try_from(std::process::id() % 200).unwrap_or(0) * 100;
@@ -328,7 +330,7 @@ fn with_timeout<T>(message: T) -> Request<T> {
     request
 }
 
-/// Repeats until it succeeds.
+/// Retries `attempt` until it succeeds. Panics after the test timeout.
 pub(crate) async fn eventually<T, F>(what: &str, attempt: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,
@@ -337,7 +339,9 @@ where
     loop {
         match attempt().await {
             Ok(value) => return value,
-            Err(status) if Instant::now() > deadline => panic!("not in {PATIENCE:?}: {what}: {status:?}"),
+            Err(status) if Instant::now() > deadline => {
+                panic!("timed out after {PATIENCE:?} waiting for: {what}: {status:?}")
+            }
             Err(_) => sleep(Duration::from_millis(20)).await,
         }
     }

@@ -1,4 +1,4 @@
-//! The HTTP API, as `curl` and browsers use it.
+//! Tests the HTTP API with the kinds of requests that `curl` and browsers send.
 
 use std::time::Duration;
 
@@ -102,7 +102,7 @@ async fn keys_are_read_and_written_with_etags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_show_one_moment_and_folders_are_counted() {
+async fn pagination_is_consistent_and_counts_prefixes() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     for key in ["a", "b/1", "b/2", "b/c/3", "d", "e/1"] {
@@ -129,7 +129,7 @@ async fn pages_show_one_moment_and_folders_are_counted() {
     assert_eq!(usage["items"].as_array().map(Vec::len), Some(2), "{usage}");
 }
 
-/// The next event of a type: its id and its data.
+/// Waits for the next server-sent event of type `wanted` and returns its ID and data.
 async fn event(response: &mut Response<Incoming>, wanted: &str) -> (String, Value) {
     let mut text = String::new();
     loop {
@@ -147,7 +147,7 @@ async fn event(response: &mut Response<Incoming>, wanted: &str) -> (String, Valu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_at_another_node_without_a_gap() {
+async fn watch_resumes_on_another_node_without_gap() {
     let cluster = Cluster::start(3).await;
     cluster.nodes[0].set("a/1", "old").await.expect("a write");
     let mut watch = open(&cluster.nodes[0], "GET watch?prefix=a/&list=1&values=1", NO_HEADERS, "").await;
@@ -172,19 +172,27 @@ async fn repeated_transactions_take_effect_once() {
     assert_eq!(send(node, "POST txn", JSON, txn).await.json()["succeeded"], true);
     let second = send(node, "POST txn", JSON, txn).await.json();
     assert_eq!((&second["succeeded"], &second["results"][0]["get"]["value"]), (&json!(false), &json!("1")));
-    assert_eq!(send(node, "POST txn", NO_HEADERS, txn).await.status, 415, "as other sites' pages can send");
+    assert_eq!(
+        send(node, "POST txn", NO_HEADERS, txn).await.status,
+        415,
+        "the JSON content type is required to block cross-site requests"
+    );
 
     let session = send(node, "POST sessions", JSON, "").await.json();
     let id = format!("{}/1/1", session["client_id"].as_str().expect("an id"));
     let headers = [("mokv-request", id.as_str()), ("if-none-match", "*")];
     for _ in 0..2 {
-        assert_eq!(send(node, "PUT kv/once", &headers, "x").await.status, 200, "the repeat has the first answer");
+        assert_eq!(
+            send(node, "PUT kv/once", &headers, "x").await.status,
+            200,
+            "a retry should return the original response"
+        );
     }
     assert_eq!(get(node, "kv/once").await.header("mokv-version"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_other_sites_and_unknown_names_are_refused() {
+async fn rejects_foreign_origins_and_unknown_hosts() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let own = format!("http://{}", node.addr);
@@ -202,14 +210,14 @@ async fn pages_of_other_sites_and_unknown_names_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn findings_name_what_is_missing() {
+async fn findings_report_stopped_nodes_and_missing_leader() {
     let mut cluster = Cluster::start(3).await;
     let kinds = async |node: &TestNode| {
         let findings = get(node, "findings").await.json();
         let kinds = findings["findings"].as_array().expect("findings").iter();
         kinds.map(|finding| finding["kind"].as_str().expect("a kind").to_owned()).collect::<Vec<_>>()
     };
-    // The machine that runs this test may have a full or a slow disk.
+    // Ignore findings that a slow or nearly full disk on the test machine could cause.
     let is_about_nodes = |kind: &String| !["disk_nearly_full", "slow_disk", "election"].contains(&kind.as_str());
     eventually("a healthy cluster has no findings", || async {
         let found: Vec<_> = kinds(&cluster.nodes[0]).await.into_iter().filter(is_about_nodes).collect();
@@ -233,7 +241,7 @@ async fn findings_name_what_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_connection_is_answered_once_more_while_a_node_stops() {
+async fn shutdown_closes_keep_alive_connection_gracefully() {
     let mut cluster = Cluster::start(1).await;
     let tcp = TcpStream::connect(cluster.nodes[0].addr).await.expect("a connection");
     let (mut connection, driver) = handshake(TokioIo::new(tcp)).await.expect("HTTP");
@@ -247,7 +255,7 @@ async fn an_idle_connection_is_answered_once_more_while_a_node_stops() {
     let stopping = async { cluster.stop_node(0).await };
     let asking = async {
         loop {
-            // As a load balancer does that does not know yet.
+            // Keep reusing the connection, like a load balancer that has not noticed the shutdown yet.
             connection.ready().await.expect("it is open");
             let answer = connection.send_request(request()).await.expect("no broken connection");
             let is_last = answer.headers().get("connection").is_some_and(|value| value == "close");

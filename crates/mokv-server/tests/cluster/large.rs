@@ -1,5 +1,5 @@
-//! Pairs as large as the default limits allow, wherever a pair is held or moved. The clients are those of the gRPC library,
-//! which accept answers of 4 MiB.
+//! Tests that maximum-size key-value pairs can be stored, replicated and read. The tests use plain gRPC clients with
+//! the default 4 MiB response limit.
 
 use futures_util::StreamExt;
 use mokv_proto::api::{
@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, eventually};
 
-/// Every large value brings a snapshot, and ends a segment.
+/// Lowers the size thresholds so that every large value triggers a snapshot and a new log segment.
 fn tiny(options: &mut NodeOptions) {
     options.snapshot_log_bytes = 1 << 20;
     options.log.segment_bytes = 1 << 20;
@@ -21,7 +21,7 @@ fn key() -> String {
     "k".repeat(Limits::default().key_bytes_max)
 }
 
-/// As long as the value of such a key can be.
+/// Returns the largest value that can be stored under a maximum-length key.
 fn value(fill: u8) -> Vec<u8> {
     vec![fill; Limits::default().pair_bytes_max() - key().len()]
 }
@@ -31,7 +31,7 @@ fn set(fill: u8) -> SetRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_pair_passes_everywhere() {
+async fn largest_pair_is_stored_replicated_and_read() {
     let mut cluster = Cluster::start_with(3, tiny).await;
     let follower = cluster.follower().await;
     let mut kv = cluster.nodes[follower].kv();
@@ -39,7 +39,7 @@ async fn the_largest_pair_passes_everywhere() {
     let watch = WatchRequest { key: key(), previous: true, ..WatchRequest::default() };
     let mut changes = kv.watch(watch).await.expect("watch").into_inner();
     changes.message().await.expect("begun").expect("first");
-    // By way of the leader, and back with what was there before.
+    // Write through a follower, so that both the new value and the previous value travel between nodes.
     assert_eq!(kv.set(set(b'1')).await.expect("set").into_inner().previous, None);
     let previous = kv.set(set(b'2')).await.expect("set").into_inner().previous.expect("a value");
     assert_eq!(previous.value, value(b'1'));
@@ -47,7 +47,7 @@ async fn the_largest_pair_passes_everywhere() {
         let events = changes.message().await.expect("a change").expect("one").events;
         let [event] = &events[..] else { panic!("{} events", events.len()) };
         assert_eq!(event.pair.as_ref().expect("a pair").value, value(fill));
-        // Both values are more than a client accepts.
+        // The event omits the previous value if both values together would exceed the client's message size limit.
         assert_eq!(event.previous_value_omitted, omitted);
     }
 
@@ -62,7 +62,7 @@ async fn the_largest_pair_passes_everywhere() {
         assert_eq!(pairs.iter().map(|pair| pair.value.len()).collect::<Vec<_>>(), [value(0).len()]);
     }
 
-    // A new node gets it by snapshot, the others from their disks.
+    // Check that a new node receives the pair in a snapshot, and that restarted nodes recover it from disk.
     eventually("a snapshot", || async {
         let status = cluster.nodes[cluster.leader().await].status().await?;
         if status.snapshot_index > 5 { Ok(()) } else { Err(Status::unavailable("no snapshot yet")) }
@@ -80,7 +80,7 @@ async fn the_largest_pair_passes_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_with_many_pairs_stay_as_small_as_clients_accept() {
+async fn responses_stay_within_client_size_limit() {
     let cluster = Cluster::start(1).await;
     let mut kv = cluster.nodes[0].kv();
     kv.set(SetRequest { key: "a".into(), value: vec![0; (1 << 20) - 1000].into(), ..SetRequest::default() })
@@ -88,7 +88,7 @@ async fn answers_with_many_pairs_stay_as_small_as_clients_accept() {
         .expect("set");
     kv.set(set(b'1')).await.expect("set");
 
-    // The first fits, and what a transaction may answer is not used up by it.
+    // The first value fits just within the transaction's response size limit, so only the second value is omitted.
     let get = |key: String| {
         let get = mokv_proto::api::GetRequest { key, ..Default::default() };
         TxnOp { op: Some(txn_op::Op::Get(get)) }

@@ -1,5 +1,5 @@
-//! Whole nodes on loopback, with real disks and real gRPC, in one process. What needs a process of its own to be killed is
-//! in `crates/mokv/tests`.
+//! Integration tests that run complete nodes in one process, with real disks and gRPC over loopback. Tests that kill
+//! processes are in `crates/mokv/tests`.
 
 #![allow(missing_docs, clippy::disallowed_methods, clippy::print_stderr)]
 

@@ -1,4 +1,4 @@
-//! Joining, leaving, and handing leadership over.
+//! Tests for adding members, removing members and transferring leadership.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -62,10 +62,10 @@ async fn members_come_and_go_and_keep_a_quorum() {
     cluster.nodes[0].set("key", "value").await.expect("set");
     let new = cluster.add_node().await;
     cluster.join(new, false).await;
-    cluster.join(new, false).await; // harmless
+    cluster.join(new, false).await; // Adding the same node twice has no effect.
     assert_eq!(&cluster.nodes[new].get("key").await.expect("get").value[..], b"value");
 
-    // The leader removes itself, asked through another node.
+    // Remove the leader by sending the request through a follower.
     let leader = cluster.leader().await;
     let name = cluster.nodes[leader].name.clone();
     let through = &cluster.nodes[cluster.follower().await];
@@ -102,7 +102,7 @@ async fn a_removal_that_would_cost_the_quorum_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_of_another_cluster_and_clients_are_refused_between_nodes() {
+async fn peer_rpcs_reject_clients_and_foreign_nodes() {
     let ours = Cluster::start(1).await;
     let theirs = Cluster::start(1).await;
     let request = mokv_proto::cluster::AddMemberRequest { rpc_addr: theirs.nodes[0].addr.to_string(), learner: false };
@@ -125,5 +125,9 @@ async fn nodes_of_another_cluster_and_clients_are_refused_between_nodes() {
         request.metadata_mut().insert("mokv-to", to.into());
         assert_eq!(peer.vote(request).await.expect_err("misdelivered").code(), Code::FailedPrecondition);
     }
-    assert_eq!(ours.nodes[0].status().await.expect("status").term, status.term, "no vote was looked at");
+    assert_eq!(
+        ours.nodes[0].status().await.expect("status").term,
+        status.term,
+        "rejected vote requests must not change the term"
+    );
 }

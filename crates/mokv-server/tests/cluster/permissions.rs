@@ -1,4 +1,4 @@
-//! Users who may do some things and not others, on clusters of several nodes with TLS.
+//! Tests access control on multi-node clusters with TLS.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -33,7 +33,7 @@ use tonic::{Code, Request};
 use crate::harness::PATIENCE;
 use crate::secure::{Secure, denied, folder, now};
 
-/// Increments `app/count`, one call after the other. None may fail.
+/// A background task that increments `app/count` in a loop and panics if any request fails.
 struct Counting {
     counted: Arc<AtomicI64>,
     is_over: Arc<AtomicBool>,
@@ -53,11 +53,14 @@ impl Counting {
         Self { counted, is_over, task }
     }
 
-    /// Returns when more calls were answered.
+    /// Waits until 20 more increments have succeeded.
     async fn goes_on(&self) {
         let (before, deadline) = (self.counted.load(Ordering::Relaxed), Instant::now() + PATIENCE);
         while self.counted.load(Ordering::Relaxed) < before + 20 {
-            assert!(!self.task.is_finished() && Instant::now() < deadline, "calls are answered no more");
+            assert!(
+                !self.task.is_finished() && Instant::now() < deadline,
+                "the background increments stopped succeeding"
+            );
             sleep(Duration::from_millis(5)).await;
         }
     }
@@ -70,7 +73,7 @@ impl Counting {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_does_what_its_roles_allow_whichever_node_it_asks() {
+async fn every_node_enforces_roles() {
     let secure = Secure::with_permissions().await;
     secure.node().set("other", "1").await.expect("a node may do everything");
     secure.node().set("shared/a", "1").await.expect("a node may do everything");
@@ -87,7 +90,7 @@ async fn a_user_does_what_its_roles_allow_whichever_node_it_asks() {
         denied(app.add_member("127.0.0.1:1", false).await);
         denied(app.access_rules().await);
         denied(app.watch("other").await.map(drop));
-        // The branch that is not taken counts, too.
+        // Permissions are checked for both branches of a transaction, including the one that does not run.
         let txn = Txn::new().when(Compare::present("app/a")).then(TxnOp::set("app/a", "3"));
         denied(app.txn(txn.clone().otherwise(TxnOp::set("other", "3"))).await);
         assert!(app.txn(txn).await.expect("its own keys").succeeded);
@@ -101,7 +104,7 @@ async fn a_user_does_what_its_roles_allow_whichever_node_it_asks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_taken_away_is_gone_at_once_on_every_node() {
+async fn revocation_applies_immediately_on_every_node() {
     let mut secure = Secure::with_permissions().await;
     let (node, apps) = (secure.node(), secure.user_of_each("app"));
     let mut watches = Vec::new();
@@ -124,7 +127,7 @@ async fn what_is_taken_away_is_gone_at_once_on_every_node() {
         };
         denied(timeout(PATIENCE, ended).await.expect("it ends"));
     }
-    // A role that is given takes effect without another log-in, and a leader that dies forgets no change.
+    // A granted role takes effect without a new login, and permission changes survive the loss of the leader.
     secure.change(&node, AccessChange::GrantRole(role())).await;
     apps[0].set("app/a", "3").await.expect("its own key");
     secure.change(&node, AccessChange::DeleteUser("app".into())).await;
@@ -137,7 +140,7 @@ async fn what_is_taken_away_is_gone_at_once_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_and_locks_are_their_users_own() {
+async fn leases_and_locks_enforce_ownership() {
     let secure = Secure::with_permissions().await;
     let (node, app) = (secure.node(), secure.user("app"));
     let other = AddUser { name: "other".into(), password: String::new(), roles: vec!["app".into()] };
@@ -150,19 +153,19 @@ async fn leases_and_locks_are_their_users_own() {
     denied(other.revoke_lease(lease.id()).await);
     denied(other.renew_lease(lease.id()).await);
     denied(other.leases().await);
-    assert_eq!(node.leases().await.expect("who runs the cluster sees them"), [lease.id()]);
-    // Revoking a lease deletes its keys. Its owner needs the right to write them for that.
+    assert_eq!(node.leases().await.expect("an administrator can list all leases"), [lease.id()]);
+    // Revoking a lease deletes its keys, so even the lease's owner needs write permission on them.
     let role = || UserRole { user: "app".into(), role: "app".into() };
     secure.change(&node, AccessChange::RevokeRole(role())).await;
     denied(app.revoke_lease(lease.id()).await);
     secure.change(&node, AccessChange::GrantRole(role())).await;
 
-    // Rights on a lock's name are enough for it.
+    // Acquiring a lock only requires permission on the lock's name.
     let held = app.lock("app/job").await.expect("a lock");
     denied(app.lock("job").await.map(drop));
     held.unlock().await.expect("unlocked");
 
-    // Nobody keeps the lease of a user alive who is gone.
+    // A deleted user can no longer renew leases, so the user's leases expire.
     secure.change(&node, AccessChange::DeleteUser("app".into())).await;
     timeout(PATIENCE, lease.lost()).await.expect("the lease ends");
     let deadline = Instant::now() + PATIENCE;
@@ -173,7 +176,7 @@ async fn leases_and_locks_are_their_users_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_password_is_replaced_by_who_has_a_nodes_certificate() {
+async fn node_certificate_can_reset_password() {
     let secure = Secure::with_permissions().await;
     let before = secure.with_password("app", "secret");
     before.set("app/a", "1").await.expect("logged in");
@@ -182,12 +185,12 @@ async fn a_lost_password_is_replaced_by_who_has_a_nodes_certificate() {
     let refused = before.set("app/a", "2").await.expect_err("another password");
     assert!(matches!(refused, Error::Unauthenticated(_)), "{refused}");
     secure.with_password("app", "new").set("app/a", "3").await.expect("logged in");
-    // The certificate of a user is another way in.
+    // Certificate authentication still works after the password change.
     secure.user("app").set("app/a", "4").await.expect("its certificate");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn permissions_come_on_under_load_and_refuse_nobody_who_has_them() {
+async fn enabling_permissions_does_not_disrupt_authorized_clients() {
     let secure = Secure::start().await;
     let (node, app) = (secure.node(), secure.user("app"));
     let counting = Counting::start(&app);
@@ -208,18 +211,18 @@ async fn permissions_come_on_under_load_and_refuse_nobody_who_has_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_store_still_refuses_who_has_no_right() {
+async fn full_store_still_enforces_permissions() {
     let secure = Secure::start_with(now(), |options| options.memory_quota = Some(1)).await.permit_app().await;
     let app = secure.user("app");
     let full = app.set("app/a", "1").await.expect_err("the store is full");
     assert!(full.to_string().contains("memory-quota"), "{full}");
     denied(app.delete("other").await);
     denied(app.get("other").await);
-    app.delete("app/a").await.expect("what frees room is done");
+    app.delete("app/a").await.expect("deletes should succeed when the store is full");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_only_nodes_and_owners_may_is_refused_to_others() {
+async fn users_cannot_use_peer_rpcs_or_foreign_sessions() {
     let secure = Secure::with_permissions().await;
     let (node, app) = (secure.node(), secure.channel_of("app"));
     let other = AddUser { name: "other".into(), password: String::new(), roles: vec!["app".into()] };
@@ -227,7 +230,7 @@ async fn what_only_nodes_and_owners_may_is_refused_to_others() {
     let vote = PeerClient::new(app.clone()).vote(VoteRequest::default()).await.expect_err("no node");
     assert_eq!(vote.code(), Code::PermissionDenied, "{vote}");
 
-    // Whoever repeats a request of a session is told what it answered.
+    // A session must be private to its user, because replaying a request ID returns the cached response.
     let opened = KvClient::new(app.clone()).open_session(OpenSessionRequest {}).await.expect("a session").into_inner();
     let request_id = Some(RequestId { client_id: opened.client_id, sequence: 1, first_unanswered: 1 });
     let write = || SetRequest { key: "app/a".into(), value: "1".into(), request_id, ..Default::default() };
@@ -235,7 +238,7 @@ async fn what_only_nodes_and_owners_may_is_refused_to_others() {
     let refused = KvClient::new(secure.channel_of("other")).set(write()).await.expect_err("another user's");
     assert!(refused.message().contains("another user has opened it"), "{refused}");
 
-    // Connections that say nothing keep nobody else out.
+    // Idle connections that never start a handshake must not lock out other clients.
     let mut silent = Vec::new();
     for _ in 0..50 {
         silent.push(TcpStream::connect(secure.cluster.nodes[0].addr).await.expect("a connection"));
@@ -244,7 +247,7 @@ async fn what_only_nodes_and_owners_may_is_refused_to_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn permissions_stay_off_while_somebody_could_pass_for_a_node() {
+async fn enabling_permissions_requires_tls_on_all_nodes() {
     let secure = Secure::start_with(now(), |options| options.requires_tls = options.name != "node-2").await;
     let node = secure.node();
     let on = AccessChange::SetMode(AccessMode::On.into());
@@ -262,26 +265,28 @@ async fn permissions_stay_off_while_somebody_could_pass_for_a_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_serves_nobody_before_it_has_permissions() {
+async fn new_cluster_enforces_permissions_from_first_request() {
     let secure = Secure::start_with(now(), |options| options.begins_with_permissions = true).await;
     let early = secure.user("app").with_timeout(PATIENCE);
-    // Whoever comes first finds no open door: the call waits, and is then refused.
+    // Even the very first request must not bypass access control. It waits until permissions are enabled and is then
+    // denied.
     denied(early.set("first", "1").await);
     assert_eq!(secure.node().get("first").await, Ok(None));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_goes_on_when_its_certificates_expire_at_night() {
+async fn cluster_survives_certificate_expiry() {
     const YEAR: u64 = 365 * 86_400;
     let lasts = 10;
     let mut secure = Secure::start_with(now() - YEAR + lasts, |_| {}).await;
     let app = secure.user("app");
     app.set("a", "1").await.expect("a write");
     let follower = secure.cluster.follower().await;
-    // A certificate is good through its last second.
+    // Wait one extra second, because a certificate's expiry time is inclusive.
     sleep(Duration::from_secs(lasts + 1)).await;
-    app.set("a", "2").await.expect("who is connected stays");
-    // Nodes still accept each other: one that restarts comes back, and the others need it for a majority.
+    app.set("a", "2").await.expect("existing connections should keep working");
+    // Nodes must still accept each other's expired certificates. Restart one node and stop another, so that the quorum
+    // depends on the restarted node.
     secure.cluster.stop_node(follower).await;
     secure.cluster.start_node(follower).await;
     let other = (0..3).find(|index| *index != follower).expect("another one");
@@ -292,7 +297,7 @@ async fn a_cluster_goes_on_when_its_certificates_expire_at_night() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_who_log_in_at_once_hold_up_nobody() {
+async fn concurrent_logins_do_not_block_writes() {
     let secure = Secure::with_permissions().await;
     let app = secure.user("app");
     let logins: Vec<_> = (0..30)
@@ -314,7 +319,7 @@ async fn many_who_log_in_at_once_hold_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_said_or_taken_without_tls() {
+async fn rejects_credentials_over_plaintext() {
     let secure = Secure::with_permissions().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", secure.cluster.nodes[0].addr)).expect("an address");
     let log_in = LogInRequest { user: "app".into(), password: "secret".into() };
@@ -332,12 +337,12 @@ async fn nothing_is_said_or_taken_without_tls() {
     assert_eq!(
         with_token(secure.channel_of("other")).await,
         Code::NotFound,
-        "the token counts more than the certificate"
+        "the token should take precedence over the certificate"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_takes_plain_connections_stays_out_while_permissions_are_on() {
+async fn plaintext_node_cannot_join_with_permissions_on() {
     let secure = Secure::start_with(now(), |options| options.requires_tls = options.name != "node-3").await;
     let mut secure = secure.permit_app().await;
     let index = secure.cluster.add_node().await;
@@ -347,7 +352,7 @@ async fn a_node_that_takes_plain_connections_stays_out_while_permissions_are_on(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_is_trusted_no_more_ends_its_connections() {
+async fn connections_close_when_their_ca_is_no_longer_trusted() {
     let secure = Secure::start().await;
     let app = secure.user("app").fail_fast();
     app.set("a", "1").await.expect("a write");
@@ -359,7 +364,7 @@ async fn a_certificate_that_is_trusted_no_more_ends_its_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_authority_changes_while_the_cluster_is_used() {
+async fn ca_rotates_under_load() {
     let secure = Secure::start().await;
     let app = secure.user("app");
     let counting = Counting::start(&app);
@@ -367,11 +372,11 @@ async fn the_authority_changes_while_the_cluster_is_used() {
     let next = secure.change_authority();
     assert!(secure.reload(1));
     counting.goes_on().await;
-    // The new certificate is presented later, when clients have had the time to hear of its authority.
+    // Nodes only present the new certificate after a delay, which gives clients time to trust the new CA.
     folder(&secure.dir, "app", &next.client("app", now()).expect("a user's"));
     assert!(secure.reload(7));
     counting.goes_on().await;
-    // Now connections end that were made with the old one.
+    // After the grace period, connections that were authenticated by the old CA are closed.
     assert!(secure.reload(70));
     counting.goes_on().await;
     let count = counting.stop().await;
@@ -379,9 +384,9 @@ async fn the_authority_changes_while_the_cluster_is_used() {
     assert_eq!(stored, count.to_string());
 }
 
-/// As `etcdctl user add root`, `auth enable` and a client with a password do it.
+/// Follows etcd's usual setup: `etcdctl user add root`, `etcdctl auth enable`, then a password login.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcds_way_to_users_and_permissions_leads_to_the_same() {
+async fn etcd_auth_api_configures_permissions() {
     let secure = Secure::start().await;
     let channel = |tls| secure.channel(tls);
     let mut auth = EtcdAuthClient::new(channel(secure.tls("node")));
@@ -427,7 +432,7 @@ async fn etcds_way_to_users_and_permissions_leads_to_the_same() {
     assert_eq!(text(disarmed.expect_err("only for root")), denied);
     let everything = || RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
     assert_eq!(text(kv.range(everything()).await.expect_err("others' keys")), denied);
-    // The list that is not done counts, too, and what is read of the past.
+    // Permissions also apply to the transaction branch that does not run, and to reads at past revisions.
     let op = |request| vec![RequestOp { request: Some(request) }];
     for hidden in [
         request_op::Request::RequestPut(put("other")),

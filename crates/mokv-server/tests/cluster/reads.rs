@@ -1,11 +1,11 @@
-//! Reads on followers: linearizable by read index, local by choice.
+//! Tests linearizable and local reads on followers.
 
 use mokv_proto::api::{Consistency, ListRequest};
 use tonic::Code;
 
 use crate::harness::Cluster;
 
-/// On a quiet cluster, where nothing else would tell a follower what is committed.
+/// Uses an otherwise idle cluster, so that no other traffic carries the commit index to the follower.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_shows_every_write_that_was_acknowledged_before() {
     let cluster = Cluster::start(3).await;
@@ -41,7 +41,7 @@ async fn a_local_read_with_a_revision_shows_that_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_is_one_revision_while_writes_go_on() {
+async fn list_is_consistent_during_concurrent_writes() {
     let cluster = Cluster::start(3).await;
     for n in 0..500 {
         cluster.nodes[0].set(&format!("key-{n:03}"), "0").await.expect("set");

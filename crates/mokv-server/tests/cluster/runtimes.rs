@@ -1,4 +1,4 @@
-//! A client that is used in several tokio runtimes: watches, leases and locks go on when the runtime ends in which they began.
+//! Tests that watches, leases and locks keep working after the tokio runtime that created them shuts down.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{Cluster, PATIENCE};
 
-/// So long that nothing expires on a busy machine.
+/// Lease TTL, long enough that the lease does not expire on a busy machine.
 const TTL: Duration = Duration::from_secs(60);
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
-/// Completes when the lease is certain to live longer than it was when this began.
+/// Waits until a renewal extends the lease's deadline.
 async fn renewed(lease: &Lease) {
     let ends = || Instant::now() + lease.certain_for();
     let before = ends() + Duration::from_millis(10);
@@ -25,7 +25,7 @@ async fn renewed(lease: &Lease) {
 }
 
 #[test]
-fn what_a_client_holds_goes_on_in_another_runtime() {
+fn client_handles_survive_runtime_shutdown() {
     let servers = Runtime::new().expect("a runtime");
     let cluster = servers.block_on(Cluster::start(1));
     let first = runtime();

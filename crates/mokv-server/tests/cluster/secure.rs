@@ -1,4 +1,4 @@
-//! A cluster with TLS, its authority, and its users.
+//! Test harness for a TLS cluster with its own certificate authority and users.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::harness::{Cluster, PATIENCE};
 
-/// A cluster of three nodes with TLS, and the authority that signs the certificates.
+/// A three-node TLS cluster and the CA that signs its certificates.
 pub(crate) struct Secure {
     pub(crate) cluster: Cluster,
     pub(crate) authority: Authority,
@@ -34,7 +34,7 @@ impl Secure {
         Self::start_with(now(), |_| {}).await
     }
 
-    /// With node certificates that were made at this time, and other options.
+    /// Starts a TLS cluster with custom options and a node certificate issued at Unix time `made`.
     pub(crate) async fn start_with(made: u64, options: fn(&mut NodeOptions)) -> Self {
         let dir = TempDir::new().expect("a folder");
         let ca = Created::authority("test", now()).expect("an authority");
@@ -48,7 +48,7 @@ impl Secure {
         Self { cluster, authority, tls, dir }
     }
 
-    /// The same, with permissions on: `app` may read and write `app/`.
+    /// Starts a TLS cluster with access control enabled. User `app` can read and write `app/`, and read `shared/`.
     pub(crate) async fn with_permissions() -> Self {
         Self::start().await.permit_app().await
     }
@@ -71,7 +71,7 @@ impl Secure {
         secure
     }
 
-    /// Repeats what may be refused while the nodes still find out that they all know permissions.
+    /// Applies an access control change, retrying until the cluster has confirmed that all nodes support permissions.
     pub(crate) async fn change(&self, client: &Client, change: AccessChange) {
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = client.change_access(change.clone()).await {
@@ -90,42 +90,42 @@ impl Secure {
         ClientTls::in_dir(self.dir.path().join(name)).expect("certificates")
     }
 
-    /// A client with the certificate of a node.
+    /// Returns a client that authenticates with the node certificate.
     pub(crate) fn node(&self) -> Client {
         Client::connect_with_tls(&self.endpoints(), self.tls("node")).expect("a client")
     }
 
-    /// A user with a certificate, of all nodes.
+    /// Issues a certificate for user `name` and returns a client that uses it.
     pub(crate) fn user(&self, name: &str) -> Client {
         folder(&self.dir, name, &self.authority.client(name, now()).expect("a user's"));
         Client::connect_with_tls(&self.endpoints(), self.tls(name)).expect("a client")
     }
 
-    /// And of each node alone.
+    /// Returns one client per node, each authenticated as user `name`.
     pub(crate) fn user_of_each(&self, name: &str) -> Vec<Client> {
         self.user(name);
         let one = |addr| Client::connect_with_tls(&format!("{addr}?routing=single"), self.tls(name)).expect("a client");
         self.cluster.nodes.iter().map(|node| one(node.addr)).collect()
     }
 
-    /// A connection of a user to the first node, for what our client never sends.
+    /// Returns a raw gRPC channel to the first node as user `name`, for requests that the client library cannot send.
     pub(crate) fn channel_of(&self, name: &str) -> Channel {
         self.user(name);
         self.channel(self.tls(name))
     }
 
-    /// A connection to the first node with these certificates.
+    /// Returns a gRPC channel to the first node with the given TLS configuration.
     pub(crate) fn channel(&self, tls: ClientTls) -> Channel {
         self.channel_to(0, tls)
     }
 
-    /// And to any of them.
+    /// Returns a gRPC channel to node `index` with the given TLS configuration.
     pub(crate) fn channel_to(&self, index: usize, tls: ClientTls) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.cluster.nodes[index].addr)).expect("an address");
         Connector::new(Arc::new(tls), Fallback::None).connect(&endpoint)
     }
 
-    /// Puts another authority in the place of the first, and a node's certificate from it, as one secret that changes.
+    /// Replaces the CA and the node certificate on disk at the same time, as when a mounted secret is updated.
     pub(crate) fn change_authority(&self) -> Authority {
         let next = Created::authority("next", now()).expect("an authority");
         fs::write(self.dir.path().join("ca.crt"), &next.cert).expect("written");
@@ -134,13 +134,13 @@ impl Secure {
         next
     }
 
-    /// The nodes look at their files, so many minutes after they started.
+    /// Reloads the nodes' certificate files as if `minutes` had passed since startup.
     pub(crate) fn reload(&self, minutes: u64) -> bool {
         let contents = Files::in_dir(self.dir.path().join("node")).read().expect("files");
         self.tls.reload(contents, Duration::from_secs(60 * minutes), UnixTime::now()).expect("a whole")
     }
 
-    /// A client that logs in with a password and has no certificate.
+    /// Returns a client that logs in with a password instead of a certificate.
     pub(crate) fn with_password(&self, name: &str, password: &str) -> Client {
         let ca = Files { ca: Some(self.dir.path().join("ca.crt")), ..Files::default() };
         Client::connect_as(&self.endpoints(), ClientTls::new(ca, NODE_NAME).expect("TLS"), name, password)
@@ -148,7 +148,7 @@ impl Secure {
     }
 }
 
-/// Makes a folder as `mokv cert` does.
+/// Writes a certificate directory with the same layout as `mokv cert`.
 pub(crate) fn folder(dir: &TempDir, name: &str, own: &Created) -> PathBuf {
     let folder = dir.path().join(name);
     fs::create_dir_all(&folder).expect("a folder");

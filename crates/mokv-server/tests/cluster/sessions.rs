@@ -1,4 +1,4 @@
-//! A write that is sent again takes effect once, wherever and whenever it is sent.
+//! Tests that a retried write is applied exactly once, across nodes, leader changes and restarts.
 
 use mokv_proto::api::{OpenSessionRequest, RequestId};
 use mokv_proto::cluster::TransferLeaderRequest;
@@ -12,7 +12,7 @@ async fn open(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeat_gets_the_first_answer_after_a_new_leader_and_a_restart() {
+async fn retry_returns_original_response_after_failover_and_restart() {
     let mut cluster = Cluster::start(3).await;
     let client_id = open(&cluster).await;
     let id = RequestId { client_id, sequence: 1, first_unanswered: 1 };

@@ -1,4 +1,4 @@
-//! How a node stops that is told to, with its cluster around it.
+//! Tests graceful shutdown of a node in a running cluster.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use crate::harness::{Cluster, GRACE};
 
-/// Far below the time after which a node that stops gives up waiting for clients, or for another leader.
+/// Maximum acceptable shutdown time. It is well below the grace period, so a shutdown that hits that timeout fails the
+/// test.
 const PROMPT: Duration = GRACE.checked_div(6).expect("not 0");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Callers who are unknown, or may not do what they ask for: what they are told, and how little work they make.
+//! Tests that unauthenticated and unauthorized requests are rejected cheaply and without leaking information.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -37,14 +37,15 @@ use tonic_types::StatusExt;
 use crate::harness::{PATIENCE, eventually};
 use crate::secure::{Secure, now};
 
-/// An answer that needs nothing from the caller comes within this time.
+/// Timeout for responses that the server should send immediately.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
 fn first_user() -> AccessChange {
     AccessChange::AddUser(AddUser { name: "alice".into(), password: String::new(), roles: vec!["root".into()] })
 }
 
-/// Makes a change as soon as all nodes know each other's release. Returns the refusal, if there is another one.
+/// Applies an access control change, retrying until all nodes are known to support permissions. Returns any other
+/// error.
 async fn change_when_ready(client: &Client, change: AccessChange) -> Result<(), Error> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -68,11 +69,12 @@ async fn a_user_alone_does_not_open_a_new_cluster() {
     assert!(refused.contains("node-2 takes connections without TLS"), "{refused}");
     let stranger = secure.user("stranger").fail_fast();
     stranger.set("k", "v").await.expect_err("no permissions yet");
-    // With data, the cluster would count as an old one, which stays open.
+    // Even a node must not write yet. A cluster with data would no longer count as new, and would leave access control
+    // disabled.
     let node = secure.node().fail_fast().set("k", "v").await.expect_err("no data before the permissions");
     assert!(node.to_string().contains("permissions are being switched on"), "{node}");
     stranger.set("k", "v").await.expect_err("no permissions yet");
-    // An operator may decide that permissions stay off.
+    // An operator can unblock the cluster by explicitly disabling access control.
     secure.change(&secure.node(), AccessChange::SetMode(AccessMode::Off.into())).await;
     secure.user("stranger").with_timeout(PATIENCE).set("k", "v").await.expect("open to everybody");
 }
@@ -92,7 +94,7 @@ async fn the_first_user_of_a_new_cluster_switches_permissions_on() {
     let adding = async {
         change_when_ready(&node, first_user()).await.expect("added");
         assert_eq!(node.who_am_i().await.expect("an answer").mode(), AccessMode::On);
-        // Another change later makes no difference.
+        // Unknown users must stay locked out after a further access control change.
         secure.change(&node, AccessChange::AddRole("app".into())).await;
     };
     tokio::select! {
@@ -119,7 +121,8 @@ fn grpc(path: &str, body: Body) -> HttpRequest<Body> {
     request.body(body).expect("a request")
 }
 
-/// Every public call is refused before its request arrives, but for the few that are open to unknown callers. Those take small requests.
+/// Unauthenticated RPCs must be rejected before the request body is read. The few RPCs that need no authentication must
+/// reject large requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_callers_are_refused_before_their_request_is_read() {
     const OPEN: [&str; 5] = [
@@ -142,7 +145,7 @@ async fn unknown_callers_are_refused_before_their_request_is_read() {
     assert!(paths.len() > 60, "{paths:?}");
     for path in paths {
         let body = match OPEN.contains(&&*path) {
-            // A message of 100 kB, of which the first part is there.
+            // Announce a 100 kB message, but send only the first 20 kB.
             true => {
                 let mut message = vec![0, 0, 1, 0x86, 0xa0];
                 message.resize(20_000, 0);
@@ -185,12 +188,12 @@ async fn post(channel: &mut Channel, path: &str, body: &Value, origin: Option<&s
     (status, serde_json::from_slice(&text).expect("JSON"))
 }
 
-/// As `curl` and browsers come, which choose HTTP/2 under TLS.
+/// Sends JSON over HTTP/2, which `curl` and browsers negotiate by default over TLS.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_is_served_over_http_2_and_not_to_foreign_pages() {
     let secure = Secure::with_permissions().await;
     let mut app = secure.channel_of("app");
-    // `app/a` and `1`, in base64.
+    // The key is `app/a` and the value is `1`, both base64-encoded.
     let put = json!({ "key": "YXBwL2E=", "value": "MQ==" });
     let (status, answer) = post(&mut app, "/v3/kv/put", &put, Some("https://pages.example")).await;
     assert_eq!((status, &answer["code"]), (StatusCode::FORBIDDEN, &json!(7)));
@@ -205,7 +208,7 @@ async fn json_is_served_over_http_2_and_not_to_foreign_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fingerprints_are_for_those_who_may_read_everything() {
+async fn state_hashes_require_full_read_access() {
     let secure = Secure::with_permissions().await;
     let (app, node) = (secure.channel_of("app"), secure.channel(secure.tls("node")));
     eventually("all members hide fingerprints", || async {
@@ -221,7 +224,7 @@ async fn fingerprints_are_for_those_who_may_read_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_name_no_key_that_the_caller_may_not_read() {
+async fn errors_do_not_leak_unreadable_keys() {
     let secure = Secure::with_permissions().await;
     let (app, mut raw) = (secure.user("app"), KvClient::new(secure.channel_of("app")));
     let lease = app.grant_lease(PATIENCE).await.expect("a lease");
@@ -235,7 +238,7 @@ async fn refusals_name_no_key_that_the_caller_may_not_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_loses_the_permission_while_waiting_does_not_get_the_lock() {
+async fn lock_waiter_is_denied_after_revocation() {
     let secure = Secure::with_permissions().await;
     let lock = || LockRequest { name: "app/job".into(), lease: 0 };
     let mut node = LockClient::new(secure.channel(secure.tls("node")));
@@ -253,12 +256,12 @@ async fn who_loses_the_permission_while_waiting_does_not_get_the_lock() {
     node.unlock(UnlockRequest { key: held.key }).await.expect("unlocked");
     let refused = timeout(PATIENCE, waiting).await.expect("an answer").expect("no panic");
     assert_eq!(refused.expect_err("no permission to write").code(), Code::PermissionDenied);
-    // It leaves nothing behind that others would wait for.
+    // The rejected waiter must not leave a queue entry that blocks the lock.
     timeout(AT_ONCE, node.lock(lock())).await.expect("free").expect("a lock");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_past_is_given_up_by_those_who_may_write_everything() {
+async fn compaction_requires_full_write_access() {
     let secure = Secure::with_permissions().await;
     for _ in 0..3 {
         secure.node().set("app/a", "1").await.expect("a write");
@@ -271,7 +274,7 @@ async fn the_past_is_given_up_by_those_who_may_write_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_session_has_expired_whichever_node_is_asked() {
+async fn every_node_reports_unknown_session_as_expired() {
     let secure = Secure::with_permissions().await;
     secure.user("app");
     for index in 0..3 {

@@ -1,4 +1,4 @@
-//! Writes through any node, and what their callers are told when the cluster can't take them.
+//! Tests writes through every node, and the errors returned when the cluster has no quorum.
 
 use mokv_proto::api::{Consistency, ListRequest};
 use tonic::Code;
@@ -7,7 +7,7 @@ use tonic_types::StatusExt;
 use crate::harness::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_takes_writes_and_shows_them_at_once() {
+async fn writes_through_any_node_are_immediately_visible() {
     let cluster = Cluster::start(3).await;
     for (index, writer) in cluster.nodes.iter().enumerate() {
         let key = format!("key-{index}");
@@ -47,7 +47,7 @@ async fn concurrent_writes_get_a_revision_each() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_writes_and_fresh_reads_fail_in_time_and_local_reads_go_on() {
+async fn only_local_reads_succeed_without_quorum() {
     let mut cluster = Cluster::start_with(3, |options| {
         options.limits.request_timeout = std::time::Duration::from_secs(3);
     })

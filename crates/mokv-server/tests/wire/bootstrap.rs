@@ -1,4 +1,4 @@
-//! Clusters that form themselves: whole nodes, whose gossip the scenario feeds.
+//! Tests automatic cluster formation, using complete nodes and mock gossip.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,17 +8,17 @@ use tokio::time::sleep;
 
 use crate::harness::{PATIENCE, Setup, World, address};
 
-/// From the start of the nodes to the first leader.
+/// Maximum time from node startup until the first leader is elected.
 const FORMATION_MAX: Duration = Duration::from_secs(3);
 
-/// Where nothing may happen, for so long it does not.
+/// Time to wait when asserting that nothing happens.
 const QUIET: Duration = Duration::from_secs(10);
 
 fn expecting_three(nodes: usize) -> Setup {
     Setup { nodes, form: false, gossip: true, options: |options| options.mode = Mode::Expect(3), ..Setup::default() }
 }
 
-/// The first node forms a cluster alone, the others join.
+/// Returns a setup in which node 0 bootstraps a cluster and the other nodes wait to join.
 fn led_by_the_first(nodes: usize) -> Setup {
     let options = |options: &mut mokv_server::node::NodeOptions| {
         options.mode = if options.name == "node-0" { Mode::Alone } else { Mode::Join };
@@ -34,7 +34,7 @@ fn members_of_clusters(world: &World) -> usize {
     world.statuses().into_iter().filter(|status| status.cluster_id.is_some()).count()
 }
 
-/// Whether all nodes run, and these are in one cluster that serves.
+/// Returns `true` if `nodes` nodes are running, `members` of them have joined a cluster, and there is a leader.
 fn is_formed(world: &World, nodes: usize, members: usize) -> bool {
     let is_led = || world.statuses().iter().any(|status| status.state == "leader");
     world.statuses().len() == nodes && members_of_clusters(world) == members && is_led()
@@ -51,15 +51,15 @@ fn three_nodes_that_start_at_once_form_one_cluster() {
     });
 }
 
-/// RELIABILITY 27: nodes that come one by one, in two halves.
+/// Five nodes start on two sides of a network partition. Only the side with three nodes may form a cluster.
 #[test]
-fn of_five_nodes_in_two_halves_three_form_the_only_cluster() {
+fn five_partitioned_nodes_form_only_one_cluster() {
     expecting_three(5).run(|world| async move {
         world.until("all run", PATIENCE, || world.statuses().len() == 5).await;
         for (a, b) in [(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)] {
             turmoil::partition(crate::harness::name(a), crate::harness::name(b));
         }
-        // Two wait for a third one, for as long as it takes.
+        // With three nodes expected, a group of two must keep waiting.
         world.gossip([2, 3]);
         world.gossip([0, 1]);
         sleep(QUIET).await;
@@ -69,7 +69,7 @@ fn of_five_nodes_in_two_halves_three_form_the_only_cluster() {
         for (a, b) in [(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)] {
             turmoil::repair(crate::harness::name(a), crate::harness::name(b));
         }
-        // The others see it, and wait to be taken in.
+        // Once the partition heals, the remaining two nodes discover the cluster and wait to be added.
         world.gossip(0..5);
         sleep(QUIET).await;
         assert_eq!((members_of_clusters(&world), clusters(&world).len()), (3, 1));
@@ -80,9 +80,9 @@ fn of_five_nodes_in_two_halves_three_form_the_only_cluster() {
     });
 }
 
-/// RELIABILITY 27: initial members crash while they form, with their disks or without.
+/// Crashes the initial members during cluster formation, sometimes also wiping a disk.
 #[test]
-fn founders_that_crash_form_one_cluster_all_the_same() {
+fn cluster_forms_despite_crashes_during_bootstrap() {
     expecting_three(3).run(|world| async move {
         let mut has_wiped = false;
         for _ in 0..4 {
@@ -93,15 +93,16 @@ fn founders_that_crash_form_one_cluster_all_the_same() {
                 sleep(Duration::from_millis(10)).await;
             }
             world.crash(victim).await;
-            // Once there is a cluster, a lost disk is another story: its member has to be replaced. And of three nodes one may
-            // lose its disk.
+            // Wipe at most one of the three disks, and only before the cluster has formed. After that, a wiped member
+            // would have to be replaced.
             if !has_wiped && world.random(0..2) == 0 && !world.has_cluster_on_disk() {
                 has_wiped = true;
                 world.wipe(victim);
             }
             world.start(victim).await;
         }
-        // Those that had promised themselves to a node whose disk is lost say so, and what to do.
+        // Nodes that had agreed to form a cluster with the wiped node are stuck. Their status instructs the operator to
+        // reset them.
         let is_stuck = |index: &usize| {
             let status = world.running(*index).map(|node| node.status());
             status.is_some_and(|status| format!("{:?}", status.readiness).contains("move its data directory away"))
@@ -139,9 +140,10 @@ fn a_wiped_first_node_joins_the_cluster_that_it_sees() {
     });
 }
 
-/// RELIABILITY 28, and the wiped first node that nobody told of its cluster.
+/// A wiped bootstrap node that sees no peers forms a second cluster. That empty cluster must dissolve when it discovers
+/// the original.
 #[test]
-fn a_second_cluster_that_nobody_wrote_to_dissolves_when_it_meets_the_first() {
+fn empty_second_cluster_dissolves_on_discovering_the_first() {
     led_by_the_first(3).run(|world| async move {
         world.gossip_until("a cluster", PATIENCE, &[0, 1, 2], || is_formed(&world, 3, 1)).await;
         for index in [1, 2] {
@@ -170,7 +172,7 @@ fn a_second_cluster_that_nobody_wrote_to_dissolves_when_it_meets_the_first() {
 }
 
 #[test]
-fn two_clusters_that_took_writes_stay_apart_and_say_so() {
+fn two_clusters_with_data_stay_separate_and_warn() {
     Setup { nodes: 2, form: false, gossip: true, options: |options| options.mode = Mode::Alone, ..Setup::default() }
         .run(|world| async move {
             world.until("both run", PATIENCE, || world.statuses().len() == 2).await;
@@ -190,7 +192,7 @@ fn two_clusters_that_took_writes_stay_apart_and_say_so() {
             sleep(QUIET).await;
             assert_eq!(world.statuses().into_iter().map(|status| status.node_id).collect::<Vec<_>>(), before);
             for index in [0, 1] {
-                let read = world.client_of([index]).get("key").await.expect("get").expect("is there");
+                let read = world.client_of([index]).get("key").await.expect("get").expect("the key exists");
                 assert_eq!(read.value, format!("value-{index}"));
             }
         });

@@ -1,4 +1,4 @@
-//! The client when nodes, links and answers fail.
+//! Tests the client's handling of node crashes, network partitions and lost responses.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -9,27 +9,27 @@ use tokio::time::{Instant, sleep};
 use crate::harness::{CLIENTS, PATIENCE, Setup, name};
 
 #[test]
-fn a_client_goes_on_with_the_endpoints_that_answer() {
+fn client_fails_over_to_healthy_endpoints() {
     Setup::default().run(|world| async move {
         let leader = world.leader().await;
         let [first, second] = world.followers().await[..] else { panic!("two followers") };
         let client = world.client_of([first, second, leader]);
         client.set("key", "value").await.expect("set");
 
-        // Whoever is away costs a call a second at most: here one that crashed.
+        // A crashed endpoint should delay a request by at most one second.
         world.crash(first).await;
         let began = Instant::now();
-        client.get("key").await.expect("get").expect("is there");
+        client.get("key").await.expect("get").expect("the key exists");
         assert!(began.elapsed() < Duration::from_millis(1200), "{:?}", began.elapsed());
 
-        // And one that vanished besides.
+        // Make a second endpoint unresponsive, which may add one more second.
         turmoil::hold(CLIENTS, name(second));
         let began = Instant::now();
-        client.get("key").await.expect("get").expect("is there");
+        client.get("key").await.expect("get").expect("the key exists");
         let took = began.elapsed();
         assert!(took < Duration::from_millis(2200), "{took:?}");
 
-        // From then on they are not asked.
+        // Later requests skip the failed endpoints and complete quickly.
         let began = Instant::now();
         client.set("key", "newer").await.expect("set");
         assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
@@ -37,13 +37,13 @@ fn a_client_goes_on_with_the_endpoints_that_answer() {
 }
 
 #[test]
-fn a_client_of_little_patience_leaves_a_node_that_vanished() {
+fn client_with_short_timeout_fails_over() {
     Setup::default().run(|world| async move {
         let client = world.client().with_timeout(Duration::from_millis(800));
         client.set("key", "value").await.expect("set");
         turmoil::hold(CLIENTS, name(0));
         let began = Instant::now();
-        // Shorter than connecting may take, so that no call gets to another endpoint by itself.
+        // The request timeout is shorter than the connect timeout, so the client has to fail over between requests.
         while client.set("key", "newer").await.is_err() {
             assert!(began.elapsed() < Duration::from_secs(3), "every call begins with the node that vanished");
         }
@@ -51,7 +51,7 @@ fn a_client_of_little_patience_leaves_a_node_that_vanished() {
 }
 
 #[test]
-fn a_session_counts_once_over_resets_and_partitions() {
+fn session_writes_apply_once_despite_resets_and_partitions() {
     Setup::default().run(|world| async move {
         let session = world.client().with_timeout(PATIENCE).causal_session();
         let done = Cell::new(false);
@@ -80,7 +80,7 @@ fn a_session_counts_once_over_resets_and_partitions() {
                         turmoil::repair(CLIENTS, name(index));
                     }
                     _ => {
-                        // Requests arrive, and their answers don't.
+                        // Deliver requests but drop all responses.
                         (0..3).for_each(|index| turmoil::partition_oneway(name(index), CLIENTS));
                         sleep(pause).await;
                         (0..3).for_each(|index| turmoil::repair_oneway(name(index), CLIENTS));
@@ -91,14 +91,14 @@ fn a_session_counts_once_over_resets_and_partitions() {
         };
         tokio::join!(writing, troubling);
         world.settle(PATIENCE).await;
-        let counter = world.client().get("counter").await.expect("get").expect("is there");
+        let counter = world.client().get("counter").await.expect("get").expect("the key exists");
         assert_eq!((counter.version, &counter.value[..]), (60, &b"60"[..]));
     });
 }
 
-/// A server that can't read a message ends the stream that it came by.
+/// A server closes a stream that carries an oversized message. This must not affect the client's other requests.
 #[test]
-fn what_is_too_large_for_a_server_disturbs_nobody() {
+fn oversized_request_does_not_affect_other_requests() {
     Setup::default().run(|world| async move {
         let client = world.client().at_most_once();
         let refused = async { client.set("large", vec![0; 5 << 20]).await.expect_err("larger than a request may be") };
@@ -113,7 +113,7 @@ fn what_is_too_large_for_a_server_disturbs_nobody() {
 }
 
 #[test]
-fn what_was_not_sent_has_failed_and_what_was_sent_is_unknown() {
+fn unsent_write_fails_and_unacknowledged_write_is_unknown() {
     Setup::default().run(|world| async move {
         let leader = world.leader().await;
         let client = world.client_of([leader]).at_most_once().with_timeout(Duration::from_secs(3));
@@ -135,9 +135,9 @@ fn what_was_not_sent_has_failed_and_what_was_sent_is_unknown() {
     });
 }
 
-/// Callers and a watch, of whom none may notice anything.
+/// Runs reads, writes and a watch during crashes and partitions. The client must hide every fault from its callers.
 #[test]
-fn a_minute_of_faults_reaches_no_caller() {
+fn a_minute_of_faults_is_hidden_from_callers() {
     Setup::default().run(|world| async move {
         let client = world.client().with_timeout(Duration::from_secs(10));
         let done = Cell::new(false);
@@ -147,7 +147,7 @@ fn a_minute_of_faults_reaches_no_caller() {
             while !done.get() {
                 let sum = session.increment("sum", 1).await.expect("counted within its time").value;
                 calls.set(calls.get() + 1);
-                let read = session.get("sum").local().await.expect("read within its time").expect("is there");
+                let read = session.get("sum").local().await.expect("read within its time").expect("the key exists");
                 let read: i64 = std::str::from_utf8(&read.value).expect("text").parse().expect("a number");
                 assert!(read >= sum, "{read} was read after {sum} was written");
                 sleep(Duration::from_millis(world.random(0..100))).await;
@@ -170,7 +170,7 @@ fn a_minute_of_faults_reaches_no_caller() {
                 match round % 3 {
                     0 => world.crash(leader).await,
                     1 => turmoil::partition(CLIENTS, name(leader)),
-                    // Requests arrive, and their answers don't.
+                    // Deliver requests to the leader but drop its responses.
                     _ => turmoil::partition_oneway(name(leader), CLIENTS),
                 }
                 sleep(Duration::from_millis(world.random(500..3000))).await;
@@ -180,7 +180,7 @@ fn a_minute_of_faults_reaches_no_caller() {
                     _ => turmoil::repair_oneway(name(leader), CLIENTS),
                 }
             }
-            // One node after the other, as an upgrade does it.
+            // Restart the nodes one at a time, as in a rolling upgrade.
             for index in 0..3 {
                 world.crash(index).await;
                 world.start(index).await;
@@ -192,7 +192,7 @@ fn a_minute_of_faults_reaches_no_caller() {
         let acting = async {
             tokio::join!(counting(), counting(), counting(), troubling);
             world.settle(PATIENCE).await;
-            let counter = client.get("sum").await.expect("get").expect("is there");
+            let counter = client.get("sum").await.expect("get").expect("the key exists");
             assert_eq!(counter.version, calls.get(), "each was counted once");
             client.delete("sum").await.expect("deleted");
         };

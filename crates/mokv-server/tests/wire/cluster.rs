@@ -1,4 +1,4 @@
-//! What works when nothing fails.
+//! Tests basic cluster operation without injected faults.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ fn three_hosts_form_a_cluster_and_followers_read_what_was_written() {
             let client = world.client_of([index]);
             client.set(format!("key-{index}"), format!("value-{index}")).await.expect("set");
             for reader in 0..3 {
-                let read = world.client_of([reader]).get(format!("key-{index}")).await.expect("get").expect("is there");
+                let read =
+                    world.client_of([reader]).get(format!("key-{index}")).await.expect("get").expect("the key exists");
                 assert_eq!(read.value, format!("value-{index}"), "written through {index}, read from {reader}");
             }
         }

@@ -1,4 +1,4 @@
-//! Hosts that crash, come back, or are replaced.
+//! Tests for hosts that crash, restart or are replaced.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn a_crashed_host_comes_back_at_its_address_with_its_disk() {
         };
         write(20).await;
         for round in 0..4 {
-            // The leader every other time.
+            // Alternate between crashing a follower and crashing the leader.
             let leader = world.leader().await;
             let crashing = if round % 2 == 0 { (leader + 1) % 3 } else { leader };
             let id = world.status(crashing).node_id;
@@ -51,14 +51,14 @@ async fn call_as_member(world: &World, node_id: u64, index: usize) -> Result<(),
 }
 
 #[test]
-fn a_node_of_another_identity_at_an_address_is_refused() {
+fn replacement_node_rejects_rpcs_for_old_identity() {
     Setup::default().run(|world| async move {
         let client = world.client();
         for number in 0..20 {
             client.set(format!("key-{number}"), "value").await.expect("set");
         }
         let followers = world.followers().await;
-        // The first node would form a cluster of its own on an empty disk.
+        // Do not pick node 0, because it would bootstrap a new cluster after its disk is wiped.
         let replaced = *followers.iter().find(|index| **index != 0).expect("two followers");
         let former = world.status(replaced);
         world.crash(replaced).await;
@@ -70,7 +70,8 @@ fn a_node_of_another_identity_at_an_address_is_refused() {
 
         let refused = call_as_member(&world, former.node_id, replaced).await.expect_err("refused");
         assert_eq!(refused.code(), Code::FailedPrecondition);
-        // The others call it all the time, and it takes nothing of what is not for it.
+        // The leader keeps replicating to this address. The new node must reject those entries, because they are
+        // addressed to the old node ID.
         for number in 0..50 {
             client.set(format!("key-{number}"), "newer").await.expect("set");
             sleep(Duration::from_millis(100)).await;
@@ -145,7 +146,7 @@ fn forwarded_writes_in_flight_when_the_leader_crashes_count_at_most_once() {
                 Err(error) => panic!("plain-{number}: {error}"),
             }
         }
-        assert!(unknown > 0, "no write was under way");
+        assert!(unknown > 0, "no write was in flight during the crash");
         for (number, result) in exact.iter().enumerate() {
             result.as_ref().expect("tried until it was done");
             let found = client.get(format!("exact-{number}")).await.expect("get").map(|pair| pair.version);

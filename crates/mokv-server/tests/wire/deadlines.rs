@@ -1,4 +1,4 @@
-//! No call takes longer than it may.
+//! Tests that RPCs respect their deadlines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,20 +19,20 @@ use tokio::time::{Instant, timeout};
 use crate::harness::{APPEND_TIMEOUT, CLIENTS, Setup, World, address, name};
 use crate::sockets;
 
-/// A timer fires within two steps of the simulation.
+/// Tolerance for timing assertions. A timer may fire up to two simulation ticks late.
 const STEPS: Duration = Duration::from_millis(2);
 
-/// Longer than a message takes in both directions.
+/// Upper bound on the round-trip time of the simulated network.
 const ROUND_TRIP: Duration = Duration::from_millis(15);
 
-/// A leader that the cluster has not heard of yet.
+/// Node ID of a fake leader that is not a member of the cluster.
 const STRANGER: u64 = 4711;
 
 fn vote(term: u64, committed: bool) -> Vote {
     vote_from_proto(&internal::Vote { term, node_id: STRANGER, committed })
 }
 
-/// A node as another member reaches it, over connections of its own.
+/// Returns a Raft RPC client for node `index`. The client poses as a cluster member and uses its own connections.
 async fn member(world: &World, index: usize) -> MemberClient {
     let options = NetworkOptions { append_timeout: APPEND_TIMEOUT, snapshot_idle_timeout: Duration::from_secs(60) };
     let peers = Arc::new(GrpcNetwork::new(sockets::connect));
@@ -49,7 +49,7 @@ fn assert_took(began: Instant, expected: Duration) {
 }
 
 #[test]
-fn a_call_to_a_held_member_ends_at_its_deadline() {
+fn rpc_to_unresponsive_member_times_out() {
     Setup { nodes: 1, ..Setup::default() }.run(|world| async move {
         let question = || VoteRequest::new(vote(0, false), None);
         let (mut connected, mut unconnected) = (member(&world, 0).await, member(&world, 0).await);
@@ -61,7 +61,7 @@ fn a_call_to_a_held_member_ends_at_its_deadline() {
             let error = connected.vote(question(), option.clone()).await.expect_err("held");
             assert!(matches!(error, RPCError::Timeout(_)), "{error}");
             assert_took(began, option.soft_ttl());
-            // Connecting may fail before.
+            // A client that is not yet connected may fail earlier, when its connection attempt times out.
             let began = Instant::now();
             unconnected.vote(question(), option.clone()).await.expect_err("held");
             assert!(began.elapsed() <= option.soft_ttl() + STEPS, "took {:?}", began.elapsed());
@@ -76,7 +76,7 @@ fn a_call_to_a_held_member_ends_at_its_deadline() {
 #[test]
 fn a_stream_of_appends_fails_when_its_oldest_request_is_too_old() {
     Setup { nodes: 2, form: false, ..Setup::default() }.run(|world| async move {
-        // A learner that hears of no leader but the stranger stays one.
+        // Use an isolated learner as the target, because it never starts an election that would disturb the test.
         world.join_as(1, true).await;
         turmoil::partition(name(0), name(1));
         let mut client = member(&world, 1).await;
@@ -99,9 +99,9 @@ fn a_stream_of_appends_fails_when_its_oldest_request_is_too_old() {
         };
         taken(answers.next().await);
 
-        // Nothing is asked: silence is no failure, however long.
+        // A stream with no pending requests must not time out.
         assert!(timeout(3 * APPEND_TIMEOUT, answers.next()).await.is_err());
-        // What is answered in time has not failed, though it took longer than openraft's own time to live.
+        // A response within the append timeout must succeed, even if it exceeds openraft's own RPC timeout.
         turmoil::hold(CLIENTS, name(1));
         ask().await;
         assert!(timeout(APPEND_TIMEOUT * 3 / 4, answers.next()).await.is_err());
@@ -121,7 +121,7 @@ fn a_stream_of_appends_fails_when_its_oldest_request_is_too_old() {
 }
 
 #[test]
-fn a_server_keeps_the_deadline_of_its_client() {
+fn server_responds_before_client_deadline() {
     Setup::default().run(|world| async move {
         let leader = world.leader().await;
         let follower = (leader + 1) % 3;
@@ -130,7 +130,8 @@ fn a_server_keeps_the_deadline_of_its_client() {
             client.set("key", "old").await.expect("set");
         }
         (0..3).filter(|index| *index != leader).for_each(|index| turmoil::hold(name(leader), name(index)));
-        // A tenth of the time is left for the answer. The client says a little less than it has: see `time_on_server`.
+        // The server reserves 10% of the timeout for sending its response. The client also sends a slightly shorter
+        // timeout than it has (see `time_on_server`).
         let answered = Duration::from_millis(1000).mul_f64(0.9 * 31.0 / 32.0)..Duration::from_millis(900) + ROUND_TRIP;
         for client in clients {
             let began = Instant::now();
@@ -152,7 +153,7 @@ async fn assert_in_time<T>(limit: Duration, call: impl IntoFuture<Output = Resul
     assert!(took <= limit + STEPS, "took {took:?}, longer than {limit:?}; answered: {}", result.is_ok());
 }
 
-/// Every kind of call.
+/// Asserts that each kind of client request returns within `limit`.
 async fn assert_calls_in_time(client: Client, limit: Duration) {
     let client = client.with_timeout(limit);
     let session = client.causal_session();
@@ -188,7 +189,7 @@ fn opening_a_session_is_part_of_its_first_write() {
         network.min_message_latency(Duration::from_millis(250)).max_message_latency(Duration::from_millis(250));
     };
     Setup { nodes: 1, network: far, ..Setup::default() }.run(|world| async move {
-        // Enough for either call, not for both.
+        // This timeout is long enough to open the session or to write, but not to do both.
         let limit = Duration::from_millis(1000);
         let session = world.client().with_timeout(limit).causal_session();
         let (first, second) = (session.set("a", "value"), session.set("b", "value"));

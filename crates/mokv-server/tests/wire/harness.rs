@@ -1,7 +1,7 @@
-//! A cluster on simulated hosts, and the conditions that tests wait for.
+//! Test harness that runs a cluster on simulated `turmoil` hosts.
 //!
-//! A test is a scenario: what one more host, the one of the clients, does and sees. It partitions links by itself
-//! (`turmoil::partition`); what only the simulation can do (crash a host, change a link) it orders.
+//! Each test scenario runs on a separate client host. It can partition the network directly with `turmoil::partition`.
+//! Other faults, such as crashes and latency changes, are queued for the simulation loop to apply.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -37,36 +37,36 @@ use turmoil::Sim;
 
 use crate::sockets::{self, Port};
 
-/// The host on which scenarios run.
+/// Name of the simulated host that runs the test scenario and its clients.
 pub(crate) const CLIENTS: &str = "clients";
 
-/// How often a condition is looked at.
+/// Polling interval when waiting for a condition.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Every condition holds within this time, or never; where a promise is tighter the test says so.
+/// Default timeout when waiting for a condition. Tests of timing guarantees use tighter limits.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// As long as a run may take, in simulated time.
+/// Maximum duration of one run, in simulated time.
 const RUN_MAX: Duration = Duration::from_secs(180);
 
-/// Seeds of one test, unless the environment says otherwise.
+/// Default number of seeds per test. Override it with `MOKV_WIRE_SEEDS`.
 const SEEDS: u64 = 2;
 
-/// As in production, with the default timeouts.
+/// Timeout for append requests, matching the default in production.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(2800);
 
 const PORT: u16 = 8400;
 
-/// What a simulation is made of.
+/// Configuration of a simulation.
 pub(crate) struct Setup {
-    /// Nodes. The first forms a cluster; the others join it unless `form` is not set.
+    /// Number of nodes. By default, the first node bootstraps the cluster.
     pub(crate) nodes: usize,
-    /// Whether the scenario begins with a cluster of all nodes.
+    /// Whether to join all nodes into one cluster before the scenario starts.
     pub(crate) form: bool,
-    /// Whether the nodes have gossip; the scenario feeds it with [`World::gossip`].
+    /// Whether to enable mock gossip, which the scenario controls through [`World::gossip`].
     pub(crate) gossip: bool,
     pub(crate) options: fn(&mut NodeOptions),
-    /// Of the network.
+    /// Customizes the simulated network.
     pub(crate) network: fn(&mut turmoil::Builder),
 }
 
@@ -77,7 +77,7 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// Runs a scenario with some seeds.
+    /// Runs `scenario` once for each configured seed.
     pub(crate) fn run<F>(self, scenario: impl Fn(World) -> F)
     where
         F: Future<Output = ()> + 'static,
@@ -87,7 +87,7 @@ impl Setup {
         }
     }
 
-    /// Runs a scenario with one seed and returns what it returns.
+    /// Runs `scenario` with the given seed and returns its result.
     pub(crate) fn run_seed<F, T: 'static>(&self, seed: u64, scenario: impl FnOnce(World) -> F) -> T
     where
         F: Future<Output = T> + 'static,
@@ -126,7 +126,7 @@ impl Setup {
     }
 }
 
-/// The seeds to run.
+/// Returns the seeds to run, as selected by `MOKV_WIRE_SEED` or `MOKV_WIRE_SEEDS`.
 fn seeds() -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     match number("MOKV_WIRE_SEED") {
@@ -136,11 +136,12 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 thread_local! {
-    /// The seed that runs on this thread.
+    /// Seed of the simulation running on this thread.
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Lets the first panic of a run say how to see it again. At once: what unwinds through a simulation may end the process.
+/// Installs a panic hook that prints the seed, so that a failure can be reproduced. A hook is needed because unwinding
+/// through the simulation may abort the process.
 fn name_on_panic(seed: u64) {
     static HOOK: Once = Once::new();
     SEED.set(Some(seed));
@@ -155,7 +156,7 @@ fn name_on_panic(seed: u64) {
     });
 }
 
-/// What a scenario sees and moves. Cheap to clone.
+/// Handle through which a scenario inspects and controls the simulation. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct World {
     inner: Rc<Inner>,
@@ -168,7 +169,7 @@ struct Inner {
     orders: RefCell<VecDeque<(Order, oneshot::Sender<()>)>>,
 }
 
-/// What the scenario can't do from within the simulation.
+/// An action that the simulation loop performs on behalf of the scenario.
 enum Order {
     Crash(usize),
     Start(usize),
@@ -176,18 +177,18 @@ enum Order {
     LossRate(f64),
 }
 
-/// A host of a node: its disk outlives its runs.
+/// A simulated host that runs one node. Its disk persists across restarts.
 struct Host {
     seed: u64,
     options: NodeOptions,
     disk: RefCell<SimDisk>,
     running: RefCell<Option<Node>>,
-    /// Starts so far.
+    /// Number of times the node has been started.
     starts: RefCell<u64>,
     gossip: Option<Gossip>,
 }
 
-/// What gossip tells a node.
+/// Channels that feed mock gossip state to a node.
 #[derive(Default)]
 struct Gossip {
     peers: watch::Sender<Arc<Peers>>,
@@ -196,7 +197,7 @@ struct Gossip {
 }
 
 impl Host {
-    /// What the host runs, each time that it starts.
+    /// The host's entry point. Runs the node and restarts it whenever its cluster dissolves.
     async fn run(self: Rc<Self>) -> turmoil::Result {
         while self.run_node().await? == ExitReason::Dissolved {}
         Ok(())
@@ -240,7 +241,7 @@ impl Host {
         Some(GossipView { peers, has_joined, namesake })
     }
 
-    /// What the node on this host says of itself in gossip.
+    /// Returns the gossip entry for this host's node, or `None` if the node is not running.
     fn peer(&self) -> Option<Peer> {
         let node = self.running.borrow().clone()?;
         let identity = node.data_dir().identity();
@@ -271,7 +272,7 @@ impl World {
                     network: NetworkOptions { append_timeout: APPEND_TIMEOUT, ..NetworkOptions::default() },
                     ..RaftOptions::default()
                 },
-                // Small, because the simulated disk is memory.
+                // Use small segments, because the simulated disk is held in memory.
                 log: LogOptions { segment_bytes: 256 << 10, ..LogOptions::default() },
                 ..NodeOptions::new(name(index), address(index), "/data")
             };
@@ -291,7 +292,7 @@ impl World {
         Self { inner: Rc::new(inner) }
     }
 
-    /// Makes all nodes one cluster.
+    /// Joins all nodes into one cluster and waits for a leader.
     pub(crate) async fn form(&self) {
         let all_run = || (0..self.inner.hosts.len()).all(|index| self.running(index).is_some());
         self.until("all run", PATIENCE, all_run).await;
@@ -301,7 +302,7 @@ impl World {
         self.leader().await;
     }
 
-    /// Lets these nodes see of each other what there is to see now. What they saw earlier of others has failed.
+    /// Exchanges gossip state among the given nodes. Any other peers that they know are marked as failed.
     pub(crate) fn gossip(&self, among: impl IntoIterator<Item = usize>) {
         let hosts: Vec<&Rc<Host>> = among.into_iter().map(|index| &self.inner.hosts[index]).collect();
         let seen: Peers = hosts.iter().filter_map(|host| Some((host.options.name.clone(), host.peer()?))).collect();
@@ -315,7 +316,7 @@ impl World {
         }
     }
 
-    /// Lets a node forget whom it saw, as a new one does.
+    /// Clears a node's gossip state, as if it had never seen any peers.
     pub(crate) fn forget_gossip(&self, index: usize) {
         if let Some(gossip) = &self.inner.hosts[index].gossip {
             gossip.peers.send_replace(Arc::default());
@@ -323,7 +324,7 @@ impl World {
         }
     }
 
-    /// Whether a node is in a cluster, or was before it crashed.
+    /// Returns `true` if any node, running or crashed, has a cluster ID on disk.
     pub(crate) fn has_cluster_on_disk(&self) -> bool {
         let has_cluster = |host: &Rc<Host>| {
             let disk = host.disk.borrow();
@@ -333,7 +334,7 @@ impl World {
         self.inner.hosts.iter().any(has_cluster)
     }
 
-    /// Lets nodes see each other, again and again, until a condition holds. Returns how long it took.
+    /// Repeatedly exchanges gossip among the given nodes until `holds` returns `true`. Returns the elapsed time.
     pub(crate) async fn gossip_until(
         &self,
         what: &str,
@@ -348,12 +349,12 @@ impl World {
         .await
     }
 
-    /// Makes a node a voter.
+    /// Adds node `index` to the cluster as a voter.
     pub(crate) async fn join(&self, index: usize) {
         self.join_as(index, false).await;
     }
 
-    /// Makes a node a member.
+    /// Adds node `index` to the cluster as a voter or learner, retrying until the request succeeds.
     pub(crate) async fn join_as(&self, index: usize, learner: bool) {
         let client = self.client();
         let deadline = Instant::now() + PATIENCE;
@@ -363,7 +364,7 @@ impl World {
         }
     }
 
-    /// Carries out what the scenario ordered.
+    /// Executes the simulation actions that the scenario has queued.
     fn carry_out(&self, sim: &mut Sim<'_>) {
         let orders = std::mem::take(&mut *self.inner.orders.borrow_mut());
         for (order, done) in orders {
@@ -389,32 +390,32 @@ impl World {
         carried_out.await.expect("the simulation goes on");
     }
 
-    /// Crashes a host: its connections are reset, and of what its disk had not synced a part is lost.
+    /// Crashes a host. Its connections are reset and a random subset of its unsynced writes is lost.
     pub(crate) async fn crash(&self, index: usize) {
         self.order(Order::Crash(index)).await;
     }
 
-    /// Starts a host that crashed, with what its disk has.
+    /// Restarts a crashed host with its existing disk.
     pub(crate) async fn start(&self, index: usize) {
         self.order(Order::Start(index)).await;
     }
 
-    /// Gives a host that crashed an empty disk.
+    /// Replaces a crashed host's disk with an empty one.
     pub(crate) fn wipe(&self, index: usize) {
         self.inner.hosts[index].disk.take();
     }
 
-    /// From now on messages between two nodes take this long.
+    /// Sets the one-way latency between nodes `a` and `b`.
     pub(crate) async fn set_latency(&self, a: usize, b: usize, latency: Duration) {
         self.order(Order::Latency(a, b, latency)).await;
     }
 
-    /// From now on so many of the messages cut the link that they are on, for a while.
+    /// Sets the probability that sending a message temporarily breaks its link.
     pub(crate) async fn set_loss_rate(&self, rate: f64) {
         self.order(Order::LossRate(rate)).await;
     }
 
-    /// Ends all partitions, and delivers what was held.
+    /// Heals all partitions and delivers any held messages.
     pub(crate) fn mend(&self) {
         let hosts: Vec<String> = (0..self.inner.hosts.len()).map(name).chain([CLIENTS.to_owned()]).collect();
         for (at, host) in hosts.iter().enumerate() {
@@ -422,22 +423,22 @@ impl World {
         }
     }
 
-    /// A random number of the scenario.
+    /// Returns a random number in `range` from the scenario's seeded generator.
     pub(crate) fn random(&self, range: std::ops::Range<u64>) -> u64 {
         self.inner.rng.borrow_mut().random_range(range)
     }
 
-    /// The disk of a node.
+    /// Returns the simulated disk of node `index`.
     pub(crate) fn disk(&self, index: usize) -> SimDisk {
         self.inner.hosts[index].disk.borrow().clone()
     }
 
-    /// The node on a host, if it runs.
+    /// Returns node `index`, or `None` if it is not running.
     pub(crate) fn running(&self, index: usize) -> Option<Node> {
         self.inner.hosts[index].running.borrow().clone()
     }
 
-    /// The node on a host that runs.
+    /// Returns node `index`. Panics if it is not running.
     pub(crate) fn node(&self, index: usize) -> Node {
         self.running(index).expect("the node runs")
     }
@@ -446,41 +447,41 @@ impl World {
         self.node(index).status()
     }
 
-    /// What the running nodes say of themselves.
+    /// Returns the status of every running node.
     pub(crate) fn statuses(&self) -> Vec<NodeStatus> {
         (0..self.inner.hosts.len()).filter_map(|index| Some(self.running(index)?.status())).collect()
     }
 
-    /// The real client, with all nodes as its endpoints. What it writes while answers are lost, it writes again.
+    /// Returns a client with all nodes as endpoints. The client retries writes whose responses are lost.
     pub(crate) fn client(&self) -> Client {
         self.client_of(0..self.inner.hosts.len())
     }
 
-    /// The real client of some nodes and no others.
+    /// Returns a client that only connects to the given nodes.
     pub(crate) fn client_of(&self, nodes: impl IntoIterator<Item = usize>) -> Client {
         let endpoints: Vec<String> = nodes.into_iter().map(address).collect();
         Client::connect_over(&format!("{}?routing=single", endpoints.join(",")), sockets::connect, self.inner.seed)
             .expect("endpoints")
     }
 
-    /// A caller that passes for a member of the cluster.
+    /// Returns an RPC identity that poses as cluster member `node_id`.
     pub(crate) fn impostor(&self, node_id: NodeId) -> Caller {
         let (_, cluster_id) = watch::channel(self.status(0).cluster_id);
         let own = IncarnationHistory::default();
         Caller { node_id, cluster_id, starts: Starts::new(node_id, own, Store::new()) }
     }
 
-    /// Waits for a condition and returns how long it took.
+    /// Waits until `holds` returns `true` and returns the elapsed time. Panics if the `within` timeout expires.
     pub(crate) async fn until(&self, what: &str, within: Duration, mut holds: impl FnMut() -> bool) -> Duration {
         let began = Instant::now();
         while !holds() {
-            assert!(began.elapsed() < within, "not within {within:?}: {what}\n{:#?}", self.outline());
+            assert!(began.elapsed() < within, "timed out after {within:?} waiting for: {what}\n{:#?}", self.outline());
             sleep(POLL).await;
         }
         began.elapsed()
     }
 
-    /// What of the nodes one wants to see when something failed.
+    /// Returns a one-line summary of each running node, for failure messages.
     fn outline(&self) -> Vec<String> {
         let line = |status: NodeStatus| {
             format!(
@@ -499,13 +500,13 @@ impl World {
         self.statuses().into_iter().map(line).collect()
     }
 
-    /// Waits until one of the nodes that run leads the others, and returns which.
+    /// Waits until all running nodes agree on a leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         self.until("one leads", PATIENCE, || self.leads().is_some()).await;
         self.leads().expect("just seen")
     }
 
-    /// The node that leads all that run, if they agree on it.
+    /// Returns the leader's index if all running nodes agree on the leader.
     pub(crate) fn leads(&self) -> Option<usize> {
         let leading = |index: &usize| self.running(*index).is_some_and(|node| node.status().state == "leader");
         let leader = (0..self.inner.hosts.len()).find(leading)?;
@@ -513,13 +514,13 @@ impl World {
         self.statuses().iter().all(|status| status.leader_id == id).then_some(leader)
     }
 
-    /// The nodes that do not lead.
+    /// Waits for a leader and returns the indexes of the other running nodes.
     pub(crate) async fn followers(&self) -> Vec<usize> {
         let leader = self.leader().await;
         (0..self.inner.hosts.len()).filter(|index| *index != leader && self.running(*index).is_some()).collect()
     }
 
-    /// Waits until all running nodes have applied everything, and checks that their states are the same.
+    /// Waits until all running nodes have applied the whole log, then asserts that their states match.
     pub(crate) async fn settle(&self, within: Duration) -> NodeStatus {
         let settled = || {
             let statuses = self.statuses();
@@ -535,12 +536,12 @@ impl World {
     }
 }
 
-/// The name of a host and its node.
+/// Returns the name of node `index`, which is also its host name.
 pub(crate) fn name(index: usize) -> String {
     format!("node-{index}")
 }
 
-/// Where a node answers.
+/// Returns the RPC address of node `index`.
 pub(crate) fn address(index: usize) -> String {
     format!("{}:{PORT}", name(index))
 }

@@ -1,4 +1,4 @@
-//! Locks of the real client, while nodes crash and links break: one holder at a time, and always a next one.
+//! Tests that locks provide mutual exclusion and make progress during node crashes and network faults.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,10 +13,10 @@ use crate::weather::{bad, trouble};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Within this time a holder knows that its key is gone.
+/// Maximum time for a lock holder to notice that its key was deleted or overwritten.
 const TOLD_MAX: Duration = Duration::from_secs(1);
 
-/// Who holds the lock, as far as holders know.
+/// Tracks the current lock holder to verify mutual exclusion and increasing fencing tokens.
 #[derive(Default)]
 struct Judge {
     holder: RefCell<Option<Rc<LockGuard>>>,
@@ -40,7 +40,7 @@ impl Judge {
     }
 }
 
-/// Takes the lock again and again, until `is_over`.
+/// Repeatedly acquires and releases the lock until `is_over` is set.
 async fn contend(world: &World, judge: &Judge, is_over: &Cell<bool>) {
     let client = world.client();
     while !is_over.get() {
@@ -56,7 +56,7 @@ async fn contend(world: &World, judge: &Judge, is_over: &Cell<bool>) {
             () = sleep(Duration::from_millis(world.random(1..6000))) => {}
         }
         judge.leaves(&lock);
-        // Sometimes by an answer, sometimes in the background.
+        // Randomly either unlock explicitly or drop the guard, which releases the lock in the background.
         if let (true, Some(lock)) = (world.random(0..2) == 0, Rc::into_inner(lock)) {
             drop(lock.unlock().await);
         }
@@ -84,7 +84,7 @@ fn a_lock_has_one_holder_whatever_happens_to_nodes_and_links() {
 }
 
 #[test]
-fn a_holder_learns_soon_that_its_key_is_gone_and_does_nothing_more_in_its_name() {
+fn holder_detects_lost_lock_and_is_fenced() {
     Setup::default().run(|world| async move {
         let (client, other) = (world.client(), world.client());
         other.set("l/17", "an ordinary key").await.expect("set");

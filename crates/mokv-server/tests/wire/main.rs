@@ -1,9 +1,8 @@
-//! Whole nodes and the real client over simulated sockets: the shipped gRPC, HTTP/2 and network code, on `turmoil`'s
-//! hosts, links and clocks. What is under test is what lies between the messages and the bytes: connections that break,
-//! stall, come back or reach somebody else, flow control, deadlines.
+//! Runs complete nodes and the real client on `turmoil`'s simulated network. These tests exercise the production gRPC
+//! and HTTP/2 code, including broken, stalled and misdirected connections, flow control and deadlines.
 //!
-//! Every test runs for some seeds; a failure prints its own. `MOKV_WIRE_SEED=n` runs that one alone,
-//! `MOKV_WIRE_SEEDS=n` more of them. The clock is simulated: a bound of six seconds is six seconds on any machine.
+//! Each test runs with several seeds and prints the seed on failure. Set `MOKV_WIRE_SEED=n` to run one seed, or
+//! `MOKV_WIRE_SEEDS=n` to run `n` seeds. Time is simulated, so timing assertions do not depend on the machine's speed.
 
 #![allow(missing_docs, clippy::disallowed_methods, clippy::print_stderr)]
 

@@ -1,4 +1,4 @@
-//! Links that are cut, mended, slow or full.
+//! Tests for network partitions and for slow or congested links.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use tonic::Status;
 use crate::harness::{CLIENTS, Setup, World, address, name};
 use crate::sockets;
 
-/// Two seconds until a silent connection is pinged, three for the answer, and one for everything else.
+/// Maximum time to detect a dead connection: a 2 s keep-alive interval, a 3 s ping timeout and 1 s of slack.
 const BREAK_MAX: Duration = Duration::from_secs(6);
 
-/// A connection is not given up before the answer to its ping is overdue.
+/// Minimum time before a silent connection may be closed, equal to the keep-alive ping timeout.
 const BREAK_MIN: Duration = Duration::from_secs(3);
 
-/// Keeps a stream of each kind of call open until it breaks.
+/// Opens an idle stream of the given connection class and waits until it fails.
 async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClass) -> Result<(), Status> {
     let node_id = Some(world.node(0).node_id());
     let peer = network.peer(&world.impostor(4711), &Target { node_id, rpc_addr: address(0) }, class);
@@ -47,7 +47,7 @@ async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClas
 }
 
 #[test]
-fn a_stream_on_any_lane_breaks_by_keep_alive_and_can_be_opened_again() {
+fn keep_alive_detects_partition_on_every_connection_class() {
     Setup { nodes: 1, ..Setup::default() }.run(|world| async move {
         let network = GrpcNetwork::new(sockets::connect);
         let classes =
@@ -84,7 +84,7 @@ fn a_follower_that_was_cut_off_catches_up_without_a_restart() {
         let client = world.client_of([leader]);
         for (round, seconds) in [1, 4, 12].into_iter().enumerate() {
             let cut_off = followers[round % followers.len()];
-            // A stream of each kind is open: entries, heartbeats, forwarded reads.
+            // Read through the follower to open its forwarding stream, in addition to the log and heartbeat streams.
             world.client_of([cut_off]).get("key").await.expect("a read");
             (0..3).filter(|other| *other != cut_off).for_each(|other| turmoil::partition(name(cut_off), name(other)));
             let mended = Instant::now() + Duration::from_millis(seconds * 1000 + world.random(0..1000));
@@ -99,20 +99,20 @@ fn a_follower_that_was_cut_off_catches_up_without_a_restart() {
             world.settle(BREAK_MAX).await;
             let read =
                 world.client_of([cut_off]).with_timeout(BREAK_MAX).get("key-0").await.expect("a read through it");
-            assert!(read.expect("is there").value.starts_with(format!("{round}-").as_bytes()));
+            assert!(read.expect("the key exists").value.starts_with(format!("{round}-").as_bytes()));
         }
-        // It asked before it stood for election, and was told that there is a leader.
+        // Pre-vote must prevent the partitioned follower from disrupting the leader or raising the term.
         let status = world.status(leader);
         assert_eq!((status.state, status.term, status.leader_changes), ("leader", term, changes));
     });
 }
 
-/// A heartbeat is given up after its interval of 150 ms, so that a round trip has to be shorter.
+/// One-way latency of the slow link. The round trip must stay below the 150 ms heartbeat timeout.
 const ONE_WAY: Duration = Duration::from_millis(50);
 
 #[test]
 fn large_values_on_a_slow_link_do_not_hold_up_heartbeats() {
-    // Little of what is sent is on its way at a time: a connection carries a few MB/s over the slow link.
+    // Shrink the TCP buffers to limit each connection on the slow link to a few MB/s.
     let narrow = |network: &mut turmoil::Builder| {
         network.tcp_capacity(2);
     };
@@ -128,7 +128,7 @@ fn large_values_on_a_slow_link_do_not_hold_up_heartbeats() {
         future::try_join_all(keys.iter().map(|key| client.set(key.as_str(), value.clone()).into_future()))
             .await
             .expect("set");
-        // A round trip, the interval, and as much again.
+        // Allow twice the expected gap between heartbeat responses, which is one interval plus one round trip.
         let heard_max = 2 * (2 * ONE_WAY + world.node(leader).options().raft.heartbeat_interval);
         let slow_id = world.status(slow).node_id;
         let mut heard = BTreeMap::<Duration, u32>::new();

@@ -1,4 +1,4 @@
-//! Snapshots on their way.
+//! Tests snapshot transfers over the simulated network.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::harness::{PATIENCE, Setup, World, address, name};
 use crate::sockets;
 
-/// No member.
+/// A node ID that does not belong to any cluster member.
 const STRANGER: u64 = 4711;
 
 fn often(options: &mut NodeOptions) {
@@ -22,7 +22,7 @@ fn often(options: &mut NodeOptions) {
     options.log.segment_bytes = 64 << 10;
 }
 
-/// The length of the snapshot that a node is receiving.
+/// Returns the number of bytes of an incoming snapshot that node `index` has received so far.
 fn received(world: &World, index: usize) -> usize {
     let disk = world.disk(index);
     let unfinished = |path: &Path| path.extension().is_some_and(|extension| extension == "tmp");
@@ -43,8 +43,8 @@ async fn fill(world: &World, through: usize) {
 }
 
 #[test]
-fn a_snapshot_that_is_cut_in_the_middle_is_sent_again() {
-    // A connection carries a few hundred KiB/s over the slow link.
+fn interrupted_snapshot_transfer_is_retried() {
+    // Shrink the TCP buffers to limit each connection on the slow link to a few hundred KiB/s.
     let narrow = |network: &mut turmoil::Builder| {
         network.tcp_capacity(16);
     };
@@ -62,20 +62,20 @@ fn a_snapshot_that_is_cut_in_the_middle_is_sent_again() {
         world.start(away).await;
         for part in [100 << 10, 500 << 10] {
             world.until("a part of the snapshot has come", PATIENCE, || received(&world, away) > part).await;
-            assert_eq!(world.status(away).snapshot_index, 0, "it is whole already");
+            assert_eq!(world.status(away).snapshot_index, 0, "the snapshot transfer finished too early");
             turmoil::partition(name(leader), name(away));
             sleep(Duration::from_millis(world.random(200..8000))).await;
             turmoil::repair(name(leader), name(away));
         }
         world.settle(Duration::from_secs(60)).await;
         let status = world.status(away);
-        assert!(status.snapshot_index > last, "it was not a snapshot that helped");
+        assert!(status.snapshot_index > last, "the follower caught up without a snapshot");
         assert_eq!(status.keys, 3000);
     });
 }
 
 #[test]
-fn a_snapshot_of_what_the_log_has_is_taken_unread() {
+fn redundant_snapshot_is_acknowledged_without_reading_it() {
     Setup::default().run(|world| async move {
         let leader = world.leader().await;
         let follower = world.followers().await[0];
@@ -87,7 +87,7 @@ fn a_snapshot_of_what_the_log_has_is_taken_unread() {
         let target = Target { node_id: Some(status.node_id), rpc_addr: address(follower) };
         let peer = peers.peer(&world.impostor(STRANGER), &target, ConnectionClass::Snapshot);
         let vote = Vote { term: status.term, node_id: leader_id, committed: true };
-        // Nothing follows the header.
+        // Send only the snapshot header, without any data.
         let snapshot = |index| {
             let last_log_id = Some(LogId { term: status.term, index });
             let header = SnapshotHeader { vote: Some(vote), last_log_id, size: 1000, ..SnapshotHeader::default() };

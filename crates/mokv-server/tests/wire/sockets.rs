@@ -1,4 +1,4 @@
-//! turmoil's sockets in the places where production has the operating system's.
+//! Adapters that replace OS sockets with turmoil's simulated sockets.
 
 use std::future::Future;
 use std::io;
@@ -12,12 +12,12 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// A connection as the settings of `endpoint` have it, made when it is first used.
+/// Returns a channel that lazily connects to `endpoint` over the simulated network.
 pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
     endpoint.connect_with_connector_lazy(Connector)
 }
 
-/// Opens connections. Names are looked up each time.
+/// Opens simulated TCP connections, resolving the host name on each attempt.
 struct Connector;
 
 impl Service<Uri> for Connector {
@@ -37,7 +37,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// A port of a simulated host.
+/// A TCP listener on a simulated host.
 pub(crate) struct Port(TcpListener);
 
 impl Port {

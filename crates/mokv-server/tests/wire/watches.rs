@@ -1,4 +1,4 @@
-//! Watches, locks and elections at nodes that lose their cluster.
+//! Tests that watches and locks fail over when their node is partitioned from the cluster.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{PATIENCE, Setup, name};
 
-/// Timeout for a watch to see a change that was made right after its node lost its cluster.
+/// Maximum time for a watch to fail over and deliver an event after its node is partitioned.
 const MOVE_MAX: Duration = Duration::from_secs(5);
 
-/// Enough for every node to have some.
+/// Number of concurrent watches, chosen so that every node serves some of them.
 const WATCHES: usize = 9;
 
-/// Cuts a node off from the others.
+/// Partitions a node from the rest of the cluster.
 fn isolate(isolated: usize) {
     (0..3).filter(|other| *other != isolated).for_each(|other| turmoil::partition(name(isolated), name(other)));
 }
@@ -24,7 +24,7 @@ fn reunite(isolated: usize) {
     (0..3).filter(|other| *other != isolated).for_each(|other| turmoil::repair(name(isolated), name(other)));
 }
 
-/// Waits until a watch has seen this value.
+/// Watches `key` until it has the given value.
 async fn seen(client: Client, key: &str, value: &str) {
     let mut watch = client.watch(key).list_first().await.expect("watch");
     loop {
@@ -58,9 +58,9 @@ fn watches_leave_a_node_that_was_cut_off_from_the_others() {
     });
 }
 
-/// Whoever holds the locks reaches the others.
+/// The lock holder only uses healthy nodes, while some waiters are watching through the partitioned node.
 #[test]
-fn locks_pass_on_though_the_next_in_line_watched_a_node_that_was_cut_off() {
+fn lock_waiters_fail_over_from_partitioned_node() {
     Setup::default().run(|world| async move {
         for index in 0..3 {
             let others = world.client_of((0..3).filter(|other| *other != index)).with_timeout(PATIENCE);

@@ -1,4 +1,4 @@
-//! Losses and delays at random, under load; and that a seed repeats itself.
+//! Tests the cluster under load with random message loss and delays, and checks that runs are reproducible.
 
 use std::time::Duration;
 
@@ -9,21 +9,21 @@ use tokio::time::{Instant, sleep};
 
 use crate::harness::{PATIENCE, Setup, World, name};
 
-/// How long the weather is bad.
+/// Duration of the fault injection phase.
 const LENGTH: Duration = Duration::from_secs(12);
 
-/// One for each writer.
+/// The keys used by the workload, one per writer.
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
 pub(crate) fn bad() -> Setup {
     let network = |network: &mut turmoil::Builder| {
-        // A link that was cut is mended by one in so many of the messages that follow.
+        // Each message sent on a broken link has a 20% chance of repairing it.
         network.repair_rate(0.2).max_message_latency(Duration::from_millis(40));
     };
     Setup { network, ..Setup::default() }
 }
 
-/// What a writer knows of its key in the end.
+/// The write outcomes that one writer observed for its key.
 #[derive(Debug, Default)]
 struct Known {
     acknowledged: u64,
@@ -31,7 +31,7 @@ struct Known {
     unknown: u64,
 }
 
-/// Writes one number after the other to a key of its own.
+/// Writes increasing numbers to `key` until the deadline and records the outcomes.
 async fn write(world: &World, session: &CausalSession, key: &str, until: Instant) -> Known {
     let mut known = Known::default();
     for number in 1.. {
@@ -51,14 +51,14 @@ async fn write(world: &World, session: &CausalSession, key: &str, until: Instant
     known
 }
 
-/// Several writers in one session.
+/// Runs one concurrent writer per key, all sharing one session.
 async fn write_all(world: &World) -> Vec<Known> {
     let until = Instant::now() + LENGTH;
     let session = world.client().with_timeout(Duration::from_secs(4)).causal_session();
     future::join_all(KEYS.map(|key| write(world, &session, key, until))).await
 }
 
-/// A workload in bad weather.
+/// Runs the write workload with random message loss, then heals the network and verifies the data.
 async fn storm(world: World) -> (NodeStatus, Duration) {
     world.set_loss_rate(world.random(1..8) as f64 / 2000.0).await;
     let known = write_all(&world).await;
@@ -67,13 +67,13 @@ async fn storm(world: World) -> (NodeStatus, Duration) {
     check(&world, known).await
 }
 
-/// Waits until the cluster is well again, and checks that it has what the writers know. Returns what it has come to, and
-/// when.
+/// Waits for the cluster to converge and checks its data against the writers' results. Returns the final status and the
+/// elapsed simulated time.
 async fn check(world: &World, known: Vec<Known>) -> (NodeStatus, Duration) {
     let status = world.settle(PATIENCE).await;
     let client = world.client();
     for (key, known) in KEYS.into_iter().zip(known) {
-        let found = client.get(key).await.expect("get").expect("is there");
+        let found = client.get(key).await.expect("get").expect("the key exists");
         let number: u64 = std::str::from_utf8(&found.value).expect("text").parse().expect("a number");
         assert!(known.acknowledged > 0, "{key} was never written");
         assert!(number >= known.last_acknowledged, "{key} is {number}: {known:?}");
@@ -84,11 +84,11 @@ async fn check(world: &World, known: Vec<Known>) -> (NodeStatus, Duration) {
 }
 
 #[test]
-fn after_losses_and_delays_all_nodes_are_equal_and_have_what_was_acknowledged() {
+fn acknowledged_writes_survive_loss_and_delays() {
     bad().run(|world| async move { drop(storm(world).await) });
 }
 
-/// One fault after the other, between the nodes: at most one host is away at a time.
+/// Injects random partitions and crashes, one at a time. At most one node is down or isolated at any moment.
 pub(crate) async fn trouble(world: &World) {
     let until = Instant::now() + LENGTH;
     while Instant::now() < until {
@@ -116,7 +116,7 @@ pub(crate) async fn trouble(world: &World) {
 }
 
 #[test]
-fn after_faults_of_every_kind_all_nodes_are_equal_and_have_what_was_acknowledged() {
+fn acknowledged_writes_survive_partitions_and_crashes() {
     bad().run(|world| async move {
         let (known, ()) = tokio::join!(write_all(&world), trouble(&world));
         check(&world, known).await;
