@@ -1,7 +1,7 @@
-//! Permissions: who is let in for what, and how the rules are changed.
+//! Authorizes requests and updates the access rules.
 //!
-//! A write is looked at by the leader, a read by the node that answers it, when its state is fresh enough. See
-//! [`access`](crate::store::access) for what makes that enough while rules change.
+//! The leader authorizes writes. A read is authorized by the node that serves it, once that node's state is fresh
+//! enough. See [`access`](crate::store::access) for why this is safe while the rules are changing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,35 +20,38 @@ use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS};
 use crate::store::{KeyRange, Store};
 use crate::types::error::RequestError;
 
-/// Timeout of one attempt to switch permissions on in a new cluster.
+/// Timeout for one attempt to enable permissions in a new cluster.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval between attempts to switch permissions on. An attempt fails while a member is down or accepts connections without TLS.
+/// Interval between attempts to enable permissions. An attempt fails if any member is down or accepts non-TLS
+/// connections.
 const BEGIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Warning in the log and the status of a node with `auth: true` whose cluster has permissions off.
+/// Warning that is logged and shown in the node status when `auth: true` is set but the cluster has permissions
+/// disabled.
 const AUTH_IS_OFF: &str = "auth is true, but permissions are off, so every client may read and write everything. \
                            Switch them on with mokv auth enable, or remove the setting auth";
 
-/// Switches permissions on in a new cluster whose nodes have `auth: true`. In a cluster that already has data, permissions stay off,
-/// because its clients would be refused without notice.
+/// Enables permissions in a new cluster that is configured with `auth: true`. If the cluster already has data,
+/// permissions stay disabled so that existing clients are not suddenly locked out.
 ///
-/// Every node tries, not only the leader, because the leader may lack the setting.
+/// This task also runs on followers, because the leader may not have `auth: true` set.
 pub(super) async fn begin(node: Node) {
     let mut last_error = String::new();
     loop {
         sleep(BEGIN_INTERVAL).await;
-        // An empty edit is enough: `change_rules` switches permissions on in a new cluster.
+        // An empty edit is enough, because `change_rules` automatically enables permissions in a new cluster.
         let begun = node.change_rules(&Asker::Node, |_| Ok(()), Instant::now() + BEGIN_TIMEOUT).await;
         match begun {
             Ok(()) if node.store().has_permissions() => return,
             Ok(()) => return tracing::warn!("{AUTH_IS_OFF}"),
-            // No leader: the cluster has not formed yet. The readiness check reports that.
+            // The cluster has not formed yet. Retry without logging, because the readiness check already reports the
+            // missing leader.
             Err(RequestError::NoLeader { .. } | RequestError::ReadTimeout { .. }) => {}
             Err(error) => {
                 let error = error.to_string();
                 if error != last_error {
-                    tracing::warn!(%error, "this new cluster refuses clients until permissions are on, which failed");
+                    tracing::warn!(%error, "failed to enable permissions; this new cluster rejects clients until they are enabled");
                 }
                 last_error = error;
             }
@@ -56,28 +59,31 @@ pub(super) async fn begin(node: Node) {
     }
 }
 
-/// Whether this cluster is new and has not got the data of its backup yet. `begins_with_backup`: the node was told to wait for that.
+/// Returns whether the cluster is new and still waiting to be restored from its backup. Always `false` if
+/// `begins_with_backup` is not set.
 pub(super) fn awaits_restore(store: &Store, begins_with_backup: bool) -> bool {
     begins_with_backup
         && match store.access().rules().restore() {
             Restore::Done => false,
             Restore::UnderWay => true,
-            // A cluster that was there before, or somebody has used it.
+            // No restore has started. Expect one only if the cluster has never been written to.
             Restore::None => !store.stats().is_taken(),
         }
 }
 
-/// Why a new cluster refuses clients.
-pub(super) const RESTORING: &str = "this new cluster gets the data of its backup: try again later";
+/// Error message for clients while a new cluster is being restored from its backup.
+pub(super) const RESTORING: &str = "this new cluster is being restored from its backup: try again later";
 
 impl Node {
-    /// Returns whether this is a new cluster that has not got the data of its backup yet. It refuses all clients.
+    /// Returns whether the cluster is new and still waiting to be restored from its backup. All client requests are
+    /// rejected in this state.
     pub fn awaits_restore(&self) -> bool {
         awaits_restore(self.store(), self.options().begins_with_backup)
     }
 
-    /// Returns whether this is a new cluster with `auth: true` whose permissions are not on yet. Such a cluster refuses all clients. Adding
-    /// users and roles does not change that; only setting the mode does.
+    /// Returns whether the cluster is new, has `auth: true`, and has not enabled permissions yet.
+    ///
+    /// All client requests are rejected until the access mode is set. Adding users or roles is not enough.
     pub fn awaits_permissions(&self) -> bool {
         if !self.options().begins_with_permissions || self.store().has_permissions() {
             return false;
@@ -93,11 +99,12 @@ impl Node {
         (is_off && !self.awaits_permissions()).then_some(AUTH_IS_OFF)
     }
 
-    /// Lets a call in, as far as this node knows the rules. What it answers goes with a command: by which version of them.
+    /// Authorizes a request against this node's copy of the access rules. Returns the version of the rules, which the
+    /// caller stores in the command.
     ///
     /// # Errors
     ///
-    /// [`RequestError::Unauthenticated`] and [`RequestError::PermissionDenied`].
+    /// Returns [`RequestError::Unauthenticated`] or [`RequestError::PermissionDenied`] if access is denied.
     pub fn let_in(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if *asker != Asker::Node && self.awaits_restore() {
             return Err(RequestError::Unavailable { reason: RESTORING.into() });
@@ -120,12 +127,12 @@ impl Node {
         Err(denied)
     }
 
-    /// Refuses to write data while a new cluster has no permissions yet, even for callers with a node's certificate. With data, the cluster
-    /// would count as an old one, and its permissions would stay off.
+    /// Rejects data writes until a new cluster has enabled permissions, even if the caller has a node certificate. A
+    /// cluster with data no longer counts as new, so an early write would leave permissions disabled.
     ///
     /// # Errors
     ///
-    /// [`RequestError::Unavailable`], until permissions are on.
+    /// Returns [`RequestError::Unavailable`] until permissions are enabled.
     pub(super) fn let_data_in(&self, command: &Command) -> Result<(), RequestError> {
         let prepares = matches!(command.op, Some(Op::SetAccess(_) | Op::BeginRevisions(_)));
         match !prepares && command.op.as_ref().is_some_and(is_of_client) && self.awaits_permissions() {
@@ -134,7 +141,7 @@ impl Node {
         }
     }
 
-    /// As [`Node::let_in`], for one key to read: with next to no work where that is allowed.
+    /// Authorizes a read of a single key. Like [`Node::let_in`], but much cheaper when the read is allowed.
     ///
     /// # Errors
     ///
@@ -158,7 +165,7 @@ impl Node {
         if rights.is_root {
             return Ok(());
         }
-        // Errors must not name these keys, because the caller may not be allowed to read them.
+        // Keep the lease's keys out of error messages, because the caller may not be allowed to read them.
         let may_write_keys_of = |lease_id| {
             let keys = self.store().lease_keys(lease_id).unwrap_or_default();
             let write = keys.into_iter().map(KeyRange::key).collect();
@@ -167,32 +174,32 @@ impl Node {
         for lease_id in &needs.leases {
             match self.store().lease_owner(*lease_id) {
                 Some(owner) if *owner == *name => {}
-                Some(_) => return forbidden(format!("use lease {lease_id}: another user was granted it")),
-                // The lease is older than the permissions. A user who may delete its keys may use it.
+                Some(_) => return forbidden(format!("use lease {lease_id}: it belongs to another user")),
+                // A lease that predates permissions has no owner. Any user who may delete its keys may use it.
                 None if may_write_keys_of(*lease_id) => {}
                 None => {
                     return forbidden(format!(
-                        "use lease {lease_id}: it has no owner, and keys that need other permissions"
+                        "use lease {lease_id}: it has no owner and holds keys that the user may not write"
                     ));
                 }
             }
         }
         if let Some(lease_id) = needs.ended_leases.iter().find(|lease_id| !may_write_keys_of(**lease_id)) {
-            return forbidden(format!("revoke lease {lease_id}: that deletes keys which need other permissions"));
+            return forbidden(format!("revoke lease {lease_id}: it holds keys that the user may not delete"));
         }
         match needs.session.map(|client_id| (client_id, self.store().session_owner(client_id))) {
             Some((_, Some(owner))) if *owner == *name => Ok(()),
-            Some((client_id, Some(_))) => forbidden(format!("use session {client_id}: another user has opened it")),
-            // Nobody knows whose answers it remembers.
+            Some((client_id, Some(_))) => forbidden(format!("use session {client_id}: it belongs to another user")),
+            // Treat a session without an owner as expired, because its cached responses may belong to another user.
             Some((_, None)) => Err(RequestError::Rejected(Rejection::SessionExpired)),
             None => Ok(()),
         }
     }
 
-    /// Returns whether the caller may see a hash of all data, such as the state hash. Such a hash reveals data: a caller who guesses a value
-    /// can check the guess with it.
+    /// Returns whether the caller may see hashes of the whole store, such as the state hash. These hashes are
+    /// restricted because they can be used to confirm a guessed value.
     pub fn may_see_fingerprints(&self, asker: &Asker) -> bool {
-        // Until all members are upgraded, the older ones show the hash to every caller anyway.
+        // Don't hide the hash until all members are upgraded, because older members show it to every caller anyway.
         if !self.store().has_permissions() || self.store().feature_level() < HIDDEN_FINGERPRINTS {
             return true;
         }
@@ -203,10 +210,10 @@ impl Node {
         })
     }
 
-    /// Changes the rules. `edit` may be called again, if somebody else changes them at the same time.
+    /// Applies `edit` to the access rules. If the rules change concurrently, `edit` is called again on the new rules.
     ///
-    /// In a new cluster with `auth: true`, the first change also switches permissions on, in the same log entry, unless the change sets the
-    /// mode itself.
+    /// In a new cluster with `auth: true`, the first change also enables permissions in the same log entry, unless
+    /// `edit` sets the mode explicitly.
     ///
     /// # Errors
     ///
@@ -228,7 +235,7 @@ impl Node {
                 return Ok(());
             }
             if rules.mode() == Mode::On && access.rules().mode() != Mode::On {
-                self.check_all_ask(deadline).await?;
+                self.check_all_require_tls(deadline).await?;
             }
             if self.replace_access(asker, &access, &rules, access.token_key().clone(), deadline).await? {
                 return Ok(());
@@ -236,7 +243,7 @@ impl Node {
         }
     }
 
-    /// The rules, with all changes that were acknowledged.
+    /// Returns the latest access rules, using a linearizable read.
     ///
     /// # Errors
     ///
@@ -246,7 +253,8 @@ impl Node {
         Ok(self.store().access())
     }
 
-    /// Puts other rules in the place of those that were read. False if there are others by now.
+    /// Replaces the access rules with a compare-and-swap. Returns `false` if the current version no longer matches
+    /// `read`.
     pub(super) async fn replace_access(
         &self,
         asker: &Asker,
@@ -257,7 +265,8 @@ impl Node {
     ) -> Result<bool, RequestError> {
         if self.store().feature_level() < PERMISSIONS {
             return Err(RequestError::Refused(
-                "a member runs a release that knows no permissions: upgrade all, and ask again in a few seconds".into(),
+                "a member's release does not support permissions: upgrade all members, then retry in a few seconds"
+                    .into(),
             ));
         }
         let enforced = rules.mode() == Mode::On;
@@ -266,8 +275,8 @@ impl Node {
         Ok(matches!(outcome.result, Some(OutcomeResult::SetAccess(set)) if !set.unmet))
     }
 
-    /// Makes sure that nobody could pass for a node: every member has to ask for certificates.
-    async fn check_all_ask(&self, deadline: Instant) -> Result<(), RequestError> {
+    /// Checks that every member requires TLS, because a client could impersonate a node over a plaintext connection.
+    async fn check_all_require_tls(&self, deadline: Instant) -> Result<(), RequestError> {
         let refused = |reason: String| Err(RequestError::Refused(format!("permissions stay off: {reason}")));
         let members = self.raft().members();
         let asked = members.iter().map(async |member| {
@@ -283,11 +292,13 @@ impl Node {
                 Some(true) => {}
                 Some(false) => {
                     return refused(format!(
-                        "{name} takes connections without TLS, over which anybody could pass for a node. Start it with --tls-dir and \
+                        "{name} accepts connections without TLS, so any client could impersonate a node. Restart it with --tls-dir and \
                          without tls-mode prefer"
                     ));
                 }
-                None => return refused(format!("{name} does not answer, and may take connections without TLS")),
+                None => {
+                    return refused(format!("cannot verify that {name} requires TLS, because it is not responding"));
+                }
             }
         }
         Ok(())

@@ -1,8 +1,8 @@
-//! Snapshots, and what is dropped from the log behind them, as the log grows. Looks at the present state and corrects it; a
-//! missed tick is made up by the next.
+//! Takes snapshots and purges old entries as the log grows. Each tick acts only on the current state, so a missed tick
+//! is harmless.
 //!
-//! A snapshot has the whole state, whatever changed. So the log grows by a part of the last snapshot before there is the next
-//! one: what snapshots write stays in proportion to what users write, however large the store is.
+//! A snapshot always contains the full state. To bound write amplification for large stores, the next snapshot is taken
+//! only after the log has grown by a fixed fraction of the previous snapshot's size.
 
 use std::time::Duration;
 
@@ -14,17 +14,20 @@ use crate::raft::snapshot::Snapshots;
 use crate::raft::{Member, Parts};
 use crate::store::Position;
 
-/// How often the log is looked at.
+/// Interval between checks of the log size.
 const TICK: Duration = Duration::from_millis(500);
 
-/// The log grows by this part of the last snapshot, at least, before there is the next one: snapshots write at most four bytes
-/// for each byte that a growing store takes, and the log two, because its files are filled before they are used.
+/// The log must grow by at least `1 / GROWTH_PART` of the last snapshot's size before the next snapshot is taken.
+///
+/// This bounds write amplification. For each byte added to the store, snapshots write at most four bytes. The log
+/// writes two, because its files are pre-filled.
 const GROWTH_PART: u64 = 3;
 
-/// While the leader has heard from a member within this time, it keeps the log that the member lacks.
+/// The leader keeps log entries for a lagging member only if the member has responded within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
 
-/// Starts to keep the log short: see [`NodeOptions::snapshot_log_bytes`](crate::node::NodeOptions::snapshot_log_bytes).
+/// Spawns the log compaction task. See
+/// [`NodeOptions::snapshot_log_bytes`](crate::node::NodeOptions::snapshot_log_bytes).
 pub(super) fn start(parts: &Parts, snapshots: Snapshots, snapshot_log_bytes: u64, hold: watch::Receiver<Option<u64>>) {
     parts.tasks.spawn(keep_short(parts.clone(), snapshots, snapshot_log_bytes, hold));
 }
@@ -40,8 +43,11 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
     }
 }
 
-/// A snapshot when the log has grown by so many bytes, and as many behind it. More stay while a member needs them: but no more
-/// than a snapshot has, because sending that would then take less. Entries after `backed_up` are kept in the same way.
+/// Takes a snapshot once the log has grown by `growth` bytes, and purges old entries while keeping at least `growth`
+/// bytes of log.
+///
+/// Entries that a lagging member needs and entries after `backed_up` are also kept, up to an extra `snapshot_bytes`.
+/// Beyond that size, sending a snapshot is cheaper than sending the log.
 async fn compact_log(parts: &Parts, snapshot_bytes: u64, growth: u64, backed_up: u64) {
     let Parts { raft, log, store, .. } = parts;
     let progress = raft.progress();
@@ -49,7 +55,8 @@ async fn compact_log(parts: &Parts, snapshot_bytes: u64, growth: u64, backed_up:
     if has_grown && has_news(store.stats().applied, progress.snapshot) {
         raft.start_snapshot().await;
     }
-    // After the position of the log: a member is thought to have less than it has, never more.
+    // Read each member's lag after reading `last_log`, so that a concurrent append can only make us underestimate the
+    // member's progress.
     let held = held_by_all(&raft.members(), progress.last_log).min(backed_up);
     let upto = log.droppable_keeping(growth).min(held).max(log.droppable_keeping(growth + snapshot_bytes));
     let upto = upto.min(progress.snapshot);
@@ -58,13 +65,16 @@ async fn compact_log(parts: &Parts, snapshot_bytes: u64, growth: u64, backed_up:
     }
 }
 
-/// Whether there is a state that the last snapshot lacks. A log may have grown without anything being committed, or before this
-/// node knows of it; and for openraft a snapshot that fails is a failure of the disk.
+/// Returns whether any entry has been applied since the last snapshot.
+///
+/// The log can grow without anything being applied. A snapshot must not be requested then, because openraft treats a
+/// failed snapshot as a disk failure.
 fn has_news(applied: Option<Position>, snapshot: u64) -> bool {
     mutant!(SnapshotOfNothing) || applied.is_some_and(|applied| applied.index > snapshot)
 }
 
-/// The last entry that no member lacks of which the leader has heard lately; on other nodes all count as theirs.
+/// Returns the highest log index that is replicated to all recently active members. Followers don't track replication,
+/// so they return `last_log`.
 fn held_by_all(members: &[Member], last_log: u64) -> u64 {
     if mutant!(LogOfReceiverDropped) {
         return last_log;
@@ -79,7 +89,7 @@ mod tests {
     use crate::raft::types::MemberInfo;
 
     #[test]
-    fn no_snapshot_is_taken_of_nothing_or_of_what_the_last_one_has() {
+    fn snapshot_requires_newly_applied_entries() {
         let applied = |index| Some(Position { term: 2, index });
         assert!(!has_news(None, 0), "nothing is applied");
         assert!(!has_news(applied(7), 7) && has_news(applied(8), 7));
@@ -90,11 +100,11 @@ mod tests {
     #[should_panic(expected = "nothing is applied")]
     fn planted_snapshot_of_nothing() {
         crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::SnapshotOfNothing));
-        no_snapshot_is_taken_of_nothing_or_of_what_the_last_one_has();
+        snapshot_requires_newly_applied_entries();
     }
 
     #[test]
-    fn the_log_is_kept_for_members_that_are_there() {
+    fn log_is_kept_for_active_members() {
         let member = |lag, heard: Option<u64>| Member {
             node_id: 1,
             info: MemberInfo::default(),
@@ -105,11 +115,11 @@ mod tests {
         };
         let (leader, near) = (member(Some(0), Some(0)), member(Some(5), Some(1)));
         assert_eq!(held_by_all(&[leader.clone(), near.clone()], 100), 95);
-        // It receives a snapshot.
+        // Keep the whole log for a member that is still receiving a snapshot.
         assert_eq!(held_by_all(&[leader.clone(), near, member(Some(100), Some(2))], 100), 0);
-        assert_eq!(held_by_all(&[leader.clone(), member(Some(100), Some(11))], 100), 100, "it is away");
-        assert_eq!(held_by_all(&[leader, member(Some(100), None)], 100), 100, "nothing was heard of it");
-        assert_eq!(held_by_all(&[member(None, Some(0)), member(None, None)], 100), 100, "a follower does not know");
+        assert_eq!(held_by_all(&[leader.clone(), member(Some(100), Some(11))], 100), 100, "member is offline");
+        assert_eq!(held_by_all(&[leader, member(Some(100), None)], 100), 100, "member never responded");
+        assert_eq!(held_by_all(&[member(None, Some(0)), member(None, None)], 100), 100, "followers don't track lag");
     }
 
     #[cfg(mokv_mutants)]
@@ -117,6 +127,6 @@ mod tests {
     #[should_panic(expected = "95")]
     fn planted_log_of_receiver_dropped() {
         crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::LogOfReceiverDropped));
-        the_log_is_kept_for_members_that_are_there();
+        log_is_kept_for_active_members();
     }
 }

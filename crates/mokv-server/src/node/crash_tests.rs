@@ -1,6 +1,8 @@
-//! A node's log and snapshots together, in the order in which a node uses them: written, applied, snapshotted, purged, received
-//! from a leader, restarted. After a crash at every call to the disk, with every choice of what it leaves, a start finds the
-//! state that was acknowledged, byte by byte, and never a gap.
+//! Crash tests for the log and snapshots together.
+//!
+//! A random workload appends, applies and purges entries, takes and receives snapshots, and restarts the node. The
+//! tests simulate every possible crash at each disk operation. Recovery must restore exactly the acknowledged state,
+//! with no gap in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,12 +28,12 @@ use crate::store::command::{self, Batch, RequestId};
 
 const DIR: &str = "/data";
 
-/// As much log is kept behind a snapshot.
+/// Number of log bytes to keep when purging after a snapshot.
 const KEPT_BYTES: u64 = 3000;
 
 const LOG: LogOptions = LogOptions { segment_bytes: 4096, cache_bytes_max: 1500 };
 
-/// What a node has on its disk, open, and its state in memory.
+/// A node's open log and snapshot files, plus its in-memory state.
 struct Storage {
     tasks: Tasks,
     data_dir: DataDir,
@@ -42,7 +44,7 @@ struct Storage {
 }
 
 impl Storage {
-    /// The beginning of [`Node::start`], and what openraft does with storage when it starts.
+    /// Opens and recovers the storage in the same way as [`Node::start`] and openraft do at startup.
     async fn start(disk: &SimDisk, process: u64) -> Result<Self, NodeError> {
         let tasks = Tasks::new(process, DiskTasks::Inline);
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -73,7 +75,7 @@ impl Storage {
         self.log.clone().get_log_reader().await.try_get_log_entries(from..).await.expect("entries")
     }
 
-    /// Ends the process where it stands.
+    /// Simulates killing the process, with no clean shutdown.
     async fn kill(&self) {
         self.tasks.abort();
         self.data_dir.close();
@@ -81,28 +83,28 @@ impl Storage {
     }
 }
 
-/// What was asked for and acknowledged, in terms of the disk's calls.
+/// Record of the writes that the workload requested and the node acknowledged. Time is measured in disk operations.
 #[derive(Default)]
 struct History {
-    /// Committed entries, from index 0 on, and the state after each.
+    /// All committed entries from index 0, each with the state hash after applying it.
     committed: Vec<(Entry, StateHash)>,
-    /// All entries that were ever to be appended, by index.
+    /// Every entry that was ever passed to `append`, by log index.
     requested: BTreeMap<u64, Vec<Entry>>,
-    /// (calls, index): from so many calls on, the state up to this entry was this node's to keep.
+    /// Pairs of `(calls, index)`. After `calls` disk operations, all entries up to `index` must survive a crash.
     acknowledged: Vec<(usize, u64)>,
     votes: Vec<(usize, Vote)>,
 }
 
-/// How often each kind of step was taken.
+/// Number of times the workload ran each kind of step.
 #[derive(Debug, Default)]
 struct Steps {
     snapshots: usize,
-    /// Those that had something to drop.
+    /// Number of purges that removed at least one entry.
     purges: usize,
     received: usize,
-    /// Snapshots that contradicted entries of this node.
+    /// Number of received snapshots that conflicted with the node's log.
     overruling: usize,
-    /// Those after which the process was killed before it could do anything with them.
+    /// Number of times the node was killed between receiving a snapshot and installing it.
     killed_after_receiving: usize,
     restarts: usize,
     kills: usize,
@@ -112,7 +114,7 @@ struct Workload {
     disk: SimDisk,
     rng: SmallRng,
     node: Storage,
-    /// A node with all that is committed, which sends snapshots.
+    /// The simulated leader, which has all committed entries and sends snapshots.
     leader: Storage,
     leader_disk: SimDisk,
     term: u64,
@@ -143,7 +145,7 @@ impl Workload {
         workload
     }
 
-    /// Notes what this node has to keep from now on.
+    /// Records the highest log index that must survive a crash from now on.
     fn note(&mut self) {
         let committed = self.history.committed.len() as u64;
         let durable = self.node.log.durable_index().map_or(0, |index| index + 1).min(committed);
@@ -157,7 +159,7 @@ impl Workload {
         self.node.log.last().map_or(0, |last| last.index + 1)
     }
 
-    /// A batch of real commands: of clients with sessions and without, of new keys, old keys, and deletions.
+    /// Builds a log entry with a realistic mix of inserts, updates and deletes, with and without a session.
     fn new_entry(&mut self, index: u64) -> Entry {
         let value = vec![index as u8; [20, 200, 900][self.rng.random_range(0..3)]];
         let id = RequestId { client_id: 1, sequence: index / 2, first_unanswered: (index / 2).saturating_sub(3) };
@@ -185,7 +187,7 @@ impl Workload {
         self.append(entries).await;
     }
 
-    /// Makes entries the cluster's: whoever keeps them, they stay.
+    /// Commits `entries` on the simulated leader, whether or not the node under test has them.
     async fn commit_elsewhere(&mut self, entries: &[Entry]) {
         for entry in entries {
             self.leader.apply(vec![entry.clone()]).await;
@@ -193,8 +195,8 @@ impl Workload {
         }
     }
 
-    /// Commits and applies what is in this node's log: as a leader, once it is durable here, or as the others of a majority
-    /// have it, before it is.
+    /// Commits and applies a few entries from the node's log. Sometimes skips waiting for the local sync, to simulate a
+    /// quorum formed by other nodes.
     async fn commit(&mut self) {
         if self.rng.random_bool(0.7)
             && let Some(durable) = self.durable.take()
@@ -207,7 +209,7 @@ impl Workload {
         self.catch_up().await;
     }
 
-    /// Applies all that is committed.
+    /// Applies all committed entries that the node has not applied yet.
     async fn catch_up(&mut self) {
         let from = self.node.applied().map_or(0, |applied| applied + 1);
         let entries: Vec<Entry> =
@@ -225,7 +227,7 @@ impl Workload {
         self.history.votes.push((self.disk.calls(), vote));
     }
 
-    /// Another leader has other entries than those that this node has and nobody committed.
+    /// Simulates a new leader that overwrites the node's uncommitted entries.
     async fn follow_another(&mut self) {
         self.term += 1;
         self.vote().await;
@@ -248,7 +250,7 @@ impl Workload {
         }
     }
 
-    /// As the duties of `compaction` do it.
+    /// Purges the log in the same way as the compaction task.
     async fn purge(&mut self) {
         let snapshot = self.node.snapshots.latest().map_or(0, |info| info.last_log_id.index);
         let upto = self.node.log.droppable_keeping(KEPT_BYTES).min(snapshot);
@@ -258,8 +260,8 @@ impl Workload {
         }
     }
 
-    /// A leader sends a snapshot, because it has purged what this node lacks, or because this node was away for a while: some
-    /// of its entries may be of a leader that has lost.
+    /// Simulates receiving a snapshot from a new leader. The node's log may still contain conflicting entries from the
+    /// previous leader.
     async fn receive(&mut self) {
         let before = self.history.committed.len() as u64;
         if self.rng.random_bool(0.5) {
@@ -287,7 +289,7 @@ impl Workload {
             self.steps.killed_after_receiving += 1;
             return self.restart().await;
         }
-        // As openraft does it.
+        // Truncate conflicting entries before installing the snapshot, as openraft does.
         if is_overruling {
             let kept = before.checked_sub(1).map(|index| self.history.committed[index as usize].0.log_id);
             self.node.log.truncate_after(kept).await.expect("truncate");
@@ -299,7 +301,7 @@ impl Workload {
         self.note();
     }
 
-    /// Starts again on what is there, and gets from the others what was committed without this node.
+    /// Kills and restarts the node, then replicates the committed entries that it is missing.
     async fn restart(&mut self) {
         self.node.kill().await;
         let calls = self.disk.calls();
@@ -318,7 +320,7 @@ impl Workload {
             let committed = self.history.committed.get(entry.log_id.index as usize);
             committed.is_some_and(|(committed, _)| committed != *entry)
         });
-        assert_eq!(conflict, None, "a snapshot and the log after it are of one history");
+        assert_eq!(conflict, None, "the log must not conflict with the snapshot");
         self.catch_up().await;
     }
 
@@ -349,8 +351,8 @@ impl Workload {
 }
 
 impl History {
-    /// A node that has started on what was left after so many calls has the state of the cluster at some entry, and in its log
-    /// what follows, up to all that it had to keep.
+    /// Checks a node that recovered from a crash after `calls` disk operations. Its state must match a committed state,
+    /// and its log must contain all later acknowledged entries.
     async fn check_started(&self, node: &mut Storage, calls: usize) {
         if let Some(applied) = node.applied() {
             assert_eq!(node.store.stats().state_hash, self.committed[applied as usize].1, "after entry {applied}");
@@ -358,8 +360,8 @@ impl History {
         let from = node.applied().map_or(0, |applied| applied + 1);
         let entries = node.entries(from).await;
         for (index, entry) in (from..).zip(&entries) {
-            assert_eq!(entry.log_id.index, index, "a gap");
-            assert!(self.requested[&index].contains(entry), "an invented entry: {entry:?}");
+            assert_eq!(entry.log_id.index, index, "gap in the log");
+            assert!(self.requested[&index].contains(entry), "recovered an entry that was never appended: {entry:?}");
         }
         let acknowledged = self.acknowledged.iter().filter(|(at, _)| *at <= calls).map(|(_, index)| *index).max();
         let Some(acknowledged) = acknowledged else { return };
@@ -376,7 +378,7 @@ impl History {
             .map(|(_, vote)| *vote)
             .max_by_key(|vote| vote.leader_id.term);
         let found = node.log.clone().get_log_reader().await.read_vote().await.expect("vote");
-        assert!(found.map(|vote| vote.leader_id.term) >= vote.map(|vote| vote.leader_id.term), "a vote was forgotten");
+        assert!(found.map(|vote| vote.leader_id.term) >= vote.map(|vote| vote.leader_id.term), "a saved vote was lost");
     }
 
     async fn check(&self, disk: &SimDisk, calls: usize) -> Storage {
@@ -387,7 +389,7 @@ impl History {
     }
 }
 
-/// The disk before each call of a workload, and after the last.
+/// Runs a random workload and captures a disk image before each disk operation and after the last one.
 async fn recorded(seed: u64, steps: usize) -> (Vec<SimDisk>, History, Steps) {
     let disk = SimDisk::default();
     disk.record();
@@ -399,7 +401,7 @@ async fn recorded(seed: u64, steps: usize) -> (Vec<SimDisk>, History, Steps) {
 }
 
 #[tokio::test]
-async fn after_a_crash_at_any_call_a_snapshot_and_the_log_make_the_acknowledged_state() {
+async fn acknowledged_state_survives_crash_at_any_disk_operation() {
     let mut points = CrashPoints::new(1);
     for seed in 0..5 {
         let (images, history, steps) = recorded(seed, 150).await;
@@ -418,7 +420,7 @@ async fn after_a_crash_at_any_call_a_snapshot_and_the_log_make_the_acknowledged_
     points.report("snapshots and log", 25_000, 0);
 }
 
-/// Every 5th moment of a workload, every crash there, every call of the start from it.
+/// Crashes at every fifth disk operation of a workload, then crashes again at each disk operation of the recovery.
 #[tokio::test]
 async fn a_crash_during_a_start_loses_nothing() {
     let mut points = CrashPoints::new(2);

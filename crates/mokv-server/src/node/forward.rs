@@ -1,10 +1,10 @@
-//! Requests of a follower's clients, over one stream to the leader.
+//! Forwards client requests from a follower to the leader over a single stream.
 //!
-//! All that waits when the stream can take a message goes into it; answers come back many to a message, in any order.
-//! One hop at most: what is forwarded to a node that does not lead comes back as [`ForwardFailure::NotLeader`].
+//! Requests and responses are batched, and responses may arrive out of order. A request is forwarded at most one hop.
+//! If the receiver is not the leader, the request fails with [`ForwardFailure::NotLeader`].
 //!
-//! The answer to a write is given when this node has applied the write, too: a client that then reads the local state of the same node sees
-//! it.
+//! The follower delays the response to a write until it has applied the write itself. This lets the client see its own
+//! write in a local read on the same node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,27 +28,28 @@ use crate::store::access::Asker;
 use crate::store::command::Rejection;
 use crate::types::error::RequestError;
 
-/// Items of one message at most.
+/// Maximum number of requests or responses batched into one message.
 const ITEMS_MAX: usize = 256;
 
-/// Items waiting for the stream at most; more wait in their own task, within their deadline.
+/// Capacity of the forwarding queue. When the queue is full, callers wait for a free slot until their deadline.
 const QUEUE_MAX: usize = 16 * 1024;
 
-/// A node that has not applied a write within this time, for example because its disk is full, answers all the same.
+/// Maximum time that a follower waits to apply a forwarded write before responding anyway. For example, a follower with
+/// a full disk cannot apply the write.
 const APPLY_MAX: Duration = Duration::from_millis(200);
 
-/// Why the leader did not do what was asked.
+/// Error from a request sent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardFailure {
-    /// It does not lead, or was not reached. No effect.
+    /// The target node is not the leader or could not be reached. The request had no effect.
     NotLeader,
-    /// The write may take effect, or may have.
+    /// The outcome is unknown. The write may have been applied, or may still be applied later.
     Unknown(String),
-    /// The leader refused. No effect.
+    /// The leader rejected the request, so it had no effect.
     Refused(RequestError),
 }
 
-/// Forwards to whoever leads. Cheap to clone.
+/// Forwards requests to the current leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Forwarder {
     caller: Caller,
@@ -59,7 +60,7 @@ pub struct Forwarder {
     link: Arc<Mutex<Option<Link>>>,
 }
 
-/// The stream to one leader.
+/// Handle to the forwarding stream to a specific leader.
 struct Link {
     leader: (NodeId, MemberInfo),
     jobs: mpsc::Sender<Job>,
@@ -73,7 +74,8 @@ struct Job {
 }
 
 impl Forwarder {
-    /// A forwarder for the node `caller`, whose store is this far.
+    /// Creates a forwarder. `caller` identifies this node, and `progress` tracks the entries that its store has
+    /// applied.
     pub fn new(
         tasks: &Tasks,
         caller: Caller,
@@ -84,8 +86,10 @@ impl Forwarder {
         Self { caller, peers, tasks: tasks.clone(), raft, progress, link: Arc::default() }
     }
 
-    /// Has the leader answer a call. Calls other than commands can safely be repeated. If the connection fails, they fail as
-    /// [`ForwardFailure::NotLeader`], never as [`ForwardFailure::Unknown`].
+    /// Forwards a request to the leader and waits for the response.
+    ///
+    /// Requests other than writes are safe to retry. On a connection error, they fail with
+    /// [`ForwardFailure::NotLeader`] rather than [`ForwardFailure::Unknown`].
     ///
     /// # Errors
     ///
@@ -102,11 +106,11 @@ impl Forwarder {
         if jobs.send(Job { asker, call, deadline, reply }).await.is_err() {
             return Err(ForwardFailure::NotLeader);
         }
-        // A job that is dropped without an answer was never sent.
+        // If the reply channel was dropped, the request was never sent, so it is safe to retry.
         answer.await.unwrap_or(Err(ForwardFailure::NotLeader))
     }
 
-    /// The way to the stream to `leader`, which is opened if there is none.
+    /// Returns the request queue of the stream to `leader`, opening a new stream if needed.
     fn jobs(&self, leader: &(NodeId, MemberInfo)) -> mpsc::Sender<Job> {
         let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = link.as_ref().filter(|link| link.leader == *leader && !link.jobs.is_closed()) {
@@ -124,8 +128,10 @@ impl Forwarder {
     }
 }
 
-/// Runs a stream until it breaks, or until the leader was `replaced` and has answered all that was sent to it. So a leader that
-/// stops can wait for the end of the stream.
+/// Drives a forwarding stream until it fails or the leader changes.
+///
+/// After a leader change, the stream stays open until all in-flight requests complete. An old leader that is shutting
+/// down can therefore wait for the stream to close.
 async fn run_link(
     peer: Arc<dyn Peer>,
     queue: mpsc::Receiver<Job>,
@@ -168,10 +174,10 @@ async fn run_link(
     }
 }
 
-/// Answers to writes that this node has not applied yet, in the order of the log.
+/// Buffers the leader's responses to writes until this node has applied those writes. Responses are kept in log order.
 struct Unapplied<F> {
     progress: watch::Receiver<Progress>,
-    /// Makes this node apply the log up to an entry that the leader has applied.
+    /// Callback that notifies the local Raft instance that an entry is committed and can be applied.
     learn_commit: F,
     answers: VecDeque<UnappliedAnswers>,
 }
@@ -187,7 +193,8 @@ impl<F: Fn(&LogId)> Unapplied<F> {
         Self { progress, learn_commit, answers: VecDeque::new() }
     }
 
-    /// Keeps the answers to writes if they have to wait, and returns the others.
+    /// Returns the results that can be delivered immediately. Write results are buffered if this node has not applied
+    /// the writes yet.
     fn hold(&mut self, response: ForwardResponse) -> Vec<ForwardResult> {
         let ForwardResponse { results, applied } = response;
         let Some(applied) = applied.filter(|applied| !has_applied(&self.progress.borrow(), applied.index)) else {
@@ -203,7 +210,8 @@ impl<F: Fn(&LogId)> Unapplied<F> {
         others
     }
 
-    /// Waits for the next answers that may be sent. Waits forever if no answer is held.
+    /// Returns the oldest buffered results once their writes are applied or the wait times out. Never completes if the
+    /// buffer is empty.
     async fn next(&mut self) -> Vec<ForwardResult> {
         let Some(first) = self.answers.front() else { return std::future::pending().await };
         let applied = self.progress.wait_for(|progress| has_applied(progress, first.index));
@@ -216,7 +224,7 @@ fn has_applied(progress: &Progress, index: u64) -> bool {
     progress.applied.map_or(0, |at| at.index) >= index
 }
 
-/// What was sent and not answered yet.
+/// Forwarded requests that are waiting for a response from the leader.
 #[derive(Clone, Default)]
 struct Pending {
     unanswered: Arc<Mutex<Unanswered>>,
@@ -226,7 +234,7 @@ struct Pending {
 struct Unanswered {
     last_number: u64,
     jobs: BTreeMap<u64, (bool, oneshot::Sender<Result<LeaderAnswer, ForwardFailure>>)>,
-    /// Callers that have gone are dropped when there are this many entries.
+    /// Number of pending requests at which cancelled requests are next cleaned up.
     sweep_at: usize,
 }
 
@@ -244,7 +252,7 @@ impl Pending {
         let now = Instant::now();
         let mut items = Vec::with_capacity(jobs.len());
         for job in jobs {
-            // Its caller has gone: it was never sent, and need not be.
+            // Don't send a request that its caller has already cancelled.
             if job.reply.is_closed() {
                 continue;
             }
@@ -265,7 +273,7 @@ impl Pending {
                 drop(reply.send(match result.result {
                     Some(LeaderAnswer::Error(error)) => Err(failure(error)),
                     Some(answer) => Ok(answer),
-                    None => Err(ForwardFailure::Unknown("the leader's answer was not understood".into())),
+                    None => Err(ForwardFailure::Unknown("unrecognized response from the leader".into())),
                 }));
             }
         }
@@ -283,8 +291,11 @@ impl Pending {
     }
 }
 
-/// The leader's side: answers each item with `handle`, many at once, in any order. `applied` returns the last entry that the leader has applied.
-/// The node that forwarded writes holds their answers until it has applied that entry, too.
+/// Serves a forwarding stream on the leader. Requests are passed to `handle` concurrently and may complete in any
+/// order.
+///
+/// `applied` returns the leader's last applied entry. The follower delays its responses to writes until it has also
+/// applied that entry.
 pub fn serve<H, F>(
     requests: MessageStream<ForwardRequest>,
     handle: H,
@@ -303,7 +314,7 @@ where
             async move {
                 let answer = match answer {
                     Some(answer) => answer.await,
-                    None => Err(ForwardFailure::Unknown("not understood".into())),
+                    None => Err(ForwardFailure::Unknown("the leader did not recognize the forwarded request".into())),
                 };
                 let answer = answer.unwrap_or_else(|failure| LeaderAnswer::Error(error(failure)));
                 ForwardResult { number: item.number, result: Some(answer) }
@@ -312,7 +323,8 @@ where
         .buffer_unordered(QUEUE_MAX)
         .ready_chunks(ITEMS_MAX)
         .map(move |results| {
-            // A node that does not lead returns only errors. What it has applied must not be taken for the leader's progress.
+            // Include the applied index only if at least one request succeeded. If all of them failed, this node may
+            // not be the leader, and the follower must not rely on its index.
             let leads = results.iter().any(|result| !matches!(result.result, Some(LeaderAnswer::Error(_))));
             ForwardResponse { results, applied: applied().filter(|_| leads) }
         })
@@ -363,7 +375,7 @@ mod tests {
     use crate::store::Position;
 
     #[test]
-    fn failures_come_back_as_they_were() {
+    fn failures_round_trip() {
         let failures = [
             ForwardFailure::NotLeader,
             ForwardFailure::Unknown("lost".into()),
@@ -380,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_answer_to_a_write_waits_until_this_node_has_applied_it() {
+    async fn write_response_waits_for_local_apply() {
         let at = |index| Progress { applied: Some(Position { term: 1, index }), ..Progress::default() };
         let (publish, progress) = watch::channel(at(4));
         let learnt = Arc::new(Mutex::new(Vec::new()));
@@ -399,12 +411,12 @@ mod tests {
         let began = Instant::now();
         assert_eq!(unapplied.next().await, [write(2)]);
         assert_eq!(began.elapsed(), Duration::ZERO);
-        assert_eq!(unapplied.next().await, [write(4)], "a node that can't apply it answers all the same");
+        assert_eq!(unapplied.next().await, [write(4)], "the response is released after the timeout");
         assert_eq!(began.elapsed(), APPLY_MAX);
     }
 
     #[tokio::test]
-    async fn only_answers_of_a_leader_say_what_it_has_applied() {
+    async fn only_leader_reports_applied_index() {
         let applied = async |answer: Result<LeaderAnswer, ForwardFailure>| {
             let item =
                 ForwardItem { call: Some(Call::ReadIndex(ReadIndex {})), timeout_ms: 1000, ..Default::default() };

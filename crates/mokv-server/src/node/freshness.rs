@@ -1,56 +1,58 @@
-//! How fresh a read is: what callers ask for, and what a node knows of its own state.
+//! Read consistency levels, and tracking of how stale the local state is.
 //!
-//! A node knows since when its state is fresh from the rounds of the read index that it shares anyway: the index of a round
-//! covers every write that was acknowledged before the round began, so a state that has applied it was up to date at that
-//! moment. A node makes a round every half second even if nobody reads, to know whether it is ready; so a healthy node's
-//! state is hardly ever older than that, and a local read with a bound costs nothing.
+//! A read index covers every write acknowledged before it was requested. Once a node has applied that index, its state
+//! is current as of the time of the request.
+//!
+//! The readiness check requests a read index every 500 ms, even when there are no reads. A healthy node is therefore
+//! rarely more than 500 ms stale, and bounded-staleness reads need no extra round trip.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Rounds that wait to be applied at most; later ones take the place of the last.
+/// Maximum number of unapplied read indexes to track. At the limit, a new index replaces the most recent one.
 const PENDING_MAX: usize = 16;
 
-/// Which state answers a read. In the order of freshness.
+/// Consistency level of a read, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Consistency {
-    /// What this node has.
+    /// The read is served from this node's state, which may be stale.
     Local,
-    /// Reflects every write acknowledged before the read.
+    /// The read reflects every write acknowledged before it started.
     Linearizable,
 }
 
-/// How fresh a read has to be.
+/// Freshness requirements of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// Which state answers.
+    /// The required consistency level.
     pub consistency: Consistency,
-    /// The state has at least this revision.
+    /// Minimum revision that the store must reach before the read is served.
     pub min_revision: u64,
-    /// With [`Consistency::Local`]: a state that is older than this asks the leader, as `Linearizable` does.
+    /// Staleness limit for a [`Consistency::Local`] read. If the local state is older, the read is upgraded to
+    /// `Linearizable`.
     pub max_staleness: Option<Duration>,
 }
 
 impl Freshness {
-    /// Reflects every write that was acknowledged before, and asks for nothing else.
+    /// A linearizable read with no additional requirements.
     pub const LINEARIZABLE: Self =
         Self { consistency: Consistency::Linearizable, min_revision: 0, max_staleness: None };
 }
 
-/// Since when a node's state is known to be fresh.
+/// Tracks the last time at which the local state was known to be up to date.
 #[derive(Debug, Default)]
 pub struct FreshSince {
-    /// When each round began, and the index that it brought: those that are not known to be applied. Both ascend.
+    /// Read indexes not yet known to be applied, each with the time it was requested. Sorted by both time and index.
     pending: VecDeque<(Instant, u64)>,
     since: Option<Instant>,
 }
 
 impl FreshSince {
-    /// A round that began at this time brought this index.
+    /// Records that a read index request started at `began` returned `index`.
     pub fn note_round(&mut self, began: Instant, index: u64) {
-        // Rounds of one node follow each other; an old one that is late has nothing to tell.
+        // Ignore a late result if a more recent request has already been recorded.
         if self.pending.back().is_some_and(|(last, _)| *last > began) {
             return;
         }
@@ -61,8 +63,8 @@ impl FreshSince {
         self.pending.push_back((began, index));
     }
 
-    /// Since when a state that has applied this index is fresh: all that was acknowledged before is in it. `None`: not since
-    /// this node started.
+    /// Returns the last time at which the state at index `applied` was known to contain all acknowledged writes.
+    /// Returns `None` if this has not been confirmed since startup.
     pub fn since(&mut self, applied: u64) -> Option<Instant> {
         let covered = self.pending.iter().take_while(|(_, index)| *index <= applied).count();
         let last = self.pending.drain(..covered).next_back().map(|(began, _)| began);
@@ -70,7 +72,7 @@ impl FreshSince {
         self.since
     }
 
-    /// Whether a state that has applied this index is at most so old.
+    /// Returns whether the state at index `applied` is known to be at most `max_staleness` old.
     pub fn is_within(&mut self, max_staleness: Duration, applied: u64, now: Instant) -> bool {
         self.since(applied).is_some_and(|since| now.saturating_duration_since(since) <= max_staleness)
     }
@@ -90,12 +92,12 @@ mod tests {
     fn a_state_is_as_fresh_as_the_last_round_that_it_has_applied() {
         let start = Instant::now();
         let mut fresh = FreshSince::default();
-        assert_eq!(fresh.since(100), None, "nobody was asked");
+        assert_eq!(fresh.since(100), None, "no read index has been recorded");
         fresh.note_round(after(start, 10), 5);
         fresh.note_round(after(start, 20), 5);
         fresh.note_round(after(start, 30), 9);
         assert_eq!(fresh.since(4), None);
-        assert_eq!(fresh.since(5), Some(after(start, 20)), "when it began, not when it ended");
+        assert_eq!(fresh.since(5), Some(after(start, 20)), "freshness counts from the start of the request");
         assert_eq!(fresh.since(8), Some(after(start, 20)));
         assert_eq!(fresh.since(9), Some(after(start, 30)));
         assert!(fresh.is_within(Duration::from_millis(70), 9, after(start, 100)));
@@ -103,9 +105,9 @@ mod tests {
     }
 
     proptest! {
-        /// The bound on memory costs freshness, never truth.
+        /// Limiting the number of tracked read indexes may underestimate freshness, but must never overestimate it.
         #[test]
-        fn it_never_claims_more_than_the_rounds_say(
+        fn freshness_is_never_overestimated(
             steps in prop::collection::vec((0_u64..20, 0_u64..4, 0_u64..4), 1..200),
         ) {
             let start = Instant::now();
@@ -120,7 +122,7 @@ mod tests {
                 let truth = covered.max();
                 let claimed = fresh.since(applied);
                 prop_assert!(claimed <= truth);
-                // Who keeps up loses nothing.
+                // The estimate is exact when the node has applied every entry.
                 if applied == index {
                     prop_assert_eq!(claimed, truth);
                 }

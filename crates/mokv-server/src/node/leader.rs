@@ -1,7 +1,7 @@
-//! The one way to whichever node leads.
+//! Routes requests to the current leader.
 //!
-//! This is where it is decided who answers a call: this node, another one over one hop, or none for now. A call that found no
-//! leader is repeated with the next one, as far as a second try can do no harm.
+//! A request is handled locally if this node is the leader, and forwarded otherwise. If no leader is available, the
+//! request is retried with the next leader, provided that a retry is safe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,34 +23,38 @@ use crate::raft::{Leader, Leadership, Raft, ReadIndexError, leader_changed};
 use crate::store::access::{Asker, Needs};
 use crate::types::error::RequestError;
 
-/// A leader that is known and refuses is asked again after this time, if there is no news of another one before.
+/// Delay before retrying a request with the same leader. A leader change triggers an immediate retry.
 const LEADER_RETRY: Duration = Duration::from_millis(20);
 
-/// Sends calls to the leader. Cheap to clone.
+/// Sends requests to the current leader. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaderClient {
     raft: Raft,
     forwarder: Forwarder,
     rejoin_check: RejoinCheck,
-    /// Whether this node has had all committed entries at least once since it started.
+    /// Whether this node has caught up with the commit index at least once since startup.
     has_caught_up: Arc<AtomicBool>,
 }
 
 impl LeaderClient {
-    /// Finds out from `raft` who leads.
+    /// Creates a client that uses `raft` to find the current leader.
     pub fn new(raft: Raft, forwarder: Forwarder, rejoin_check: RejoinCheck) -> Self {
         Self { raft, forwarder, rejoin_check, has_caught_up: Arc::default() }
     }
 
-    /// Completes with a refusal if this node lacks committed entries since its start, and another node leads. The leader may still look for
-    /// this node at an old address, or pause before the next attempt. Other nodes answer sooner.
+    /// Resolves to an error if the cluster has a leader but this node has not caught up since startup. Otherwise, never
+    /// resolves.
+    ///
+    /// The error sends the client to another node. Catching up can be slow, because the leader may be backing off or
+    /// still using this node's old address.
     pub async fn left_behind(&self) -> RequestError {
         if !self.has_caught_up() {
-            // A node that was in no cluster when it started has greeted no members, so it hears of the leader by the leader's first call.
+            // Also wait for the leader to contact this node. A node that started outside a cluster has no other way to
+            // discover the leader.
             let mut contact = self.raft.leader_contact().comes_back();
             let called = async {
                 drop(contact.wait_for(Option::is_some).await);
-                // Consensus takes a moment to take in what the leader says.
+                // Give Raft a moment to process the leader's message.
                 tokio::time::sleep(LEADER_RETRY).await;
             };
             tokio::select! {
@@ -62,10 +66,12 @@ impl LeaderClient {
         if self.has_caught_up() {
             std::future::pending::<()>().await;
         }
-        RequestError::Unavailable { reason: "it has just started, and lacks committed writes: ask another node".into() }
+        RequestError::Unavailable {
+            reason: "the node has just started and is still catching up: try another node".into(),
+        }
     }
 
-    /// Returns when this node has had all committed entries once since its start, or at the deadline.
+    /// Waits until this node has caught up with the commit index for the first time since startup, or until `deadline`.
     pub async fn await_catch_up(&self, deadline: Instant) {
         while !self.has_caught_up() && Instant::now() < deadline {
             tokio::time::sleep(LEADER_RETRY).await;
@@ -83,10 +89,10 @@ impl LeaderClient {
         has_caught_up
     }
 
-    /// Makes one attempt on behalf of `asker`: `own` answers if this node leads.
+    /// Sends a request to the leader once, on behalf of `asker`. If this node is the leader, runs `own` instead.
     ///
-    /// A write that was sent to a leader is waited for, whatever becomes of that leader. A question is given up when another node
-    /// leads, because it can be asked again.
+    /// A forwarded write waits for its response even if the leader changes. Other requests are abandoned on a leader
+    /// change, because they are safe to retry.
     ///
     /// # Errors
     ///
@@ -114,7 +120,8 @@ impl LeaderClient {
                 tokio::select! {
                     biased;
                     answer = answer => answer.map_err(|failure| match failure {
-                        // A question has no effect.
+                        // Only writes are unsafe to repeat, so report an unknown outcome of any other request as
+                        // retryable.
                         ForwardFailure::Unknown(_) => ForwardFailure::NotLeader,
                         failure => failure,
                     }),
@@ -124,10 +131,11 @@ impl LeaderClient {
         }
     }
 
-    /// Repeats an attempt until it is answered or refused, and waits for news of the leader in between. `timed_out` is the error if
-    /// the deadline passes during an attempt.
+    /// Retries `attempt` until it succeeds or is rejected, waiting for a leader between attempts. If the deadline
+    /// passes during an attempt, `timed_out` builds the error.
     ///
-    /// An attempt whose effect is unknown is repeated, too: where that could do harm, it has to fail with a refusal.
+    /// Attempts with an unknown outcome are also retried. If that is unsafe, `attempt` must return `Refused` instead of
+    /// `Unknown`.
     ///
     /// # Errors
     ///
@@ -146,7 +154,7 @@ impl LeaderClient {
         // Whether an earlier attempt may have had an effect.
         let mut may_have_effect = false;
         loop {
-            // Noted before the attempt, so that no change is missed.
+            // Read the leadership state before the attempt, so that a leader change during the attempt is not missed.
             let is_known = leadership.borrow_and_update().leader.is_some();
             match timeout_at(deadline, attempt()).await {
                 Ok(Ok(answer)) => return Ok(answer),
@@ -169,12 +177,12 @@ impl LeaderClient {
 }
 
 impl Node {
-    /// See [`LeaderClient::await_catch_up`].
+    /// Waits for this node to catch up after startup. See [`LeaderClient::await_catch_up`].
     pub(crate) async fn await_catch_up(&self, deadline: Instant) {
         self.inner.leader.await_catch_up(deadline).await;
     }
 
-    /// Has the leader answer a call, over one hop at most.
+    /// Handles a request locally if this node is the leader, and forwards it to the leader otherwise.
     pub(super) async fn ask_leader(
         &self,
         asker: &Asker,
@@ -184,7 +192,7 @@ impl Node {
         self.inner.leader.ask(asker, call, self.answer_as_leader(asker, call), deadline).await
     }
 
-    /// Answers what a follower forwarded to this node as the leader.
+    /// Handles a request that a follower forwarded to this node.
     pub(crate) async fn answer_forwarded(
         &self,
         asker: &Asker,
@@ -194,17 +202,18 @@ impl Node {
         match timeout_at(deadline, self.answer_as_leader(asker, &call)).await {
             Ok(answer) => answer,
             Err(_) if matches!(call, Call::Command(_)) => {
-                Err(ForwardFailure::Unknown("it was not committed in time".into()))
+                Err(ForwardFailure::Unknown("the write was not committed in time".into()))
             }
             Err(_) => Err(ForwardFailure::NotLeader),
         }
     }
 
-    /// Whether clients may have answers at all.
+    /// Checks that this node is allowed to serve client requests.
     ///
     /// # Errors
     ///
-    /// [`RequestError::Unavailable`] if the node's cluster should not be: another node may be in the right one.
+    /// Returns [`RequestError::Unavailable`] if this node has halted because its cluster conflicts with another
+    /// cluster. The client should try another node.
     pub(super) fn check_serves(&self) -> Result<(), RequestError> {
         match self.inner.bootstrap.halted() {
             Some(reason) => Err(RequestError::Unavailable { reason }),
@@ -212,7 +221,7 @@ impl Node {
         }
     }
 
-    /// Answers a call if this node leads.
+    /// Handles a request as the leader. Fails if this node is not the leader.
     async fn answer_as_leader(&self, asker: &Asker, call: &Call) -> Result<LeaderAnswer, ForwardFailure> {
         let (rounds, lessor) = (&self.inner.rounds, &self.inner.lessor);
         let not_leader = |_: ReadIndexError| ForwardFailure::NotLeader;
@@ -232,7 +241,8 @@ impl Node {
     }
 }
 
-/// Waits for news of the leader. If one `is_known`, it refused, which it may not do for long.
+/// Waits for a leadership change before a retry. If a leader is already known, waits at most `LEADER_RETRY`, because
+/// the last failure may have been transient.
 async fn await_leader(
     leadership: &mut watch::Receiver<Leadership>,
     is_known: bool,
@@ -248,11 +258,12 @@ async fn await_leader(
     }
 }
 
-/// What a refusal means in the end: that of the last attempt says nothing of those before it.
+/// Returns the final error for a rejected request. If an earlier attempt may have taken effect, the error becomes
+/// `OutcomeUnknown`.
 fn in_the_end(error: RequestError, may_have_effect: bool) -> RequestError {
     match may_have_effect && !mutant!(RefusalHidesAttempt) {
         true => RequestError::OutcomeUnknown {
-            reason: format!("an earlier attempt may take effect; the last one: {error}"),
+            reason: format!("an earlier attempt may take effect; the last attempt failed: {error}"),
         },
         false => error,
     }
@@ -262,7 +273,8 @@ fn in_the_end(error: RequestError, may_have_effect: bool) -> RequestError {
 mod tests {
     use super::*;
 
-    /// The leader may have died after it sent the write on, and its successor may have no room.
+    /// A leader may replicate a write and then crash. The write can still commit, even if the new leader rejects the
+    /// retry because its disk is full.
     #[test]
     fn a_refusal_does_not_hide_that_an_earlier_attempt_may_take_effect() {
         assert_eq!(in_the_end(RequestError::DiskFull, false), RequestError::DiskFull);

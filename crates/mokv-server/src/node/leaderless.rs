@@ -1,7 +1,7 @@
-//! Notices that this node has had no leader for longer than an election takes.
+//! Detects when this node has had no leader for longer than an election takes.
 //!
-//! A node that is cut off has no changes for its watches, as if nothing happened in the cluster. So its watches end, and clients continue them
-//! at another node.
+//! A partitioned node receives no changes, so its watches would silently go stale. The node ends them instead, and
+//! clients resume them on another node.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::environment::runtime::Tasks;
 use crate::node::Readiness;
 
-/// Publishes whether the node has had no leader for longer than `patience`.
+/// Returns a channel whose value is `true` while the node has had no leader for longer than `patience`.
 pub(super) fn watch(tasks: &Tasks, readiness: watch::Receiver<Readiness>, patience: Duration) -> watch::Receiver<bool> {
     let (publish, leaderless) = watch::channel(false);
     tasks.spawn(publish_leaderless(readiness, patience, publish));
@@ -44,7 +44,7 @@ mod tests {
     use crate::environment::runtime::DiskTasks;
 
     #[tokio::test(start_paused = true)]
-    async fn an_election_is_no_reason_to_leave_a_node() {
+    async fn short_election_does_not_count_as_leaderless() {
         const PATIENCE: Duration = Duration::from_secs(1);
         let (publish, readiness) = watch::channel(Readiness::Ready);
         let mut leaderless = super::watch(&Tasks::new(1, DiskTasks::Inline), readiness, PATIENCE);
@@ -55,12 +55,12 @@ mod tests {
             publish.send_replace(Readiness::Ready);
             sleep(PATIENCE / 2).await;
         }
-        assert!(!leaderless.has_changed().expect("it runs"));
+        assert!(!leaderless.has_changed().expect("the task is running"));
         lose_leader();
         let began = Instant::now();
-        leaderless.wait_for(|is_leaderless| *is_leaderless).await.expect("it runs");
+        leaderless.wait_for(|is_leaderless| *is_leaderless).await.expect("the task is running");
         assert_eq!(began.elapsed(), PATIENCE);
         publish.send_replace(Readiness::Ready);
-        leaderless.wait_for(|is_leaderless| !is_leaderless).await.expect("it runs");
+        leaderless.wait_for(|is_leaderless| !is_leaderless).await.expect("the task is running");
     }
 }

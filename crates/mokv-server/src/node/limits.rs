@@ -1,33 +1,34 @@
-//! How large a request and its parts may be. The edge checks it.
+//! Size and time limits for requests. The RPC layer enforces them.
 
 use std::time::Duration;
 
-/// What a request or an answer with one pair takes beside key and value, rounded up well.
+/// Generous allowance, in bytes, for the encoding overhead of a message with one key-value pair.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// gRPC clients accept answers of this size unless they are told otherwise.
+/// Maximum response size that gRPC clients accept by default.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
-/// Keys of the original project were as long.
+/// Maximum key size in bytes. Matches the limit of the original mökv implementation.
 const KEY_BYTES_MAX: usize = 32 << 10;
 
-/// Bounds on what a request may say. Checked at the edge.
+/// Limits on client requests, enforced by the RPC layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a key.
+    /// Maximum size of a key, in bytes.
     pub key_bytes_max: usize,
-    /// Bytes of a value. See [`Limits::pair_bytes_max`], too.
+    /// Maximum size of a value, in bytes. See also [`Limits::pair_bytes_max`].
     pub value_bytes_max: usize,
-    /// Bytes of a request.
+    /// Maximum size of a request, in bytes.
     pub request_bytes_max: usize,
-    /// Comparisons of a transaction, and operations, with all that is nested in it. One lock of the store is held for them.
+    /// Maximum number of comparisons or operations in a transaction, including nested ones. This bounds how long a
+    /// transaction holds the store lock.
     pub txn_operations_max: usize,
-    /// How long a request may take, whatever its own deadline says.
+    /// Maximum duration of a request, even if the client sets a later deadline.
     pub request_timeout: Duration,
 }
 
 impl Limits {
-    /// The limits that follow from the size of a request.
+    /// Derives all limits from the maximum request size.
     pub fn of_request_bytes(request_bytes_max: usize) -> Self {
         let limits = Self {
             key_bytes_max: 0,
@@ -40,12 +41,13 @@ impl Limits {
         Self { key_bytes_max: KEY_BYTES_MAX.min(pair), value_bytes_max: pair, ..limits }
     }
 
-    /// Bytes of a key and its value together, so that they fit into a request and into an answer.
+    /// Returns the maximum combined size of a key and its value. A pair of this size fits in both a request and a
+    /// response.
     pub fn pair_bytes_max(&self) -> usize {
         self.request_bytes_max.saturating_sub(MESSAGE_OVERHEAD_BYTES)
     }
 
-    /// Bytes of an answer that has more than one pair.
+    /// Returns the maximum size, in bytes, of a response that contains multiple key-value pairs.
     pub fn answer_bytes_max(&self) -> usize {
         self.request_bytes_max.max(ANSWER_BYTES_MAX)
     }

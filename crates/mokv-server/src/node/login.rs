@@ -1,7 +1,7 @@
-//! Passwords and tokens: how a user logs in at one node and is known to all.
+//! Password login and authentication tokens.
 //!
-//! A token says whose it is and until when, and is signed with a key that all nodes have. So none of them has to remember it, and it
-//! outlives their restarts.
+//! A token contains a user name and an expiry time, and is signed with a key that all nodes share. Any node can verify
+//! a token without storing it, and tokens stay valid across restarts.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,19 +26,20 @@ use crate::store::ClusterTime;
 use crate::store::access::{Asker, password_mark};
 use crate::types::error::RequestError;
 
-/// How long a token is good. Whoever had it longer logs in again, which clients do by themselves.
+/// Lifetime of a token. Clients automatically log in again when their token expires.
 const TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 
-/// Bytes of the key that signs them, and of a signature.
+/// Size in bytes of both the token signing key and a signature.
 const KEY_BYTES: usize = 32;
 
-/// Bytes by which equal passwords have different hashes.
+/// Size in bytes of the random salt in a password hash.
 const SALT_BYTES: usize = 16;
 
-/// Number of passwords that are checked or hashed at one time. Each takes a core for some 40 ms, and 19 MiB.
+/// Maximum number of passwords hashed or verified concurrently. Each takes about 40 ms of CPU time and 19 MiB of
+/// memory.
 const CHECKS_MAX: usize = 1;
 
-/// Pause after a wrong password. Meanwhile, no other password of that user from that address is checked.
+/// Delay after a failed login. Further attempts for the same user from the same address wait until the delay ends.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// Limits the CPU time and memory that password checks use. Cheap to clone.
@@ -55,11 +56,12 @@ impl Default for Logins {
 }
 
 impl Node {
-    /// Checks the password of a user. Returns a token and its lifetime. `from` is the address of the caller.
+    /// Verifies a user's password and returns a token and its lifetime. `from` is the client's IP address.
     ///
     /// # Errors
     ///
-    /// [`RequestError::Unauthenticated`] if it is another one, or there is no such user; others as for any request.
+    /// Returns [`RequestError::Unauthenticated`] if the password is wrong or the user does not exist. The usual request
+    /// errors also apply.
     pub async fn log_in(
         &self,
         name: &str,
@@ -72,13 +74,13 @@ impl Node {
         let (turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
         let mut access = self.newest_access(deadline).await?;
         let hash = access.rules().user(name).and_then(|user| user.password.clone());
-        // As long as for one who is there, so that nobody learns who is.
-        let against = hash.clone().unwrap_or_else(|| NOBODYS.to_owned());
+        // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
+        let against = hash.clone().unwrap_or_else(|| DUMMY_HASH.to_owned());
         let is_right = self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
         drop(turn_of_address);
         let Some(hash) = hash.filter(|_| is_right) else {
             sleep(WRONG_PAUSE).await;
-            return Err(RequestError::Unauthenticated(format!("user {name:?} has another password, or is not there")));
+            return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
         drop(turn_of_user);
         while access.token_key().is_empty() {
@@ -92,31 +94,32 @@ impl Node {
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
     }
 
-    /// Whose token this is.
+    /// Verifies a token and returns the user that it was issued to.
     ///
     /// # Errors
     ///
-    /// Why it is nobody's: its user has to log in again.
+    /// Returns an error message if the token is invalid or expired. The user must log in again.
     pub fn user_of(&self, token: &str) -> Result<Asker, String> {
         let access = self.store().access();
         let Token { user, expires_ms, password } = verify(access.token_key(), token)
-            .ok_or("the token is none of this cluster, or from before a restore: log in again")?;
+            .ok_or("the token was not issued by this cluster, or predates a restore: log in again")?;
         match self.remaining(ClusterTime::from_millis(expires_ms)) {
             Duration::ZERO => Err("the token has expired: log in again".into()),
             _ => Ok(Asker::User { name: user.into(), password }),
         }
     }
 
-    /// What is kept of a password.
+    /// Returns a salted hash of `password` for storage.
     ///
     /// # Errors
     ///
-    /// [`RequestError::Unavailable`] if there are no threads or no random numbers.
+    /// Returns [`RequestError::Unavailable`] if hashing cannot start before `deadline`, or the OS cannot provide a
+    /// thread or random bytes.
     pub async fn hash_password(&self, password: String, deadline: Instant) -> Result<String, RequestError> {
         self.with_password(deadline, move || hash(&password)).await
     }
 
-    /// Runs what takes a while, apart from everything else.
+    /// Runs CPU-heavy password hashing on a separate thread, with limited concurrency.
     async fn with_password<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -125,7 +128,7 @@ impl Node {
         let busy = |_| RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
         let permit = timeout_at(deadline, self.inner.logins.checks.clone().acquire_owned()).await.map_err(busy)?;
         let done = self.tasks().run_disk("password", async move {
-            // Kept until the work is done, also if nobody waits for it any more.
+            // Hold the permit until the work finishes, even if the caller stops waiting.
             let _permit = permit;
             work()
         });
@@ -134,8 +137,9 @@ impl Node {
     }
 }
 
-/// Of a password that nobody has.
-const NOBODYS: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGhhcyB0aGlz$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+/// A dummy hash that matches no password, used when an unknown user tries to log in.
+const DUMMY_HASH: &str =
+    "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGhhcyB0aGlz$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 fn unavailable(error: io::Error) -> RequestError {
     RequestError::Unavailable { reason: error.to_string() }
@@ -147,18 +151,18 @@ fn hash(password: &str) -> io::Result<String> {
     hash.map(|hash| hash.to_string()).map_err(|error| io::Error::other(error.to_string()))
 }
 
-/// Nobody can guess it, whatever they know of the node.
+/// Returns `N` cryptographically secure random bytes.
 fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map(|()| bytes).map_err(|_| io::Error::other("the operating system gives no random numbers"))
+    filled.map(|()| bytes).map_err(|_| io::Error::other("failed to get random bytes from the operating system"))
 }
 
 fn is_password(password: &str, hash: &str) -> bool {
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
-/// What it says, and behind that the signature; as text.
+/// Serializes `token`, appends its HMAC signature, and encodes the result as base64.
 fn sign(key: &[u8], token: &Token) -> String {
     let mut bytes = token.encode_to_vec();
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &bytes);
@@ -167,7 +171,7 @@ fn sign(key: &[u8], token: &Token) -> String {
 }
 
 fn verify(key: &[u8], token: &str) -> Option<Token> {
-    // Without a key there are no tokens: anybody could sign with none.
+    // Reject all tokens until a signing key exists, because anyone could sign a token with an empty key.
     if key.is_empty() {
         return None;
     }
@@ -182,15 +186,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_known_by_its_hash() {
+    fn password_is_verified_against_its_hash() {
         let (one, other) = (hash("secret").expect("random"), hash("secret").expect("random"));
         assert!(is_password("secret", &one) && is_password("secret", &other) && one != other);
-        assert!(!is_password("Secret", &one) && !is_password("secret", "") && !is_password("", NOBODYS));
-        assert!(PasswordHash::new(NOBODYS).is_ok(), "it takes as long as others");
+        assert!(!is_password("Secret", &one) && !is_password("secret", "") && !is_password("", DUMMY_HASH));
+        assert!(
+            PasswordHash::new(DUMMY_HASH).is_ok(),
+            "the dummy hash must parse, so that checking it takes the usual time"
+        );
     }
 
     #[test]
-    fn only_what_was_signed_is_a_token() {
+    fn token_requires_valid_signature() {
         let token = Token { user: "app".into(), expires_ms: 7, password: 9 };
         let signed = sign(b"key", &token);
         assert_eq!(verify(b"key", &signed), Some(token.clone()));

@@ -1,7 +1,8 @@
-//! The order in which passwords are checked.
+//! Fair queuing of login attempts.
 //!
-//! A check uses a CPU core for about 40 ms, so only one runs at a time. Addresses take turns, and so do the users at one address. A client that
-//! guesses many passwords therefore delays log-ins from another address by one check at most.
+//! A password check takes about 40 ms of CPU time, so only one runs at a time. Checks are scheduled round-robin across
+//! client addresses, and across users within an address. A client that brute-forces passwords can therefore delay a
+//! login from another address by at most one check.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,27 +10,29 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of pending log-ins from one address.
+/// Maximum number of pending logins from one IP address.
 const PENDING_MAX: usize = 1024;
 
-/// Length of the IPv6 prefix that counts as one address, because a client usually has all addresses of such a network.
+/// IPv6 addresses that share a prefix of this length count as one client, because a client usually controls the whole
+/// subnet.
 const IPV6_NETWORK_BITS: u32 = 64;
 
-/// Key of a queue: an address, and a user at that address. `None` as the user stands for all users there.
+/// Identifies a login queue by client address and user name. The queue without a user name is shared by all users at
+/// the address.
 type Key = (Option<IpAddr>, Option<Arc<str>>);
 
-/// The queues of all pending log-ins. Cheap to clone.
+/// The queues of all pending logins. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LoginTurns(Arc<Mutex<BTreeMap<Key, Queue>>>);
 
 #[derive(Debug)]
 struct Queue {
-    /// Has one permit. The log-in that holds it is being checked.
+    /// Semaphore with a single permit, held by the login at the front of the queue.
     turn: Arc<Semaphore>,
     pending: usize,
 }
 
-/// A place in a queue. A queue without places is removed.
+/// A login's slot in a queue. The queue is removed when its last slot is dropped.
 #[derive(Debug)]
 struct QueuedLogin {
     turns: LoginTurns,
@@ -37,14 +40,14 @@ struct QueuedLogin {
     turn: Arc<Semaphore>,
 }
 
-/// A log-in that waits for its turn.
+/// A login attempt that is waiting for its password check.
 #[derive(Debug)]
 pub(super) struct PendingLogin {
     of_user: QueuedLogin,
     of_address: QueuedLogin,
 }
 
-/// The turn of an address, or of a user at an address. Dropping it lets the next log-in of the queue proceed.
+/// Guard held by the login at the front of a queue. Dropping the guard lets the next login proceed.
 #[derive(Debug)]
 pub(super) struct Turn {
     _permit: Option<OwnedSemaphorePermit>,
@@ -52,7 +55,7 @@ pub(super) struct Turn {
 }
 
 impl LoginTurns {
-    /// Adds a log-in. `None` if too many from this address are pending.
+    /// Enqueues a login attempt. Returns `None` if `address` has too many pending logins.
     pub(super) fn add(&self, address: Option<IpAddr>, user: &str) -> Option<PendingLogin> {
         let address = address.map(network);
         let (of_address, pending) = self.place((address, None));
@@ -60,7 +63,7 @@ impl LoginTurns {
             .then(|| PendingLogin { of_user: self.place((address, Some(user.into()))).0, of_address })
     }
 
-    /// Joins a queue. Also returns the length of the queue.
+    /// Adds a login to the queue for `key`. Returns its slot and the new queue length.
     fn place(&self, key: Key) -> (QueuedLogin, usize) {
         let mut queues = self.lock();
         let new = || Queue { turn: Arc::new(Semaphore::new(1)), pending: 0 };
@@ -75,8 +78,8 @@ impl LoginTurns {
 }
 
 impl PendingLogin {
-    /// Waits for the turn of the user, then for the turn of the address. In this order, many log-ins of one user take only one place in the
-    /// queue of the address.
+    /// Waits in the per-user queue, then in the per-address queue. This order ensures that each user has at most one
+    /// login competing in the per-address queue.
     pub(super) async fn turns(self) -> (Turn, Turn) {
         let user = self.of_user.turn().await;
         (user, self.of_address.turn().await)
@@ -126,7 +129,7 @@ mod tests {
         let (user, of_address) =
             turns.add(address("10.0.0.1"), "alice").expect("room").turns().now_or_never().expect("free");
         assert!(!is_free("10.0.0.1", "bob") && is_free("10.0.0.2", "alice") && is_free("2001:db8::1", "alice"));
-        // The pause after a wrong password holds only the turn of the user.
+        // Simulate the delay after a wrong password, which blocks the user but not the whole address.
         drop(of_address);
         assert!(is_free("10.0.0.1", "bob") && !is_free("10.0.0.1", "alice") && !is_free("::ffff:10.0.0.1", "alice"));
         drop(user);

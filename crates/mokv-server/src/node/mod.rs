@@ -1,8 +1,7 @@
-//! A node: composes the parts and routes requests between them. Decides nothing that a part could decide.
+//! A running node. This module wires the components together and routes requests between them.
 //!
-//! Every node takes every request. A write goes to the proposer of the node that leads, over one hop at most; a
-//! linearizable read asks for a read index, waits until this node has applied it, and is answered from this node's
-//! memory.
+//! Any node accepts any request. Writes are forwarded to the leader in at most one hop. For a linearizable read, the
+//! node obtains a read index, waits until it has applied that index, and responds from its own memory.
 
 mod access;
 mod compaction;
@@ -77,63 +76,66 @@ mod crash_tests;
 pub use leader::LeaderClient;
 pub use limits::Limits;
 
-/// What a node needs from the world. All that is not deterministic comes in here.
+/// A node's external dependencies. All nondeterminism enters through them, so that a simulator can control it.
 pub struct Environment {
-    /// Tasks and random numbers.
+    /// Task spawner and source of random numbers.
     pub tasks: Tasks,
-    /// Files.
+    /// Access to the file system.
     pub disk: Arc<dyn Disk>,
-    /// Other nodes.
+    /// Network connections to other nodes.
     pub peers: Arc<dyn PeerNetwork>,
-    /// What gossip sees of them. Without: a node that is to form a cluster forms it at once, and only alone.
+    /// The other nodes as seen through gossip. If `None`, a bootstrapping node can only form a single-node cluster, and
+    /// does so immediately.
     pub surroundings: Option<GossipView>,
 }
 
-/// How a node behaves.
+/// Configuration of a node.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
-    /// Where everything is kept.
+    /// Directory that holds all of the node's persistent data.
     pub data_dir: PathBuf,
-    /// The name, for people.
+    /// Human-readable name of the node.
     pub name: String,
-    /// Where others reach this node, host:port.
+    /// The `host:port` address at which other nodes reach this node.
     pub rpc_addr: String,
-    /// How the node comes into a cluster if the directory is empty.
+    /// Determines how the node forms or joins a cluster when its data directory is empty.
     pub mode: Mode,
-    /// Consensus.
+    /// Raft consensus settings.
     pub raft: RaftOptions,
-    /// The log.
+    /// Settings for the on-disk Raft log.
     pub log: LogOptions,
-    /// Bounds on requests.
+    /// Size and time limits for client requests.
     pub limits: Limits,
-    /// Bytes that the store may hold before writes that let it grow are refused.
+    /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota: Option<u64>,
-    /// Bytes of log since the last snapshot that bring the next one, unless a third of the last one is more. As much log is kept
-    /// behind a snapshot, for members that were away for a while.
+    /// A snapshot is taken when the log has grown by this many bytes, or by a third of the last snapshot's size if that
+    /// is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
-    /// Bytes of changes that are remembered: for watches that fall behind or begin in the past, and for reads of older
-    /// revisions.
+    /// Maximum size of the change history in bytes. The history serves reads at older revisions, and watches that lag
+    /// or start in the past.
     pub history_bytes: u64,
-    /// UID of the pod in which this node runs, on Kubernetes.
+    /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,
-    /// Who calls says who they are: there are no connections without TLS.
+    /// Whether all connections must use TLS.
     pub requires_tls: bool,
-    /// A new cluster has permissions on before it serves anybody.
+    /// Whether a new cluster enables permissions before serving clients.
     pub begins_with_permissions: bool,
-    /// A new cluster gets the data of a backup before it serves anybody: see [`backup::revive`](crate::backup::revive).
+    /// Whether a new cluster is restored from a backup before serving clients. See
+    /// [`backup::revive`](crate::backup::revive).
     pub begins_with_backup: bool,
-    /// Each write is noted in the audit log.
+    /// Whether every write is recorded in the audit log.
     pub audits_writes: bool,
-    /// Origins of web pages that may use the HTTP API, as `https://mokv.example.com`; nodes also answer to these names.
+    /// Web origins allowed to use the HTTP API, such as `https://mokv.example.com`. The node also accepts requests
+    /// addressed to these host names.
     pub http_origins: Vec<String>,
-    /// Whether there is a web console at `/ui/`.
+    /// Whether to serve the web console at `/ui/`.
     pub has_console: bool,
-    /// The time of day that log entries get, so that a backup can be restored to a moment. Nothing else depends on it.
+    /// Clock used to timestamp log entries. The timestamps are only used for point-in-time restores from a backup.
     pub wall_clock: WallClock,
 }
 
 impl NodeOptions {
-    /// A node that is added to a cluster, with what is usual for the rest.
+    /// Returns the default options for a node that joins an existing cluster.
     pub fn new(name: impl Into<String>, rpc_addr: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             data_dir: data_dir.into(),
@@ -158,30 +160,32 @@ impl NodeOptions {
     }
 }
 
-/// Why a node did not start. Nothing was changed beyond what a crash at this point could have left.
+/// Error returned when a node fails to start. A failed start leaves the data directory in no worse a state than a crash
+/// would.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The data directory is in use, unreadable, of another version, or that of a node that must not start again.
+    /// The data directory is in use, is unreadable, has an incompatible version, or belongs to a node that must not
+    /// restart.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The log can't be trusted.
+    /// The Raft log is corrupt or unreadable.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A snapshot can't be trusted.
+    /// A snapshot is corrupt or unreadable.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The log begins after what the newest snapshot covers: a snapshot was removed.
+    /// A snapshot file is missing, which leaves a gap between the newest snapshot and the start of the log.
     #[error(
         "the newest snapshot covers entries up to {snapshot}, but the log has dropped those up to {purged}: a snapshot is \
          missing. Put it back, or move the data directory away and let this node join as a new one"
     )]
     MissingSnapshot {
-        /// The last entry in a snapshot; 0 if there is none.
+        /// Index of the last entry in the newest snapshot, or 0 if there is no snapshot.
         snapshot: u64,
-        /// The last entry that was dropped from the log.
+        /// Index of the last entry purged from the log.
         purged: u64,
     },
-    /// Consensus did not start.
+    /// Raft failed to start.
     #[error(transparent)]
     Raft(#[from] StartError),
     /// The cluster could not be formed.
@@ -189,32 +193,32 @@ pub enum NodeError {
     Bootstrap(String),
 }
 
-/// Whether the node is fit to serve.
+/// Whether the node is ready to serve requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
-    /// It knows a leader and has caught up.
+    /// The node has a leader and has caught up with the log.
     Ready,
-    /// Why not.
+    /// The node is not ready, for the given reason.
     NotReady(String),
-    /// Why not: nobody leads, or whoever does is not reached.
+    /// The node is not ready because there is no leader or the leader is unreachable.
     NoLeader(String),
 }
 
-/// One running node. Cheap to clone; clones are the same node.
+/// A handle to a running node. Cheap to clone.
 ///
-/// Its methods are in several files:
+/// The methods are split across several files:
 ///
-/// | file | what |
+/// | file | contents |
 /// |---|---|
-/// | `mod.rs` | how a node is put together, and access to its parts |
-/// | `writes.rs` | writes, and what a leader refuses |
-/// | `reads.rs` | when this node's state is fresh enough for a read |
-/// | `leader.rs` | calls that only the leader can answer, on both sides |
-/// | `leases/mod.rs` | keep-alives, and the time that a lease has left |
-/// | `access.rs` | permissions: who may do what |
+/// | `mod.rs` | startup and accessors |
+/// | `writes.rs` | writes and the leader's admission checks |
+/// | `reads.rs` | read barriers |
+/// | `leader.rs` | sending and handling requests to the leader |
+/// | `leases/mod.rs` | keep-alives and lease lifetimes |
+/// | `access.rs` | authorization |
 /// | `login.rs` | passwords and tokens |
-/// | `status.rs` | the figures of the status and the metrics |
-/// | `stop.rs` | the end of a node, and the hand-over before |
+/// | `status.rs` | status and metric values |
+/// | `stop.rs` | leadership transfer and shutdown |
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,
@@ -244,12 +248,12 @@ struct Inner {
     failover: Failover,
     readiness: watch::Receiver<Readiness>,
     leaderless: watch::Receiver<bool>,
-    /// See [`room::start`].
+    /// Whether the voters are out of disk space or memory. See [`room::start`].
     shortage: watch::Receiver<Shortage>,
     notes: Notes,
     read_sample: ReadSample,
     draining: watch::Sender<bool>,
-    /// See [`Node::hold_log`].
+    /// Log index after which compaction keeps entries. Set by [`Node::hold_log`].
     log_hold: watch::Sender<Option<u64>>,
 }
 
@@ -275,7 +279,8 @@ impl Node {
         check_no_gap(&log, &snapshots)?;
         let store = Store::with_history(options.history_bytes);
         let last = last_entry(&log, &snapshots);
-        // Whatever may keep this node from starting has been looked at: a start that fails is none.
+        // Count this start only after all storage checks have passed, so that a failed start does not create a new
+        // incarnation.
         let starts = Starts::new(node_id, data_dir.begin_start().await?, store.clone());
         let caller = Caller { node_id, cluster_id: data_dir.watch_cluster_id(), starts };
         let raft = Raft::start(
@@ -378,87 +383,88 @@ impl Node {
         Ok(node)
     }
 
-    /// Which keys clients read at this node.
+    /// Returns a sample of the keys recently read on this node.
     pub fn read_sample(&self) -> &ReadSample {
         &self.inner.read_sample
     }
 
-    /// Who belongs to the cluster.
+    /// Returns the handle for inspecting and changing the cluster membership.
     pub fn membership(&self) -> &Membership {
         &self.inner.membership
     }
 
-    /// The identity of this node.
+    /// Returns this node's ID.
     pub fn node_id(&self) -> NodeId {
         self.inner.caller.node_id
     }
 
-    /// How this node was started.
+    /// Returns the options that this node was started with.
     pub fn options(&self) -> &NodeOptions {
         &self.inner.options
     }
 
-    /// Bounds on requests.
+    /// Returns the size and time limits for client requests.
     pub fn limits(&self) -> &Limits {
         &self.inner.options.limits
     }
 
-    /// The data in memory.
+    /// Returns the in-memory key-value store.
     pub fn store(&self) -> &Store {
         &self.inner.store
     }
 
-    /// Those who watch the data change.
+    /// Returns the registry of active watches.
     pub fn watches(&self) -> &Watches {
         &self.inner.watches
     }
 
-    /// The log on disk.
+    /// Returns the on-disk Raft log.
     pub fn log(&self) -> &Log {
         &self.inner.log
     }
 
-    /// Keeps the entries after this one in the log, as for a member that lags: within the same bound. `None`: no longer.
+    /// Makes compaction keep the log entries after index `after`, subject to the same size limit as for a lagging
+    /// member. Pass `None` to release the entries.
     pub fn hold_log(&self, after: Option<u64>) {
         self.inner.log_hold.send_replace(after);
     }
 
-    /// The snapshots on disk.
+    /// Returns the on-disk snapshot storage.
     pub fn snapshots(&self) -> &Snapshots {
         &self.inner.snapshots
     }
 
-    /// Consensus.
+    /// Returns the handle to this node's Raft instance.
     pub fn raft(&self) -> &Raft {
         &self.inner.raft
     }
 
-    /// How the node comes into a cluster.
+    /// Returns the component that forms or joins a cluster.
     pub fn bootstrap(&self) -> &Bootstrap {
         &self.inner.bootstrap
     }
 
-    /// The data directory.
+    /// Returns the node's data directory.
     pub fn data_dir(&self) -> &DataDir {
         &self.inner.data_dir
     }
 
-    /// How far this node has asked the others since it started.
+    /// Returns the startup check that verifies this node's state with the other members.
     pub fn rejoin_check(&self) -> &RejoinCheck {
         &self.inner.rejoin_check
     }
 
-    /// What this node knows of the end of its leader.
+    /// Returns the component that detects when the leader's process has exited.
     pub fn failover(&self) -> &Failover {
         &self.inner.failover
     }
 
-    /// Which start of this node it is, and what it knows of the others'.
+    /// Returns the known incarnations of this node and its peers. Each restart of a node is a new incarnation.
     pub fn starts(&self) -> &Starts {
         &self.inner.caller.starts
     }
 
-    /// Lets in a call of another node, or refuses it.
+    /// Validates the sender and intended recipient of a request from another node.
     ///
     /// # Errors
     ///
@@ -467,34 +473,35 @@ impl Node {
         self.inner.caller.admit(envelope)
     }
 
-    /// Tasks and random numbers.
+    /// Returns the node's task spawner and source of random numbers.
     pub fn tasks(&self) -> &Tasks {
         &self.inner.tasks
     }
 
-    /// Reaches another node by its address, and by its identity where that is known.
+    /// Returns a client for sending requests to the node at `target`.
     pub fn peer(&self, target: &Target) -> Arc<dyn crate::peer::Peer> {
         self.inner.peers.peer(&self.inner.caller, target, ConnectionClass::Forward)
     }
 
-    /// Asks a member who it is. `None` if no node answers in time, or another one does.
+    /// Sends an `Identify` request to `member`. Returns `None` if the request fails, times out, or reaches a different
+    /// node.
     async fn identity_of(&self, member: &Member, deadline: Instant) -> Option<IdentifyResponse> {
         let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let answer = timeout_at(deadline, self.peer(&target).identify(IdentifyRequest {})).await;
         answer.ok()?.ok().filter(|node| node.node_id == member.node_id)
     }
 
-    /// Whether the node is fit to serve; changes are seen as they come.
+    /// Returns a channel that tracks whether the node is ready to serve requests.
     pub fn readiness(&self) -> watch::Receiver<Readiness> {
         self.inner.readiness.clone()
     }
 
-    /// Whether the node has had no leader for longer than an election takes; changes are seen as they come.
+    /// Returns a channel that tracks whether the node has had no leader for longer than the election timeout.
     pub(crate) fn leaderless(&self) -> watch::Receiver<bool> {
         self.inner.leaderless.clone()
     }
 
-    /// What there is to say of the node now.
+    /// Returns the current status of the node.
     pub fn status(&self) -> NodeStatus {
         let inner = &*self.inner;
         let identity = inner.data_dir.identity();
@@ -552,18 +559,18 @@ impl Node {
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 
-    /// Log time.
+    /// Returns the clock by which keys and leases expire.
     pub(crate) fn cluster_clock(&self) -> &SharedClusterClock {
         &self.inner.clock
     }
 
-    /// The leases, while this node leads.
+    /// Returns the lessor, which manages leases while this node is the leader.
     pub(crate) fn lessor(&self) -> &Lessor {
         &self.inner.lessor
     }
 }
 
-/// Snapshot and log have to meet: what neither has is lost to this node.
+/// Checks that no entries are missing between the newest snapshot and the start of the log.
 pub(crate) fn check_no_gap(log: &Log, snapshots: &Snapshots) -> Result<(), NodeError> {
     let snapshot = snapshots.latest().map_or(0, |snapshot| snapshot.last_log_id.index);
     match log.purged() {
@@ -572,7 +579,7 @@ pub(crate) fn check_no_gap(log: &Log, snapshots: &Snapshots) -> Result<(), NodeE
     }
 }
 
-/// The last entry that this node has on its disk.
+/// Returns the ID of the last entry on disk, whether in the log or in a snapshot.
 fn last_entry(log: &Log, snapshots: &Snapshots) -> Option<types::LogId> {
     let snapshot = snapshots.latest().map(|snapshot| log_id_from_proto(&snapshot.last_log_id));
     log.last().max(snapshot)

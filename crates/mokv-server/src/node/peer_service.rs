@@ -1,6 +1,7 @@
-//! The answering side of [`Peer`]: what other nodes ask of this one.
+//! The server side of [`Peer`], which handles requests from other nodes.
 //!
-//! Who calls and who is meant has been checked before a call gets here ([`Caller::admit`](crate::peer::Caller::admit)).
+//! [`Caller::admit`](crate::peer::Caller::admit) validates the sender and recipient of each request before it reaches
+//! this module.
 
 use std::time::Duration;
 
@@ -23,41 +24,45 @@ use crate::raft::admission::Admission;
 use crate::store::Position;
 use crate::store::features::FEATURE_LEVEL;
 
-/// Answers other nodes on behalf of one node.
+/// Handles requests from other nodes.
 #[derive(Clone)]
 pub struct PeerService {
     node: Node,
 }
 
 impl PeerService {
-    /// The answers of `node`.
+    /// Creates the peer service for `node`.
     pub fn new(node: Node) -> Self {
         Self { node }
     }
 
-    /// The node that answers.
+    /// Returns the node that this service belongs to.
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// What to answer if the log has all that a snapshot covers. A leader whose answers are held up sends one that nobody
-    /// needs; and openraft does not expect one that ends before the log does (it ends a node with debug assertions).
+    /// Returns the response to send if the log already contains every entry in an incoming snapshot, or `None` if the
+    /// snapshot is needed.
+    ///
+    /// The leader can send a redundant snapshot when acknowledgements are delayed. Passing such a snapshot to openraft
+    /// would trigger a debug assertion.
     fn has_already(&self, header: &SnapshotHeader) -> Result<Option<SnapshotResponse>, Status> {
         let log = self.node.log();
         let covered = header.last_log_id.filter(|last| log.has(last.term, last.index));
         match covered {
             None => Ok(None),
-            // The leader takes the answer for an acknowledgement.
+            // Return an error until the entries are synced, because the leader treats success as proof that they are
+            // durable.
             Some(last) if log.durable_index() < Some(last.index) => {
-                Err(Status::unavailable("its entries are here, and not on the disk yet"))
+                Err(Status::unavailable("the snapshot's entries are already in the log, but not synced yet"))
             }
             Some(_) => Ok(Some(self.node.raft().snapshot_taken())),
         }
     }
 }
 
-/// The requests of a leader that may be appended, each as soon as it may: when this node knows what it may have forgotten, and
-/// when there is room. Ends with the first that may not, or not as a whole.
+/// Delays the leader's append requests until the startup rejoin check has finished and disk space is available. The
+/// stream ends at the first request that is rejected or only partly accepted.
 fn let_in(
     rejoin_check: RejoinCheck,
     admission: Admission,
@@ -86,12 +91,12 @@ impl Peer for PeerService {
 
     async fn snapshot(&self, mut chunks: MessageStream<SnapshotChunk>) -> Result<SnapshotResponse, Status> {
         let Some(Part::Header(header)) = chunks.next().await.and_then(|chunk| chunk.part) else {
-            return Err(Status::invalid_argument("a snapshot begins with its header"));
+            return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
         };
         let failed = |error: crate::raft::snapshot::SnapshotError| Status::unavailable(error.to_string());
         self.node.rejoin_check().over().await?;
         if !self.node.rejoin_check().is_current(header.vote.as_ref()) {
-            return Err(Status::unavailable("there is a leader of a later term"));
+            return Err(Status::unavailable("snapshot rejected: a leader with a higher term exists"));
         }
         if let Some(answer) = self.has_already(&header)? {
             return Ok(answer);
@@ -99,12 +104,12 @@ impl Peer for PeerService {
         let mut receiver = self.node.snapshots().receiver().map_err(failed)?;
         while let Some(chunk) = chunks.next().await {
             let Some(Part::Data(data)) = chunk.part else {
-                return Err(Status::invalid_argument("a snapshot has one header"));
+                return Err(Status::invalid_argument("expected a data chunk after the snapshot header"));
             };
             receiver.write(data).await.map_err(failed)?;
         }
         let info = receiver.finish(header.size).await.map_err(failed)?;
-        // It may have come by the stream of appends meanwhile.
+        // Check again, because normal replication may have delivered the entries during the snapshot transfer.
         if let Some(answer) = self.has_already(&header)? {
             return Ok(answer);
         }
@@ -148,7 +153,8 @@ impl PeerService {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));
             }
-            // As when a leader hands over, the vote does not wait for the leader's lease to end.
+            // Treat the request as a leadership transfer, so that the vote does not wait for the dead leader's lease to
+            // expire.
             request.leadership_transfer = true;
         }
         self.node.raft().vote(request).await
@@ -164,9 +170,10 @@ impl PeerService {
 
     async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
         let deadline = Instant::now() + Duration::from_millis(request.timeout_ms.into());
-        let change = request.change.ok_or_else(|| Status::invalid_argument("no change"))?;
+        let change =
+            request.change.ok_or_else(|| Status::invalid_argument("the admin request does not specify a change"))?;
         let member = match change {
-            // Who is meant was checked with the envelope.
+            // The request's recipient was already validated, so this node is the one that should leave.
             Change::Leave(_) => self.node.membership().leave(deadline).await.map(|()| None),
             Change::Removed(notice) => self.node.membership().note_removed(notice.index).await.map(|()| None),
             change => self.node.membership().change_as_leader(change, deadline).await.map(Some),

@@ -1,10 +1,10 @@
-//! Group commit: concurrent writes become one log entry.
+//! Group commit: combines concurrent writes into one log entry.
 //!
-//! One task takes whatever has queued up, never waiting for more, and proposes it as one [`Batch`]; a few batches are
-//! under way at once, so that disk, network and apply overlap. An idle system commits a single write at once. Writes
-//! are proposed in the order in which they were queued.
+//! A single task proposes the queued writes as one [`Batch`], in arrival order. It never waits for more writes, so an
+//! idle node commits a single write immediately. Several batches can be in flight, so that disk I/O, replication and
+//! applying overlap.
 //!
-//! A batch carries the cluster time of the moment in which it is put together, and is proposed in the term of that moment only.
+//! Each batch is stamped with the current cluster time, and may only be proposed in the term in which it was stamped.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -24,28 +24,30 @@ use crate::store::ClusterTime;
 use crate::store::command::{Batch, Group, Outcome, OutcomeResult};
 use crate::types::units::millis;
 
-/// Commands of one batch at most, unless a single group has more.
+/// Maximum number of commands in a batch. Commands submitted together are never split, so they may exceed this limit.
 const BATCH_COMMANDS_MAX: usize = 1024;
 
-/// Bytes of one batch at most, unless a single group is larger.
+/// Maximum size of a batch in bytes. Commands submitted together are never split, so they may exceed this limit.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Batches under way at most, where they are under way for long: enough to keep the disk busy while the one before is being replicated
-/// and applied; more would only make the batches smaller.
+/// Maximum number of batches in flight. Four keep the disk busy while earlier batches are replicated and applied. A
+/// higher limit would only make the batches smaller.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
-/// Where the nearest member is not farther than this, there and back, one batch is under way at a time: what comes meanwhile makes the
-/// next one larger, and each batch costs all nodes the same whatever its size.
+/// If the round-trip time to the nearest member is at most this value, only one batch is in flight at a time. This
+/// produces fewer, larger batches, which reduces the per-batch overhead on every node.
 const NEAR: Duration = Duration::from_millis(2);
 
-/// If a batch takes longer than this, the disks are slow, and the leader proposes the next one without waiting. Followers answer no
-/// heartbeats during a sync. A leader without answers stops its heartbeats; if it sent no entries either, another would be elected.
+/// Maximum time to wait for an in-flight batch before proposing the next one.
+///
+/// This limit prevents elections when disks are slow. Followers don't acknowledge heartbeats during a sync, so the
+/// leader stops sending them. New entries then keep the followers from timing out.
 const LONG: Duration = Duration::from_millis(20);
 
-/// Writes waiting at most; those that come when it is full wait in their own task, within their deadline.
+/// Capacity of the write queue. When the queue is full, callers wait for a free slot until their deadline.
 const QUEUE_MAX: usize = 16 * 1024;
 
-/// Where writes are handed in. Cheap to clone; the task ends with the last clone.
+/// Handle for submitting writes to the proposer task. Cheap to clone. The task exits when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Proposer {
     queue: mpsc::Sender<Waiting>,
@@ -59,38 +61,39 @@ struct Waiting {
 
 type Reply = oneshot::Sender<Result<Vec<Outcome>, ProposeError>>;
 
-/// What a proposer works with.
+/// Dependencies and settings of the proposer task.
 #[derive(Clone)]
 pub struct Proposing {
-    /// Consensus.
+    /// The Raft instance that batches are proposed to.
     pub raft: Raft,
-    /// What batches are stamped with.
+    /// Clock used to stamp each batch with the cluster time.
     pub clock: SharedClusterClock,
-    /// Learns which leases were granted.
+    /// The lessor to notify when a lease is granted.
     pub lessor: Lessor,
-    /// Bytes of batches under way at most, unless a single one is larger: see
+    /// Maximum total size of in-flight batches, in bytes. A single batch may exceed this limit. See
     /// [`Log::reserve_bytes`](crate::raft::log::Log::reserve_bytes).
     pub bytes_max: usize,
-    /// The time of day of each batch.
+    /// Clock used to stamp each batch with the wall-clock time.
     pub wall_clock: WallClock,
 }
 
-/// A batch under way. Returns its bytes.
+/// Future for an in-flight batch. Resolves to the batch's size in bytes.
 type Proposal = Pin<Box<dyn Future<Output = usize> + Send>>;
 
 impl Proposer {
-    /// Starts the task that proposes.
+    /// Spawns the proposer task.
     pub fn start(tasks: &Tasks, to: Proposing) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         tasks.spawn(run(to, waiting));
         Self { queue }
     }
 
-    /// Replicates and applies commands, in one batch. Dropping the future gives them up if they were not proposed yet.
+    /// Replicates and applies a group of commands in a single batch. Dropping the future cancels the commands if they
+    /// have not been proposed yet.
     ///
     /// # Errors
     ///
-    /// See [`ProposeError`]: it is the same for all of them.
+    /// Returns a [`ProposeError`] that applies to all commands in the group.
     pub async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ProposeError> {
         let (reply, answer) = oneshot::channel();
         if self.queue.send(Waiting { group, reply }).await.is_err() {
@@ -129,7 +132,8 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
     while in_flight.next().await.is_some() {}
 }
 
-/// Waits until there is something to propose. False when nobody can hand in anything any more.
+/// Moves queued writes into `waiting`, blocking until there is at least one. Returns `false` once the queue is closed
+/// and no writes remain.
 async fn receive(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut VecDeque<Waiting>) -> bool {
     if waiting.is_empty() {
         match queue.recv().await {
@@ -146,8 +150,8 @@ async fn receive(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut VecDeque<Wai
     true
 }
 
-/// Takes the next batch off the front, and says how many bytes it has. `None` if `room` is too small for the first group, or all
-/// callers have given up.
+/// Builds the next batch from `waiting` and returns its size in bytes and its proposal future. Returns `None` if the
+/// first group is larger than `room` bytes, or if all writes were cancelled.
 fn next_batch(to: &Proposing, waiting: &mut VecDeque<Waiting>, room: usize) -> Option<(usize, Proposal)> {
     let (mut bytes, mut commands) = (0, 0);
     let (mut groups, mut replies) = (Vec::new(), Vec::new());
@@ -158,7 +162,7 @@ fn next_batch(to: &Proposing, waiting: &mut VecDeque<Waiting>, room: usize) -> O
             break;
         }
         let Some(Waiting { group, reply }) = waiting.pop_front() else { break };
-        // Its caller has answered "unknown" already: proposing it now would only do harm.
+        // Skip a write whose caller has stopped waiting, so that it does not take effect unexpectedly later.
         if reply.is_closed() {
             continue;
         }
@@ -185,7 +189,8 @@ impl Proposing {
     }
 
     async fn propose(&self, groups: Vec<Group>) -> Result<Vec<Outcome>, ProposeError> {
-        // A leader that does not know the time yet says so: then it is that of the state.
+        // A new leader may not have a timestamp yet. Its batch is then stamped with zero, which leaves the store's time
+        // unchanged.
         let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
         let stamp = self.clock.stamp();
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
@@ -201,12 +206,12 @@ impl Proposing {
     }
 }
 
-/// Hands each caller its part: the outcomes of so many commands. Callers that have gone are passed over.
+/// Sends each caller the outcomes of its own commands. `replies` holds each caller's channel and number of commands.
 fn answer(replies: Vec<(Reply, usize)>, result: Result<Vec<Outcome>, ProposeError>) {
     match result {
         Ok(outcomes) => {
             let commands: usize = replies.iter().map(|(_, commands)| commands).sum();
-            debug_assert_eq!(commands, outcomes.len(), "one outcome a command");
+            debug_assert_eq!(commands, outcomes.len(), "expected one outcome per command");
             let mut outcomes = outcomes.into_iter();
             for (reply, commands) in replies {
                 drop(reply.send(Ok(outcomes.by_ref().take(commands).collect())));

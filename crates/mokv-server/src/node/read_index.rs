@@ -1,8 +1,8 @@
-//! Linearizable reads by read index, shared: one round is under way at a time, and all that arrive meanwhile share the
-//! next one.
+//! Batches read index requests for linearizable reads. Only one request (a "round") is in flight at a time. On a
+//! follower, a round is one RPC to the leader.
 //!
-//! A read may use a round only if the round began after the read did; so a read that arrives during a round waits for the
-//! one after it. On a follower the round is one question to the leader.
+//! A read may only use a round that started after the read did. Reads that arrive during a round therefore wait and
+//! share the next one.
 
 use std::future::Future;
 
@@ -13,12 +13,14 @@ use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::raft::ReadIndexError;
 
-/// Reads waiting for a round at most; more wait in their own task, within their deadline.
+/// Maximum number of reads queued for a read index. When the queue is full, callers wait for a free slot until their
+/// deadline.
 const QUEUE_MAX: usize = 64 * 1024;
 
 type ReadIndexResult<T> = Result<T, ReadIndexError>;
 
-/// Where reads ask for an index. Cheap to clone; the task ends with the last clone.
+/// Lets concurrent reads share one read index request. Cheap to clone. The background task exits when the last clone is
+/// dropped.
 #[derive(Debug)]
 pub struct ReadIndexBatcher<T = LogId> {
     queue: mpsc::Sender<oneshot::Sender<ReadIndexResult<T>>>,
@@ -31,7 +33,7 @@ impl<T> Clone for ReadIndexBatcher<T> {
 }
 
 impl<T: Clone + Send + 'static> ReadIndexBatcher<T> {
-    /// Starts the task that runs the rounds; `round` is one of them.
+    /// Spawns the batching task, which calls `round` to fetch one read index for each batch of reads.
     pub fn start<F, R>(tasks: &Tasks, round: F) -> Self
     where
         F: Fn() -> R + Send + 'static,
@@ -42,7 +44,7 @@ impl<T: Clone + Send + 'static> ReadIndexBatcher<T> {
         Self { queue }
     }
 
-    /// An index that covers every write acknowledged before this was called.
+    /// Returns a log index that covers every write acknowledged before this call.
     ///
     /// # Errors
     ///
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
     use crate::environment::runtime::DiskTasks;
 
-    /// The rule that makes a shared round safe: an answer comes from a round that began after the question.
+    /// To be linearizable, a read must use a read index that was requested after the read started.
     #[tokio::test]
     async fn a_read_never_uses_a_round_that_began_before_it() {
         let tasks = Tasks::new(1, DiskTasks::Inline);

@@ -1,7 +1,7 @@
-//! Rounds of the read index: who runs them, and what a node learns from them.
+//! Obtains read indexes, and uses them to track how fresh the local state is.
 //!
-//! Reads wait at two gates: for a round of this node as leader, or of whichever node leads. Each is confirmed by a majority. A
-//! follower's round is one question to the leader.
+//! There are two batchers. `leader` confirms this node's own leadership with a quorum. `any` works on every node, and
+//! sends one request to the leader if this node is a follower.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::node::read_index::ReadIndexBatcher;
 use crate::raft::{Raft, ReadIndexError};
 use crate::store::access::Asker;
 
-/// The gates of a node. Cheap to clone.
+/// A node's read index batchers. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadIndexRounds {
     leader: ReadIndexBatcher,
@@ -29,7 +29,7 @@ pub struct ReadIndexRounds {
 }
 
 impl ReadIndexRounds {
-    /// Starts the tasks. A leader has so long to answer.
+    /// Spawns the batching tasks. `timeout` limits each read index request to the leader.
     pub fn start(tasks: &Tasks, raft: Raft, client: LeaderClient, timeout: Duration) -> Self {
         let leader = ReadIndexBatcher::start(tasks, move || {
             let raft = raft.clone();
@@ -51,24 +51,24 @@ impl ReadIndexRounds {
         Self { leader, any, fresh }
     }
 
-    /// Rounds of this node as leader.
+    /// Returns the read index batcher that only succeeds if this node is the leader.
     pub fn leader(&self) -> &ReadIndexBatcher {
         &self.leader
     }
 
-    /// Rounds of whichever node leads.
+    /// Returns the batcher that gets a read index from the current leader, whether local or remote.
     pub fn any(&self) -> &ReadIndexBatcher {
         &self.any
     }
 
-    /// Whether a state that has applied this index is known to be at most so old.
+    /// Returns whether the state at index `applied` is known to be at most `max_staleness` old.
     pub fn is_fresh(&self, max_staleness: Duration, applied: u64) -> bool {
         let mut fresh = self.fresh.lock().unwrap_or_else(PoisonError::into_inner);
         mutant!(StaleReadServed) || fresh.is_within(max_staleness, applied, Instant::now())
     }
 }
 
-/// One round for this node's readers.
+/// Fetches one read index from the current leader, which may be this node.
 async fn round(client: &LeaderClient, leader: &ReadIndexBatcher, deadline: Instant) -> Result<LogId, ReadIndexError> {
     let own = async { leader.read_index().await.map(LeaderAnswer::ReadIndex).map_err(|_| ForwardFailure::NotLeader) };
     match timeout_at(deadline, client.ask(&Asker::Plain, &Call::ReadIndex(ReadIndex {}), own, deadline)).await {

@@ -1,4 +1,4 @@
-//! Which keys are read, as a sample: to say by prefix how often.
+//! Samples reads to estimate the read rate for each key prefix.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,16 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-/// One of so many reads is noted: counting them all by key would cost each one something.
+/// One in this many reads is sampled, because recording every key would slow down all reads.
 const EACH: u64 = 16;
 
-/// Reads that are remembered.
+/// Maximum number of sampled reads to keep.
 const NOTED_MAX: usize = 4096;
 
-/// And for how long.
+/// Maximum age of a sampled read.
 const SPAN: Duration = Duration::from_secs(60);
 
-/// The last reads of a node.
+/// A sample of the keys recently read on this node.
 #[derive(Debug, Default)]
 pub struct ReadSample {
     reads: AtomicU64,
@@ -25,7 +25,7 @@ pub struct ReadSample {
 }
 
 impl ReadSample {
-    /// A key was read.
+    /// Counts a read, and records its key if the read is selected for the sample.
     pub fn note(&self, key: &[u8]) {
         if !self.reads.fetch_add(1, Ordering::Relaxed).is_multiple_of(EACH) {
             return;
@@ -38,12 +38,12 @@ impl ReadSample {
         noted.push_back((now, Bytes::copy_from_slice(key)));
     }
 
-    /// Keys that were read, each with how many reads a second it stands for.
+    /// Returns the sampled keys, and the number of reads per second that each sample represents.
     pub fn rates(&self) -> (Vec<Bytes>, f64) {
         let now = Instant::now();
         let noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let recent: Vec<&(Instant, Bytes)> = noted.iter().filter(|(at, _)| now - *at <= SPAN).collect();
-        // A full sample covers only the time since its first read.
+        // A full buffer may have evicted recent reads, so measure the time span from the oldest remaining sample.
         let span = match recent.first() {
             Some((first, _)) if noted.len() >= NOTED_MAX => (now - *first).as_secs_f64().max(0.1),
             _ => SPAN.as_secs_f64(),

@@ -1,4 +1,4 @@
-//! The answer to "is this node ready?".
+//! Determines whether this node is ready to serve requests.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use crate::node::read_index::ReadIndexBatcher;
 use crate::raft::{Leadership, Parts, Raft, Role};
 use crate::store::Store;
 
-/// How often it is looked at without a change.
+/// Interval between periodic readiness checks.
 const TICK: Duration = Duration::from_millis(500);
 
-/// A leader that has a majority answers in far less.
+/// Timeout for the read index request that probes the leader. A leader with a quorum responds much faster.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A disk that works takes far less for a write.
+/// The node reports itself as not ready if a single disk write takes longer than this.
 const DISK_PATIENCE: Duration = Duration::from_secs(5);
 
-/// A node that lags by more committed entries than this is not ready.
+/// The node reports itself as not ready if more than this many committed entries are waiting to be applied.
 const READY_LAG_MAX: u64 = 10_000;
 
-/// Publishes whether the node is fit to serve: looked at with every change and every tick. `bootstrap` says why the node is
-/// in no cluster.
+/// Spawns a task that publishes the node's readiness, both periodically and when its state changes. If the node is not
+/// in a cluster, `bootstrap` supplies the reason.
 pub(super) fn watch(
     parts: &Parts,
     reads: ReadIndexBatcher,
@@ -57,7 +57,7 @@ async fn publish_readiness(
         let mut now = match halted {
             Some(why) => Readiness::NotReady(why),
             None if log.writing_for() > DISK_PATIENCE => Readiness::NotReady(format!(
-                "its disk hangs: it has been at one write for {} s",
+                "the disk is stalled: a write has been pending for {} s",
                 log.writing_for().as_secs()
             )),
             None => readiness(&leadership.borrow_and_update(), &raft, &store, waits_for, draining_now),
@@ -65,18 +65,16 @@ async fn publish_readiness(
         if now == Readiness::Ready && awaits_restore(&store, begins_with_backup) {
             now = Readiness::NotReady(RESTORING.into());
         }
-        // A follower goes on believing in a leader that has vanished until there is another one: ask it.
+        // Probe the leader, because a follower keeps reporting a dead leader until a new one is elected.
         if now == Readiness::Ready {
             now = match timeout(PROBE_TIMEOUT, reads.read_index()).await {
                 Ok(Ok(at))
                     if !log.has_room() && store.stats().applied.is_none_or(|applied| applied.index < at.index) =>
                 {
-                    Readiness::NotReady(
-                        "the disk is full, and the node lacks what the others have written since".into(),
-                    )
+                    Readiness::NotReady("the disk is full, so the node is missing recent writes".into())
                 }
                 Ok(Ok(_)) => now,
-                _ => Readiness::NoLeader(format!("no leader has confirmed within {PROBE_TIMEOUT:?} that it leads")),
+                _ => Readiness::NoLeader(format!("no leader has confirmed its leadership within {PROBE_TIMEOUT:?}")),
             };
         }
         publish.send_if_modified(|last| {
@@ -121,7 +119,7 @@ fn readiness(
         return Readiness::NoLeader("no leader is known".into());
     }
     if !leadership.is_leader() && !raft.leader_contact().is_there() {
-        return Readiness::NoLeader("the leader has not reached this node yet: it may not know its new address".into());
+        return Readiness::NoLeader("the leader has not reached this node yet: it may be using an old address".into());
     }
     let lag = raft.progress().committed.saturating_sub(store.stats().applied.map_or(0, |at| at.index));
     if lag > READY_LAG_MAX {

@@ -1,4 +1,4 @@
-//! Reads: when this node's state is fresh enough to answer them.
+//! Read barriers, which delay a read until the local state is fresh enough.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use crate::environment::traces;
 use crate::node::forward::ForwardFailure;
 use crate::types::error::RequestError;
 
-/// How long a read waits for missing log entries on a node that is stopping or out of disk space. Entries that are not there
-/// by then won't arrive.
+/// Maximum time that a read waits for missing log entries on a node that is shutting down or out of disk space. Such a
+/// node is unlikely to receive the entries later.
 const CATCH_UP_MAX: Duration = Duration::from_millis(200);
 
 impl Node {
-    /// Returns when a read of [`Node::store`] is as fresh as asked.
+    /// Waits until [`Node::store`] satisfies `freshness`. Returns the consistency level that was used.
     ///
     /// # Errors
     ///
@@ -25,7 +25,8 @@ impl Node {
         self.state_barrier(freshness, deadline).await
     }
 
-    /// As [`Node::read_barrier`], also where clients may have no answers any more: for copies of the whole state.
+    /// Like [`Node::read_barrier`], but also works after the node has stopped serving clients. Used to export the whole
+    /// state.
     ///
     /// # Errors
     ///
@@ -50,9 +51,10 @@ impl Node {
                 biased;
                 fresh = fresh => fresh?,
                 refused = self.inner.leader.left_behind() => return Err(refused),
-                // It gets no entries any more, so it would wait for that of the read until the deadline.
+                // Fail immediately if this node has left the cluster, because it will never receive the entries that
+                // the read needs.
                 () = self.membership().left() => {
-                    let reason = "it has left its cluster: ask another node";
+                    let reason = "the node has left its cluster: try another node";
                     return Err(RequestError::Unavailable { reason: reason.into() });
                 }
             }
@@ -72,12 +74,12 @@ impl Node {
         }
     }
 
-    /// The last entry that the state has.
+    /// Returns the index of the last applied log entry.
     fn applied(&self) -> u64 {
         self.inner.store.stats().applied.map_or(0, |at| at.index)
     }
 
-    /// Returns when the state has the entry.
+    /// Waits until the log entry at `index` has been applied to the store.
     async fn await_applied(&self, index: u64, began: Instant, deadline: Instant) -> Result<(), RequestError> {
         let mut progress = self.inner.store.progress();
         let applied = progress
@@ -89,17 +91,18 @@ impl Node {
                 false => Err(RequestError::ReadTimeout { waited: began.elapsed() }),
             },
             () = self.stays_behind() => {
-                let reason = "its disk is full, and it lacks what the others have written since: ask another node";
+                let reason = "the node's disk is full, so it is missing recent writes: try another node";
                 Err(RequestError::Unavailable { reason: reason.into() })
             }
             () = self.stops_behind() => {
-                let reason = "it is stopping, and lacks what the others have written since: ask another node";
+                let reason = "the node is stopping and is missing recent writes: try another node";
                 Err(RequestError::Unavailable { reason: reason.into() })
             }
         }
     }
 
-    /// Completes when this node has had no room for a while: whoever waits for an entry then had better ask another node.
+    /// Completes shortly after this node runs out of disk space, so that waiting reads can fail and be retried on
+    /// another node.
     async fn stays_behind(&self) {
         let mut log = self.inner.log.status();
         if log.wait_for(|now| !now.has_room).await.is_err() {
@@ -108,20 +111,20 @@ impl Node {
         tokio::time::sleep(CATCH_UP_MAX).await;
     }
 
-    /// Completes when this node has been stopping for a while. It may get no more entries, because a new leader can't connect
-    /// to a node that is stopping.
+    /// Completes shortly after this node starts shutting down. The node may receive no more entries, because a new
+    /// leader cannot connect to it.
     async fn stops_behind(&self) {
         let mut draining = self.inner.draining.subscribe();
-        // The sender lives in `self`.
+        // `wait_for` cannot fail, because `self` owns the sender.
         drop(draining.wait_for(|draining| *draining).await);
         tokio::time::sleep(CATCH_UP_MAX).await;
     }
 
-    /// An index that covers every write acknowledged before this was called.
+    /// Returns a log index that covers every write acknowledged before this call.
     async fn read_index(&self, deadline: Instant) -> Result<u64, RequestError> {
         let round = async || {
             let round = self.inner.rounds.any().read_index().await;
-            // A leader that lost its majority may have a successor: ask again.
+            // Treat every error as retryable, because a leader that lost its quorum may already have been replaced.
             round.map(|log_id| log_id.index).map_err(|_| ForwardFailure::NotLeader)
         };
         self.inner.leader.retry(deadline, |waited| RequestError::ReadTimeout { waited }, round).await

@@ -1,4 +1,4 @@
-//! What a node says of itself, in plain values: collected by the node, shown by the cluster service and the metrics.
+//! The status of a node, as exposed by the cluster service and the metrics endpoint.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,87 +11,89 @@ use crate::raft::metrics::ConsensusStats;
 use crate::raft::types::NodeId;
 use crate::store::{ClusterTime, HistoryStats};
 
-/// The state of a node at one moment. Its parts are read one after another, not atomically.
+/// The current status of a node. The fields are not read atomically, so they may be slightly inconsistent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The name, for people.
+    /// Human-readable name of the node.
     pub name: String,
-    /// The identity.
+    /// Unique ID of the node.
     pub node_id: NodeId,
-    /// The cluster, if the node is in one.
+    /// ID of the node's cluster, or `None` if the node has not joined one.
     pub cluster_id: Option<String>,
-    /// Where others reach the node, host:port.
+    /// The `host:port` address at which other nodes reach this node.
     pub rpc_addr: String,
-    /// What it is in its cluster: leader, follower, candidate, learner or stopped.
+    /// The node's Raft role: leader, follower, candidate, learner or stopped.
     pub state: &'static str,
-    /// The leader that it knows.
+    /// ID of the current leader, if known.
     pub leader_id: Option<NodeId>,
-    /// How often it saw a new leader since it started.
+    /// Number of leader changes observed since the node started.
     pub leader_changes: u64,
-    /// The term that it knows.
+    /// The node's current Raft term.
     pub term: u64,
-    /// The last entry in its log.
+    /// Index of the last entry in the node's log.
     pub last_log_index: u64,
-    /// The last entry that it knows to be committed.
+    /// Index of the last entry known to be committed.
     pub committed_index: u64,
-    /// The last entry that it has applied.
+    /// Index of the last entry applied to the store.
     pub applied_index: u64,
-    /// The last entry that a snapshot on its disk covers.
+    /// Index of the last entry included in the latest snapshot.
     pub snapshot_index: u64,
-    /// The size of that snapshot.
+    /// Size of the latest snapshot in bytes.
     pub snapshot_bytes: u64,
-    /// The size of the log on its disk.
+    /// Size of the on-disk log in bytes.
     pub log_bytes: u64,
-    /// Age of the log: the cluster time from its oldest entry to the state, accurate to a second. None while no entry has a time.
+    /// Cluster time between the oldest log entry and the last applied entry, accurate to one second. `None` if no entry
+    /// has a timestamp.
     pub log_age: Option<Duration>,
-    /// How long each sync of the log took.
+    /// Histogram of log sync durations.
     pub log_syncs: HistogramSnapshot,
     /// Bytes written to the log since the node started.
     pub log_bytes_written: u64,
     /// Entries written to the log since the node started.
     pub log_entries_written: u64,
-    /// What consensus has counted.
+    /// Raft counters and latency statistics.
     pub consensus: ConsensusStats,
-    /// How many nodes are in which state, as gossip sees them; none without gossip.
+    /// Number of nodes in each gossip state, or `None` if gossip is disabled.
     pub gossip: Option<BTreeMap<PeerState, u64>>,
-    /// The revision of the store.
+    /// Current revision of the store.
     pub revision: u64,
-    /// Keys in the store.
+    /// Number of keys in the store.
     pub keys: u64,
-    /// Bytes of keys, values and what the store needs to hold them.
+    /// Memory used by the store in bytes, including keys, values and overhead.
     pub memory_bytes: u64,
-    /// Bytes that the store may hold before writes that let it grow are refused.
+    /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota_bytes: Option<u64>,
-    /// A fingerprint of the whole state, in hexadecimal.
+    /// Hash of the entire store state, in hexadecimal.
     pub state_hash: String,
-    /// Open sessions.
+    /// Number of open client sessions.
     pub sessions: u64,
-    /// What entries of the log may say: see [`features`](crate::store::features).
+    /// The cluster's feature level, which determines the commands allowed in the log. See
+    /// [`features`](crate::store::features).
     pub feature_level: u32,
-    /// Consistent views that are being read.
+    /// Number of consistent read views currently open on the store.
     pub pins: u64,
-    /// The changes that it remembers.
+    /// Statistics about the retained change history.
     pub history: HistoryStats,
-    /// Those who watch.
+    /// Statistics about the watches on this node.
     pub watches: WatchStats,
-    /// The time of the state, in which deadlines are.
+    /// Cluster time of the last applied entry. Keys and leases expire by this clock.
     pub cluster_time: ClusterTime,
-    /// Leases.
+    /// Number of active leases.
     pub leases: u64,
-    /// Keep-alives that the node has answered as leader.
+    /// Number of keep-alives that this node has handled as the leader.
     pub keep_alives: u64,
-    /// Keys that ended by themselves while the node led.
+    /// Number of keys that expired while this node was the leader.
     pub expired_keys: u64,
-    /// Whether the node is fit to serve.
+    /// Whether the node is ready to serve requests.
     pub readiness: Readiness,
-    /// Whether the log finds no room on the disk.
+    /// Whether the log has run out of disk space.
     pub disk_full: bool,
-    /// What an operator has to know, though the node serves.
+    /// A warning for the operator about a problem that does not stop the node from serving.
     pub warning: Option<String>,
 }
 
 impl NodeStatus {
-    /// Whether the node leads.
+    /// Returns whether this node is the leader.
     pub fn is_leader(&self) -> bool {
         self.leader_id == Some(self.node_id)
     }

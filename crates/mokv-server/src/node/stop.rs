@@ -1,4 +1,4 @@
-//! How a node ends: by itself when it can't go on, or when it is told to.
+//! Stops a node, either gracefully or after a fatal error.
 
 use std::time::Duration;
 
@@ -12,24 +12,27 @@ use crate::environment::mutants::mutant;
 use crate::identity::IdentityError;
 use crate::peer::Target;
 
-/// How long a node that was refused tries to note that on its disk.
+/// Timeout for recording on disk that the cluster has rejected this node.
 const REFUSAL_NOTED_MAX: Duration = Duration::from_secs(1);
 
-/// How often a leader that stops looks for a voter that does not, and how long each may take to answer.
+/// Polling interval and request timeout that a stopping leader uses to check whether another voter can take over.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(100);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Completes when the node can't go on, and says why: consensus has failed, or the log has, or others know that its data
-    /// directory is an old copy. Then the process has to end.
+    /// Waits for a fatal error and returns its description. The caller must then exit the process.
+    ///
+    /// A fatal error is a Raft failure, a log failure, or rejection by peers because the data directory is an outdated
+    /// copy.
     pub async fn failed(&self) -> String {
         let mut leadership = self.inner.raft.leadership();
         let mut log = self.inner.log.status();
         let consensus = async {
             let failed = leadership.wait_for(|now| now.failure.is_some()).await;
-            failed.map_or_else(|_| "consensus ended".into(), |now| now.failure.clone().unwrap_or_default())
+            failed.map_or_else(|_| "Raft stopped unexpectedly".into(), |now| now.failure.clone().unwrap_or_default())
         };
-        // Consensus learns of it only from the next request to the log, of which there may be none.
+        // Watch the log directly, because Raft only notices a log failure on its next log operation, which may never
+        // happen.
         let log = async {
             let failed = log.wait_for(|now| now.failure.is_some() && !mutant!(LogFailureIgnored)).await;
             failed.ok().and_then(|now| now.failure.as_ref().map(ToString::to_string))
@@ -39,25 +42,26 @@ impl Node {
             why = self.refused() => why,
             why = consensus => why,
             Some(why) = log => why,
-            else => "the log ended".into(),
+            else => "the log writer stopped unexpectedly".into(),
         }
     }
 
-    /// Completes when others have refused this node and that is on its disk, so that no later start asks them again.
+    /// Waits until a peer rejects this node, and returns the reason. The rejection is persisted, so that later starts
+    /// fail without contacting the peers.
     async fn refused(&self) -> String {
         let mut refused = self.starts().refused();
-        // The sender lives in `self`.
+        // `wait_for` cannot fail, because `self` owns the sender.
         let why = refused.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default();
         match timeout(REFUSAL_NOTED_MAX, self.inner.data_dir.refuse(&why)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "the refusal could not be noted"),
-            Err(_) => tracing::error!("the refusal could not be noted in time"),
+            Ok(Err(error)) => tracing::error!(%error, "failed to record on disk that the cluster rejected this node"),
+            Err(_) => tracing::error!("timed out recording on disk that the cluster rejected this node"),
         }
         why
     }
 
-    /// Stops being ready, and hands leadership over if this node leads and another one can. Requests are still answered, and
-    /// forwarded to the new leader.
+    /// Marks the node as not ready and, if it is the leader, tries to transfer leadership. The node keeps serving
+    /// requests and forwards them to the new leader.
     pub async fn hand_over(&self, grace: Duration) {
         self.inner.draining.send_replace(true);
         tokio::select! {
@@ -68,12 +72,12 @@ impl Node {
         self.inner.raft.follow_successor().await;
     }
 
-    /// Whether [`Node::hand_over`] was called: the node is about to stop.
+    /// Returns whether the node is shutting down, meaning that [`Node::hand_over`] has been called.
     pub(crate) fn is_stopping(&self) -> bool {
         *self.inner.draining.borrow()
     }
 
-    /// Completes when all other voters are stopping, or can't be reached.
+    /// Completes when every other voter is either shutting down or unreachable.
     async fn no_successor(&self) {
         loop {
             tokio::time::sleep(SUCCESSOR_INTERVAL).await;
@@ -90,8 +94,8 @@ impl Node {
         }
     }
 
-    /// Completes when the node's cluster has to go: it met another one, has no other member, and never took a write. Then
-    /// [`Node::dissolve`] ends it.
+    /// Completes when this node must abandon its cluster, after which the caller runs [`Node::dissolve`]. This happens
+    /// when a single-node cluster that has never been written to discovers another cluster.
     pub async fn must_dissolve(&self) {
         let mut outlook = self.inner.bootstrap.outlook();
         if outlook.wait_for(|outlook: &BootstrapStatus| outlook.must_dissolve).await.is_err() {
@@ -99,7 +103,8 @@ impl Node {
         }
     }
 
-    /// Completes when the node is in no cluster and another one has its name: the others don't see it then.
+    /// Completes if another node is using this node's name before this node has joined a cluster. The name conflict
+    /// hides this node from its peers.
     pub async fn needs_name(&self) {
         let mut outlook = self.inner.bootstrap.outlook();
         if outlook.wait_for(|outlook: &BootstrapStatus| outlook.needs_name).await.is_err() {
@@ -107,15 +112,15 @@ impl Node {
         }
     }
 
-    /// Ends the node, and makes its directory that of a new one, which a cluster can take in. Not so if a write came in
-    /// after all: then it is only ended.
+    /// Shuts the node down and resets its data directory, so that it can join another cluster as a new node. If a write
+    /// was applied in the meantime, the directory is left unchanged.
     ///
     /// # Errors
     ///
-    /// The disk failed; the directory is still that of this node.
+    /// Returns an error if a disk operation fails. The directory then keeps its old identity.
     pub async fn dissolve(&self) -> Result<(), IdentityError> {
         self.inner.raft.shutdown().await;
-        // What was acknowledged is applied, and nothing more will be.
+        // Raft has stopped, so the store contains every acknowledged write and can no longer change.
         let renewed = match self.inner.store.stats().is_taken() {
             true => Ok(()),
             false => self.inner.data_dir.start_anew().await,
@@ -124,7 +129,7 @@ impl Node {
         renewed
     }
 
-    /// Ends the node: consensus, then the log, then all tasks. What was acknowledged is on disk.
+    /// Shuts down Raft, then the log, then all remaining tasks. All acknowledged writes are on disk.
     pub async fn shutdown(&self) {
         self.inner.raft.shutdown().await;
         if let Err(error) = self.inner.log.close().await {

@@ -1,4 +1,4 @@
-//! Writes: where this node leads they are proposed, otherwise the leader is asked.
+//! The write path. The leader proposes writes directly, and followers forward them to the leader.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ use crate::store::command::{Command, Group, Op, Outcome, OutcomeResult, Rejectio
 use crate::store::features::{CHOSEN_SESSION_IDS, PERMISSIONS};
 use crate::types::error::RequestError;
 
-/// The largest id of a session or lease: tools that read JSON round larger numbers.
+/// Maximum session or lease ID. Many JSON parsers lose precision on larger integers.
 const ID_MAX: u64 = (1 << 53) - 1;
 
 impl Node {
-    /// Replicates and applies a command on behalf of `asker`, wherever the leader is.
+    /// Replicates and applies a command on behalf of `asker`, forwarding it to the leader if necessary.
     ///
     /// # Errors
     ///
@@ -34,18 +34,19 @@ impl Node {
         self.write_after(None, asker, command, deadline).await
     }
 
-    /// As [`Node::write`] for each of them, side by side; where this node leads, in one batch.
+    /// Like [`Node::write`], but runs several commands concurrently. On the leader, they are proposed as one batch.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]: each has its own.
+    /// Each command succeeds or fails independently. See [`RequestError`].
     pub async fn write_all(
         &self,
         asker: &Asker,
         mut commands: Vec<Command>,
         deadline: Instant,
     ) -> Vec<Result<Outcome, RequestError>> {
-        // What is refused to one of them may not be to another.
+        // Batch the commands only if all of them pass the leader's checks. Otherwise, submit them separately so that
+        // one rejection does not fail the rest.
         let is_taken = self.inner.raft.is_leader()
             && self.refusal().is_none()
             && commands.iter_mut().all(|command| match self.complete(asker, command) {
@@ -91,7 +92,8 @@ impl Node {
         }
     }
 
-    /// Writes a command of which a first attempt may have failed.
+    /// Writes a command, retrying when that is safe. If the caller has already made an attempt, `failed` holds its
+    /// error.
     async fn write_after(
         &self,
         mut failed: Option<ForwardFailure>,
@@ -99,7 +101,7 @@ impl Node {
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
-        // With a request id, another try has no second effect.
+        // A command with a request ID is safe to retry, because the store deduplicates it.
         let is_repeatable = command.id.is_some() || mutant!(RetryWithoutId);
         let call = &Call::Command(command);
         let attempt = || {
@@ -116,7 +118,7 @@ impl Node {
                     }
                     Err(failure) => Err(failure),
                     Ok(_) => {
-                        let reason = "the leader's answer was not understood".into();
+                        let reason = "unrecognized response from the leader".into();
                         Err(ForwardFailure::Refused(RequestError::OutcomeUnknown { reason }))
                     }
                 }
@@ -125,7 +127,7 @@ impl Node {
         self.inner.leader.retry(deadline, not_committed, attempt).await
     }
 
-    /// Replicates and applies a command if this node leads.
+    /// Replicates and applies a command. Fails if this node is not the leader.
     pub(crate) async fn write_as_leader(&self, asker: &Asker, command: &Command) -> Result<Outcome, ForwardFailure> {
         loop {
             match self.refusal() {
@@ -140,7 +142,10 @@ impl Node {
                 traces::event("committed and applied");
             }
             let outcome = proposed.and_then(|outcomes| {
-                outcomes.into_iter().next().ok_or_else(|| ForwardFailure::Unknown("it had no outcome".into()))
+                outcomes
+                    .into_iter()
+                    .next()
+                    .ok_or_else(|| ForwardFailure::Unknown("the write returned no result".into()))
             });
             if outcome.as_ref().is_ok_and(|outcome| !has_effect(outcome)) {
                 continue;
@@ -150,9 +155,10 @@ impl Node {
         }
     }
 
-    /// Lets a command in, and adds what only the leader says: by which rules it was let in, and the id and the owner of the session or
-    /// lease that it makes. Ids are drawn by chance, of so many that none comes twice: not after a restore, and not in another cluster.
-    /// `None`: it stays as it is.
+    /// Authorizes a command and fills in the fields that the leader assigns: the access rules version, and the ID and
+    /// owner of a new session or lease. Returns `None` if the command needs no changes.
+    ///
+    /// IDs are chosen randomly from a large range, so that they don't collide after a restore or across clusters.
     fn complete(&self, asker: &Asker, command: &Command) -> Result<Option<Command>, RequestError> {
         self.let_data_in(command)?;
         let access_version = self.let_in(asker, || Needs::of_command(command))?;
@@ -174,7 +180,8 @@ impl Node {
         Ok(Some(Command { id: command.id, op, access_version }))
     }
 
-    /// Notes in the audit log which keys a command was to write, if writes are noted. Without an outcome, it may still take effect.
+    /// Records the keys of a write in the audit log, if write auditing is enabled. `outcome` is `None` if the result of
+    /// the write is unknown.
     fn note_write(&self, asker: &Asker, command: &Command, outcome: Option<&Outcome>) {
         if !self.inner.options.audits_writes {
             return;
@@ -190,7 +197,7 @@ impl Node {
         }
     }
 
-    /// Why this node, as leader, does not take a write that makes the store larger.
+    /// Returns an error if the leader must currently reject writes that would grow the store.
     fn refusal(&self) -> Option<RequestError> {
         if let Err(halted) = self.check_serves() {
             return Some(halted);
@@ -199,12 +206,12 @@ impl Node {
         if !self.inner.log.has_room() || shortage.of_disk {
             return Some(RequestError::DiskFull);
         }
-        // Each voter has a copy of the store, on a machine of its own.
+        // Also check the other voters' memory quotas, because each voter holds a full copy of the store.
         let (used, quota) = self.over_quota().or(shortage.of_memory)?;
         Some(RequestError::QuotaExceeded { used, quota })
     }
 
-    /// The bytes that the store has and those that it may have, if it has reached them.
+    /// Returns `(used, quota)` in bytes if the store has reached its memory quota.
     pub(super) fn over_quota(&self) -> Option<(u64, u64)> {
         let quota = self.inner.options.memory_quota?;
         let used = self.inner.store.data_bytes();
@@ -219,13 +226,14 @@ impl Node {
     }
 }
 
-/// Whether the command was applied at all: if not, the rules of access had changed since it was let in, and it has to be looked at again.
+/// Returns `false` if the command was skipped because the access rules changed after it was authorized. Such a command
+/// must be authorized and proposed again.
 fn has_effect(outcome: &Outcome) -> bool {
     !matches!(outcome.result, Some(OutcomeResult::Rejected(reason)) if reason == i32::from(Rejection::AccessChanged))
 }
 
-/// Whether applying the command can make the store larger for good. A session takes little, its number is bounded, and clients
-/// need one to delete.
+/// Returns whether the command can permanently grow the store. Sessions don't count, because they are small, limited in
+/// number, and needed by clients to delete keys.
 fn grows(command: &Command) -> bool {
     match &command.op {
         Some(Op::Set(_) | Op::Increment(_) | Op::GrantLease(_)) => true,
@@ -234,7 +242,7 @@ fn grows(command: &Command) -> bool {
     }
 }
 
-/// Whether either branch of a transaction sets a key.
+/// Returns whether either branch of the transaction sets a key.
 fn sets(txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match &op.op {
         Some(TxnOperation::Set(_)) => true,
@@ -244,10 +252,10 @@ fn sets(txn: &Txn) -> bool {
 }
 
 fn not_committed(waited: Duration) -> RequestError {
-    RequestError::OutcomeUnknown { reason: format!("it was not committed within {waited:?}") }
+    RequestError::OutcomeUnknown { reason: format!("the write was not committed within {waited:?}") }
 }
 
-/// Turns the state machine's refusal into an error.
+/// Converts a rejection by the state machine into an error.
 fn accepted(outcome: Outcome) -> Result<Outcome, RequestError> {
     match outcome.result {
         Some(OutcomeResult::Rejected(rejection)) => {
@@ -266,7 +274,7 @@ mod tests {
     use crate::store::command;
 
     #[test]
-    fn what_can_only_free_memory_is_let_in_beyond_the_quota() {
+    fn commands_that_free_memory_are_allowed_over_quota() {
         let txn = |ops: Vec<TxnOperation>| {
             let otherwise = ops.into_iter().map(|op| TxnOp { op: Some(op) }).collect();
             command::of(Op::Txn(Txn { otherwise, ..Txn::default() }))
@@ -279,7 +287,7 @@ mod tests {
         assert!(grows(&command::set("k", "v")) && !grows(&command::delete("k")));
         assert!(grows(&txn(vec![delete.clone(), set.clone()])) && grows(&txn(vec![within(&set)])));
         assert!(!grows(&txn(vec![delete.clone(), within(&delete)])));
-        assert!(!grows(&command::open_session()), "who wants to delete opens one first");
+        assert!(!grows(&command::open_session()), "clients need a session to delete keys");
         assert!(!grows(&command::expire_keys()) && !grows(&command::revoke_lease(1)));
         assert!(grows(&command::grant_lease(1, Duration::from_secs(1))));
     }

@@ -1,45 +1,49 @@
-//! What follows from the reports of all nodes: one function of plain values.
+//! Detects cluster problems from the reports of all nodes. This module does no I/O.
 
 use std::collections::BTreeMap;
 
 use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{Event, Finding, NodeReport};
 
-/// A member that lacks more log entries than this can't confirm new writes for a while.
+/// Maximum replication lag of a healthy member, in log entries. A member that is further behind cannot acknowledge new
+/// writes promptly.
 const LAG_MAX: u64 = 10_000;
 
-/// Clocks that differ by more than this confuse people who compare logs, and may make certificates look invalid.
+/// Clock skew in milliseconds above which a warning is reported. Skew makes logs hard to compare and can make
+/// certificates appear invalid.
 const CLOCK_MS: i64 = 5_000;
 
-/// The part of a disk, or of the memory quota, beyond which it is nearly full, in percent.
+/// Usage percentage at which a disk or the memory quota is reported as nearly full.
 const NEARLY_FULL: u64 = 90;
 
-/// Syncs that take longer slow every write down, and are on the way to elections.
+/// The p99 sync latency, in microseconds, at which a disk is reported as slow. Slow syncs delay every write and can
+/// trigger elections.
 const SLOW_SYNC_US: u64 = 100_000;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// A certificate is to be renewed so long before it expires.
+/// Warn about a certificate this many milliseconds before it expires.
 const CERTIFICATE_MS: u64 = 14 * DAY_MS;
 
-/// A node that has just started may still be copying data.
+/// Grace period after startup during which a node is not reported as unready, because it may still be catching up.
 const STARTING_MS: u64 = 15_000;
 
-/// A stall explains an election if it ended about then. Clocks of nodes differ.
-const ABOUT_THEN_MS: u64 = 30_000;
+/// Maximum time between an event and an election for the two to be considered related. The window is wide to allow for
+/// clock skew.
+const RELATED_WITHIN_MS: u64 = 30_000;
 
-/// The clocks of nodes may differ by this much without being noticed.
+/// Tolerance for clock skew, in milliseconds, when comparing timestamps from different nodes.
 const CLOCK_SLACK_MS: u64 = 1_000;
 
-/// What is known of a cluster at one moment.
+/// A point-in-time view of the cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
-    /// The reports of all members; those that don't answer have little more than a name.
+    /// One report per member. The report of an unreachable member contains little more than its name.
     pub nodes: &'a [NodeReport],
-    /// What the nodes have noted, the newest first.
+    /// Journal events from all nodes, newest first.
     pub events: &'a [Event],
-    /// The time on the asked node, since 1970.
+    /// Current time on the node that runs the diagnosis, in milliseconds since the Unix epoch.
     pub now_ms: u64,
 }
 
@@ -56,14 +60,14 @@ impl<'a> View<'a> {
         self.answering().find(|node| node.state == "leader" && node.ready)
     }
 
-    /// How many more voters may fail before writes stop.
+    /// Returns how many more voters can fail without the cluster losing quorum.
     pub(super) fn tolerates(&self) -> usize {
         let healthy = self.voters().filter(|node| node.answers && node.lag.is_none_or(|lag| lag <= LAG_MAX)).count();
         healthy.saturating_sub(majority(self.voters().count()))
     }
 }
 
-/// Everything that an operator should know, the most urgent first.
+/// Returns all problems detected in the cluster, most severe first.
 pub fn findings(view: &View<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
     found.extend(no_leader(view));
@@ -82,7 +86,7 @@ fn finding(kind: &str, severity: Severity, summary: String) -> Finding {
     Finding { kind: kind.into(), severity: severity.into(), summary, ..Finding::default() }
 }
 
-/// Adds what a finding is concluded from, what helps, and which nodes it is about.
+/// Builder methods that add evidence, suggested commands and affected nodes to a `Finding`.
 trait Details {
     fn because(self, evidence: impl IntoIterator<Item = String>) -> Self;
     fn helped_by(self, command: &str) -> Self;
@@ -123,7 +127,7 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
         format!("No leader: {up} of {voters} voters answer, and {needed} are needed. Start {}", names(silent.clone()))
     } else {
         format!(
-            "No leader, though {up} of {voters} voters answer: an election is under way, or they don't reach each other"
+            "No leader, although {up} of {voters} voters are up: an election is in progress, or they cannot reach each other"
         )
     };
     let found = finding("no_leader", Severity::Critical, summary).because(reasons).on(silent);
@@ -138,26 +142,27 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
     let weak = || view.voters().filter(|node| !node.answers || node.lag.is_some_and(|lag| lag > LAG_MAX));
     let reasons = weak().map(|node| match node.answers {
         false => format!("{} does not answer", node.name),
-        true => format!("{} lacks {} log entries", node.name, node.lag.unwrap_or(0)),
+        true => format!("{} is {} log entries behind", node.name, node.lag.unwrap_or(0)),
     });
     let summary = "If one more voter fails, writes stop".to_owned();
     Some(finding("no_redundancy", Severity::Warning, summary).because(reasons).on(weak()))
 }
 
 fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
-    let heard = node.heard_ms.map(|ago| format!("the leader heard from it {} s ago", ago / 1000));
+    let heard = node.heard_ms.map(|ago| format!("last contact with the leader was {} s ago", ago / 1000));
     let reached_by: Vec<&NodeReport> = view.answering().filter(|other| other.reaches.contains(&node.node_id)).collect();
     if !reached_by.is_empty() {
-        let summary = format!("{} answers {}, and not the asked node", node.name, names(reached_by.clone()));
+        let summary =
+            format!("{} is reachable from {}, but not from the queried node", node.name, names(reached_by.clone()));
         return finding("unreachable", Severity::Warning, summary)
             .because(heard)
-            .because([format!("check the way to {}", node.rpc_addr)])
+            .because([format!("check the network path to {}", node.rpc_addr)])
             .on([node]);
     }
     let summary =
-        format!("{} does not answer at {}: start it, or end its process if that hangs", node.name, node.rpc_addr);
+        format!("{} does not answer at {}: start the node, or restart it if it is hung", node.name, node.rpc_addr);
     let found = finding("silent_node", Severity::Warning, summary).because(heard).on([node]);
-    // Without a leader, members can't be changed.
+    // Suggest removing the member only if there is a leader, because membership changes require one.
     match view.leader() {
         Some(_) => found.helped_by(&format!("mokv member remove {}    # only if it is lost for good", node.name)),
         None => found,
@@ -173,11 +178,11 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     } else {
         let used = node.disk_bytes.saturating_sub(node.disk_free_bytes);
         if let Some(percent) = percent(used, node.disk_bytes).filter(|percent| *percent >= NEARLY_FULL) {
-            let summary = format!("The disk of {name} is {percent} % full. Writes are refused when it has no room");
+            let summary = format!("The disk of {name} is {percent} % full. Writes will be rejected once it is full");
             add("disk_nearly_full", Severity::Warning, summary);
         }
         if let Some(percent) = percent(node.memory_bytes, node.memory_quota_bytes).filter(|used| *used >= NEARLY_FULL) {
-            let summary = format!("The store takes {percent} % of its quota on {name}. Writes are refused at 100 %");
+            let summary = format!("The store uses {percent} % of its quota on {name}. Writes are rejected at 100 %");
             add("quota_nearly_reached", Severity::Warning, summary);
         }
     }
@@ -190,10 +195,10 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
         add("certificate", severity, format!("The certificate of {name} {when}: renew it with `mokv cert`"));
     }
     if !node.ready && view.leader().is_some() && node.uptime_ms > STARTING_MS {
-        add("not_ready", Severity::Warning, format!("{name} serves no requests: {}", node.not_ready_reason));
+        add("not_ready", Severity::Warning, format!("{name} is not serving requests: {}", node.not_ready_reason));
     }
     if let Some(lag) = node.lag.filter(|lag| *lag > LAG_MAX) {
-        add("lag", Severity::Warning, format!("{name} lacks {lag} log entries, and is catching up"));
+        add("lag", Severity::Warning, format!("{name} is {lag} log entries behind and is catching up"));
     }
     if !node.warning.is_empty() {
         add("warning", Severity::Warning, format!("{name}: {}", node.warning));
@@ -202,7 +207,7 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     if ahead.abs() > CLOCK_MS {
         let way = if ahead > 0 { "ahead" } else { "behind" };
         let summary = format!(
-            "The clock of {name} is {} s {way}. Data and ttls are safe; certificates and log times are not",
+            "The clock of {name} is {} s {way}. This affects certificate checks and log timestamps, but not data or TTLs",
             ahead.abs() / 1000
         );
         add("clock", Severity::Warning, summary);
@@ -218,8 +223,10 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     let missed = |other: &&NodeReport| !node.reaches.contains(&other.node_id);
     let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
     if !missed.is_empty() {
-        let summary =
-            format!("{name} does not reach {}, though they answer: check the port between them", names(missed.clone()));
+        let summary = format!(
+            "{name} cannot reach {}, although other nodes can: check the network and firewall",
+            names(missed.clone())
+        );
         found.push(finding("unreachable", Severity::Warning, summary).on([node]).on(missed));
     }
     found
@@ -229,7 +236,7 @@ fn percent(used: u64, of: u64) -> Option<u64> {
     (used * 100).checked_div(of)
 }
 
-/// How many of so many voters are needed to write.
+/// Returns the quorum size for the given number of voters.
 fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -239,7 +246,8 @@ fn median(mut values: Vec<i64>) -> i64 {
     values.get(values.len() / 2).copied().unwrap_or(0)
 }
 
-/// Nodes that have applied the same log have the same state, or one of them is broken.
+/// Reports nodes that have different state hashes at the same applied index. A mismatch means that one of the nodes is
+/// faulty.
 fn different_states(view: &View<'_>) -> Option<Finding> {
     let mut states = BTreeMap::<u64, Vec<&NodeReport>>::new();
     for node in view.answering().filter(|node| !node.state_hash.is_empty()) {
@@ -247,11 +255,11 @@ fn different_states(view: &View<'_>) -> Option<Finding> {
     }
     let (index, nodes) =
         states.into_iter().find(|(_, nodes)| nodes.iter().any(|node| node.state_hash != nodes[0].state_hash))?;
-    // The hashes themselves are only for those who may read everything.
+    // Report only node names, because viewing a state hash requires read access to all keys.
     let (same, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state_hash == nodes[0].state_hash);
     let difference = format!("{} differ from {}", names(others), names(same));
     let summary = format!("{} have different data after the same log entry", names(nodes.iter().copied()));
-    let advice = "Stop the one that differs from the majority, keep its disk, and report this".to_owned();
+    let advice = "Stop the node that differs from the majority, keep its data, and report a bug".to_owned();
     Some(
         finding("different_states", Severity::Critical, summary)
             .because([format!("all have applied entry {index}")])
@@ -271,9 +279,9 @@ fn versions(view: &View<'_>) -> Option<Finding> {
     Some(finding("versions", Severity::Info, summary).because(versions))
 }
 
-/// Unplanned changes of the leader in the last hour.
+/// Reports unplanned leader changes in the last hour.
 fn elections(view: &View<'_>) -> Vec<Finding> {
-    // By term: who led, and when that was first noted.
+    // For each term, find the earliest event that names its leader.
     let mut leaders = BTreeMap::<u64, &Event>::new();
     for event in view.events.iter().filter(|event| event.kind == "leader") {
         leaders.insert(event.term, event);
@@ -289,19 +297,20 @@ fn elections(view: &View<'_>) -> Vec<Finding> {
     unplanned.rev().map(|(before, after)| election(view, before, after)).collect()
 }
 
-/// Whether an event says that this node leads.
+/// Returns whether `event` names `node` as the leader.
 fn leads(event: &Event, node: &str) -> bool {
     event.text == format!("{node} leads")
 }
 
 fn is_about(event: &Event, other: &Event) -> bool {
-    event.time_ms.abs_diff(other.time_ms) < ABOUT_THEN_MS
+    event.time_ms.abs_diff(other.time_ms) < RELATED_WITHIN_MS
 }
 
-/// Whether a stall can be the cause of an election. It is noted when it ends, which may be long after the election.
+/// Returns whether `stall` could have caused `election`. A stall is timestamped when it ends, which can be long after
+/// the election.
 fn explains(stall: &Event, election: &Event) -> bool {
     let began = stall.time_ms.saturating_sub(stall.duration_ms);
-    began < election.time_ms + CLOCK_SLACK_MS && election.time_ms < stall.time_ms + ABOUT_THEN_MS
+    began < election.time_ms + CLOCK_SLACK_MS && election.time_ms < stall.time_ms + RELATED_WITHIN_MS
 }
 
 fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
@@ -323,9 +332,9 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     } else if let Some(restarted) = restarted {
         format!("the process of {old} had ended. It started again at {}", time_of_day(restarted.time_ms))
     } else if is_silent {
-        format!("{old} does not answer any more")
+        format!("{old} is no longer responding")
     } else {
-        format!("the others heard nothing from {old}, and it has noted no stall: look at the network")
+        format!("the other nodes lost contact with {old}, but it recorded no stall: check the network")
     };
     let new = after.text.trim_end_matches(" leads");
     let summary = format!("{new} took over from {old} at {}: {reason}", time_of_day(after.time_ms));
@@ -334,7 +343,7 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     finding("election", Severity::Info, summary).because(around)
 }
 
-/// Such as `12:03:10 UTC`.
+/// Formats a Unix timestamp in milliseconds as a time of day, such as `12:03:10 UTC`.
 fn time_of_day(time_ms: u64) -> String {
     let seconds = time_ms / 1000 % 86_400;
     format!("{:02}:{:02}:{:02} UTC", seconds / 3600, seconds / 60 % 60, seconds % 60)
@@ -392,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn each_trouble_of_a_node_is_found() {
+    fn each_node_problem_is_reported() {
         type Change = fn(&mut NodeReport);
         let table: [(&str, Change); 12] = [
             ("no_space", |node| node.no_space = "the disk is full".into()),
@@ -430,15 +439,15 @@ mod tests {
     }
 
     #[test]
-    fn one_more_failure_is_foreseen() {
+    fn lost_redundancy_is_reported() {
         let behind = NodeReport { lag: Some(48_000), ..node(3) };
         let found = findings(&View { nodes: &[node(1), node(2), behind], events: &[], now_ms: NOW });
         let redundancy = found.iter().find(|finding| finding.kind == "no_redundancy").expect("a finding");
-        assert_eq!(redundancy.evidence, ["node-3 lacks 48000 log entries"]);
+        assert_eq!(redundancy.evidence, ["node-3 is 48000 log entries behind"]);
     }
 
     #[test]
-    fn an_election_is_explained_by_what_the_old_leader_has_noted() {
+    fn election_is_explained_by_old_leaders_journal() {
         let nodes = [node(1), node(2), node(3)];
         let mut stall = event("node-3", "disk_stall", "the disk took 2.8s for one write", 4, 60_000);
         stall.duration_ms = 2800;
@@ -458,6 +467,6 @@ mod tests {
         assert!(found[0].summary.contains("the process of node-3 had ended"), "{}", found[0].summary);
 
         events[0] = event("node-3", "hand_over", "handed leadership over to node-1", 5, 61_000);
-        assert_eq!(kinds(&nodes, &events), [""; 0], "somebody asked for it");
+        assert_eq!(kinds(&nodes, &events), [""; 0], "a planned transfer is not reported");
     }
 }

@@ -1,5 +1,7 @@
-//! What a node has noted: in memory, and in a file that survives the process. The file is not synced: a crash of the machine may cost the last
-//! events, and nothing depends on them.
+//! A node's journal of diagnostic events, kept in memory and saved to a file.
+//!
+//! The file is not synced, so a machine crash may lose the latest events. This is acceptable because they are only
+//! informational.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,25 +15,26 @@ use tokio::sync::watch;
 use crate::environment::disk::{self, Disk, OpenMode};
 use crate::environment::runtime::Tasks;
 
-/// Events that are kept.
+/// Maximum number of events kept in the journal.
 const EVENTS_MAX: usize = 1000;
 
-/// The file in the data directory, with one JSON object a line.
+/// Name of the journal file in the data directory. The file has one JSON object per line.
 const FILE: &str = "journal.jsonl";
 
-/// The events of a node. Cheap to clone.
+/// A bounded log of a node's diagnostic events. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Journal(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     events: Mutex<VecDeque<Event>>,
-    /// How many events were noted. Ends the task that writes the file when the last journal is dropped.
+    /// Number of events recorded so far. The file writer task watches this channel and exits when the sender is
+    /// dropped.
     noted: watch::Sender<u64>,
 }
 
 impl Journal {
-    /// Adds an event.
+    /// Appends an event, evicting the oldest one if the journal is full.
     pub fn note(&self, event: Event) {
         let mut events = self.lock();
         if events.len() == EVENTS_MAX {
@@ -41,7 +44,7 @@ impl Journal {
         self.0.noted.send_modify(|noted| *noted += 1);
     }
 
-    /// All events, the oldest first.
+    /// Returns all events, oldest first.
     pub fn events(&self) -> Vec<Event> {
         self.lock().iter().cloned().collect()
     }
@@ -57,7 +60,7 @@ impl Journal {
         self.0.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the events of earlier processes, and writes the file after each change from now on.
+    /// Spawns a task that loads earlier events from the journal file, then rewrites the file after every change.
     pub fn keep_in(&self, tasks: &Tasks, disk: Arc<dyn Disk>, data_dir: PathBuf) {
         let (journal, path) = (Arc::downgrade(&self.0), data_dir.join(FILE));
         let mut noted = self.0.noted.subscribe();
@@ -75,7 +78,7 @@ impl Journal {
             }
         };
         if let Err(error) = tasks.spawn_disk("journal", Box::pin(keeping)) {
-            tracing::warn!(%error, "the journal is kept in memory alone");
+            tracing::warn!(%error, "failed to start the journal writer; events are kept only in memory");
         }
     }
 }
@@ -97,7 +100,7 @@ fn encode(events: &[Event]) -> Vec<u8> {
     lines.collect::<String>().into_bytes()
 }
 
-/// Skips invalid lines.
+/// Parses the journal file, skipping invalid lines.
 fn decode(text: &[u8]) -> Vec<Event> {
     let event = |line: &[u8]| {
         let line: Value = serde_json::from_slice(line).ok()?;
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_events_make_room() {
+    fn oldest_events_are_evicted() {
         let journal = Journal::default();
         (0..EVENTS_MAX as u64 + 2).for_each(|number| journal.note(event(number)));
         let events = journal.events();

@@ -1,5 +1,7 @@
-//! Why is the cluster as it is? Each node keeps a [`journal`] of what it notices ([`observer`]) and reports how it is (`report`). From the reports
-//! of all nodes follow the [`findings`].
+//! Cluster diagnostics.
+//!
+//! On each node, the [`observer`] records notable events in a [`journal`], and `report` describes the node's health.
+//! [`findings`] analyzes the reports of all nodes to detect problems.
 
 pub mod findings;
 pub mod journal;
@@ -17,7 +19,7 @@ use self::recent::Recent;
 pub use self::report::Diagnosis;
 use super::Node;
 
-/// What a node knows of its own past.
+/// Diagnostic data that a node collects about itself.
 #[derive(Debug)]
 pub(super) struct Notes {
     journal: Journal,
@@ -33,23 +35,23 @@ impl Default for Notes {
 }
 
 impl Node {
-    /// What this node has noted.
+    /// Returns this node's journal of diagnostic events.
     pub fn journal(&self) -> &Journal {
         &self.inner.notes.journal
     }
 
-    /// Figures of the last minute.
+    /// Returns the metric samples from the last minute.
     pub fn recent(&self) -> &Recent {
         &self.inner.notes.recent
     }
 
-    /// Lets reports say when the certificate of this node expires.
+    /// Registers the node's TLS configuration, so that health reports can include the certificate's expiry time.
     pub fn show_certificate(&self, tls: Arc<ServerTls>) {
-        // It is said once.
+        // Ignore the error from `set`, because the TLS configuration is only registered once.
         drop(self.inner.notes.tls.set(tls));
     }
 
-    /// Seconds since 1970.
+    /// Returns the expiry time of this node's certificate, in seconds since the Unix epoch.
     fn certificate_expires(&self) -> Option<u64> {
         Some(self.inner.notes.tls.get()?.certificate().not_after)
     }

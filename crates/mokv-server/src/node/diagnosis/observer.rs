@@ -1,4 +1,5 @@
-//! Notes what happens to a node: elections, hand-overs, stalls of its disk and of the whole process, and when it refuses requests.
+//! Records notable events in the node's journal: elections, leadership transfers, disk and process stalls, and changes
+//! in readiness or free space.
 
 use std::time::Duration;
 
@@ -12,16 +13,16 @@ use crate::raft::Leadership;
 use crate::raft::types::NodeId;
 use crate::types::units::millis;
 
-/// How often the observer looks.
+/// Interval at which the observer polls the node.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Shorter stalls cause no election, and are common.
+/// Minimum duration of a stall for it to be recorded. Shorter stalls are common and don't trigger elections.
 const STALL_MIN: Duration = Duration::from_millis(200);
 
-/// How often the counters are read for figures of the last minute.
+/// Interval between samples of the node's write and latency metrics.
 const SAMPLE: Duration = Duration::from_secs(10);
 
-/// Observes a node until its process ends. `clock` is for people: nothing is decided by it.
+/// Records events in the node's journal until the node shuts down. `clock` is only used to timestamp the events.
 pub async fn observe(node: Node, clock: WallClock) {
     let mut observer = Observer::new(node, clock);
     observer.note("started", format!("mökv {} started", env!("CARGO_PKG_VERSION")), Duration::ZERO);
@@ -42,7 +43,7 @@ pub async fn observe(node: Node, clock: WallClock) {
     }
 }
 
-/// Notes why a node ends.
+/// Records the reason for the node's shutdown in its journal.
 pub fn note_end(node: &Node, clock: WallClock, why: &str) {
     note(node, clock, "stopping", why.to_owned(), Duration::ZERO);
 }
@@ -58,7 +59,7 @@ fn note(node: &Node, clock: WallClock, kind: &str, text: String, duration: Durat
     });
 }
 
-/// Such as `2.8 s`.
+/// Formats a duration in seconds, such as `2.8 s`.
 fn seconds(duration: Duration) -> String {
     format!("{:.1} s", duration.as_secs_f64())
 }
@@ -66,12 +67,12 @@ fn seconds(duration: Duration) -> String {
 struct Observer {
     node: Node,
     clock: WallClock,
-    /// The last leader that was noted, with its name, and its term.
+    /// ID, name and term of the most recently recorded leader.
     leader: Option<(NodeId, String, u64)>,
     is_leaderless: bool,
     readiness: Readiness,
     no_space: Option<String>,
-    /// How long the disk has been at the present write.
+    /// Elapsed time of the disk write that was in progress at the last tick.
     writing: Duration,
     sampled: Option<Instant>,
 }
@@ -111,7 +112,7 @@ impl Observer {
                 let name = self.leader.as_ref().map(|(_, name, _)| name.clone()).unwrap_or_default();
                 let why = match self.node.failover().is_leader_gone() {
                     true => format!("the process of {name}, the leader, has ended"),
-                    false => format!("no leader: {name} led before"),
+                    false => format!("no leader: the previous leader was {name}"),
                 };
                 self.note("no_leader", why, Duration::ZERO);
             }
@@ -131,12 +132,13 @@ impl Observer {
         self.note(kind, text, Duration::ZERO);
     }
 
-    /// `due`: when this was to be called.
+    /// Checks for stalls and lack of space, and samples metrics. `due` is the time at which this tick was scheduled to
+    /// run.
     fn tick(&mut self, due: Instant) {
         let late = due.elapsed();
         if late >= STALL_MIN {
             let text =
-                format!("the process stood still for {}: its machine was busy, paused or out of memory", seconds(late));
+                format!("the process stalled for {}: its machine was busy, paused or out of memory", seconds(late));
             self.note("cpu_stall", text, late);
         }
         let writing = self.node.log().writing_for();
@@ -148,7 +150,7 @@ impl Observer {
         if no_space.is_some() != self.no_space.is_some() {
             match &no_space {
                 Some(reason) => self.note("no_space", reason.clone(), Duration::ZERO),
-                None => self.note("space", "there is room for writes again".into(), Duration::ZERO),
+                None => self.note("space", "space is available for writes again".into(), Duration::ZERO),
             }
         }
         self.no_space = no_space;

@@ -1,4 +1,4 @@
-//! Figures of the last minute, from counters that only grow.
+//! Computes write rates and latencies over the last minute from cumulative counters.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::environment::histogram::HistogramSnapshot;
 
-/// The span that figures are about.
+/// Length of the sliding window over which statistics are computed.
 const SPAN: Duration = Duration::from_secs(60);
 
-/// What the counters said at one moment.
+/// A point-in-time sample of the node's cumulative counters.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Sample {
     pub(super) syncs: HistogramSnapshot,
@@ -19,11 +19,11 @@ pub(super) struct Sample {
     pub(super) writes: u64,
 }
 
-/// Samples of the last minute. Cheap to clone.
+/// Metric samples from the last minute. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Recent(Arc<Mutex<VecDeque<(Instant, Sample)>>>);
 
-/// What follows from two samples.
+/// Latency and throughput between two samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Figures {
     pub(super) sync_p99: Duration,
@@ -40,13 +40,13 @@ impl Recent {
         samples.push_back((now, sample));
     }
 
-    /// How long ago the oldest sample was taken, and the revision of the store then.
+    /// Returns the age of the oldest sample and the store revision at that time.
     pub fn since(&self) -> Option<(Duration, u64)> {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         samples.front().map(|(at, oldest)| (at.elapsed(), oldest.writes))
     }
 
-    /// From the oldest sample until now.
+    /// Computes latency and throughput between the oldest stored sample and `sample`.
     pub(super) fn figures(&self, now: Instant, sample: &Sample) -> Figures {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((at, oldest)) = samples.front() else { return Figures::default() };
@@ -59,7 +59,8 @@ impl Recent {
     }
 }
 
-/// The 99th percentile of the durations that were counted since `before`. Zero if there are none.
+/// Returns the 99th percentile of the durations recorded between two histogram snapshots, or zero if none were
+/// recorded.
 fn p99(before: &HistogramSnapshot, now: &HistogramSnapshot) -> Duration {
     let counts = now.counts.iter().enumerate();
     let newer: Vec<u64> =
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_new_counts() {
+    fn statistics_cover_only_the_current_window() {
         static BOUNDS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
         let syncs =
             |fast, slow| HistogramSnapshot { bounds: &BOUNDS, counts: vec![fast, slow, 0], sum: Duration::ZERO };

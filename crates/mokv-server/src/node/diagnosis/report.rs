@@ -1,6 +1,6 @@
-//! How a node is, in its own words, and what all nodes say together.
+//! Builds this node's health report, and combines the reports of all members into a diagnosis.
 
-// Asks the operating system what nothing is decided by, so a simulator need not replace it.
+// This module may query the OS directly. The results are only displayed, so they don't affect deterministic simulation.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -23,27 +23,27 @@ use crate::raft::Member;
 use crate::raft::types::NodeId;
 use crate::types::units::millis;
 
-/// A node that is up answers in far less.
+/// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 const REACH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// And reports within this time, though it asks the others first.
+/// Timeout for fetching a member's health report, including the time the member spends probing its peers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Events of a diagnosis.
+/// Maximum number of events included in a diagnosis.
 const EVENTS_MAX: usize = 1000;
 
-/// What all nodes say together.
+/// The health of the cluster, based on the reports of all members.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Diagnosis {
-    /// What an operator should know, the most urgent first.
+    /// Detected problems, most severe first.
     pub findings: Vec<Finding>,
     /// One report for each member.
     pub nodes: Vec<NodeReport>,
-    /// The newest first.
+    /// Journal events from all nodes, newest first.
     pub events: Vec<Event>,
-    /// How many vote.
+    /// Number of voting members.
     pub voters: usize,
-    /// How many more of them may fail before writes stop.
+    /// Number of additional voters that can fail without the cluster losing quorum.
     pub tolerates: usize,
 }
 
@@ -55,18 +55,18 @@ impl Sample {
 }
 
 impl Node {
-    /// Why writes are refused for lack of room; `None` if there is room.
+    /// Returns an error message if this node's disk is full or its memory quota is reached.
     pub fn no_space(&self) -> Option<String> {
         if !self.log().has_room() {
-            return Some("the disk of this node is full: free some room, and writing goes on by itself".into());
+            return Some("the disk of this node is full: free up space, and writes resume automatically".into());
         }
         let (used, quota) = self.over_quota()?;
         Some(format!(
-            "the store holds {used} bytes, and may hold {quota}: delete something, or raise memory-quota or the memory limit"
+            "the store uses {used} bytes and its quota is {quota}: delete keys, or raise memory-quota or the memory limit"
         ))
     }
 
-    /// The state of this node, and the events in its journal.
+    /// Returns this node's health report and journal events.
     pub(crate) async fn report(&self) -> ReportResponse {
         let members = self.raft().members();
         let reached = members.iter().map(async |member| self.reaches(member).await.then_some(member.node_id));
@@ -87,7 +87,7 @@ impl Node {
     fn own_report(&self) -> NodeReport {
         let (status, now) = (self.status(), Instant::now());
         let figures = self.recent().figures(now, &Sample::of(self));
-        // As `df` has it: what only root may use is neither free nor used.
+        // Like `df`, count blocks reserved for root as neither free nor used.
         let (disk_bytes, disk_free_bytes) = statvfs(&self.options().data_dir).map_or((0, 0), |disk| {
             ((disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize, disk.f_bavail * disk.f_frsize)
         });
@@ -128,7 +128,7 @@ impl Node {
         }
     }
 
-    /// Collects the reports of all members, and draws conclusions from them.
+    /// Collects health reports from all members and analyzes them for problems.
     pub async fn diagnose(&self) -> Diagnosis {
         let members = self.raft().members();
         let others = members.iter().filter(|member| member.node_id != self.node_id());
@@ -153,7 +153,7 @@ impl Node {
         Diagnosis { findings, nodes, events, voters, tolerates }
     }
 
-    /// The report of another member, with the difference of its clock.
+    /// Fetches another member's health report and estimates its clock offset from this node.
     async fn report_of(&self, member: &Member) -> Option<ReportResponse> {
         let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let asked = WallClock::System.now();
@@ -170,7 +170,8 @@ impl Node {
         Some(answer)
     }
 
-    /// Builds the report of a node of commit `52e01bc` or earlier, which can't report by itself, from what else is known.
+    /// Builds a partial report for a member that runs release `52e01bc` or earlier. Those releases don't implement the
+    /// `Report` RPC.
     async fn report_of_older(&self, member: &Member) -> Option<ReportResponse> {
         let identity = self.identity_of(member, Instant::now() + REACH_TIMEOUT).await?;
         let leads = self.status().leader_id == Some(member.node_id);
@@ -181,14 +182,14 @@ impl Node {
             state: if leads { "leader" } else { "follower" }.into(),
             version: identity.version,
             no_space: if has_room { "" } else { "the disk is full, or the memory quota is reached" }.into(),
-            // Its connections are unknown. Listing all members here avoids false findings.
+            // An older node doesn't report its connectivity. Assume that it reaches all members, to avoid false alarms.
             reaches: self.raft().members().iter().map(|member| member.node_id).collect(),
             ..NodeReport::default()
         };
         Some(ReportResponse { report: Some(report), ..ReportResponse::default() })
     }
 
-    /// The members that refuse writes for lack of room.
+    /// Returns the members whose disk is full or whose memory quota is reached.
     pub(crate) async fn full_members(&self) -> Vec<NodeId> {
         let members = self.raft().members();
         let is_full = members.iter().map(async |member| match member.node_id == self.node_id() {
@@ -207,7 +208,7 @@ fn own_time(nodes: &[NodeReport], own_id: NodeId) -> u64 {
     nodes.iter().find(|node| node.node_id == own_id).map_or(0, |node| node.wall_time_ms)
 }
 
-/// The report of a member, with what the leader knows of it.
+/// Returns a member's health report, combined with its replication progress as seen by the leader.
 fn node_of(
     member: &Member,
     reports: &BTreeMap<NodeId, ReportResponse>,

@@ -1,12 +1,11 @@
-//! The leader's cluster time, and every node's guess of it.
+//! Cluster time: the clock by which keys and leases expire. The leader advances it, and followers estimate it.
 //!
-//! Log time begins where the log that this leader found ends, and goes on with the leader's monotonic clock. While there is
-//! no leader it stands still, and no wall clock enters. So between two entries cluster time never passes faster than real time:
-//! what is to live for a while lives at least that long, whatever becomes of leaders.
+//! A new leader resumes from the last timestamp in the log and adds the time elapsed on its monotonic clock. The wall
+//! clock is never used, and cluster time pauses while there is no leader. It therefore never runs faster than real
+//! time, and a leader change cannot make a TTL expire early.
 //!
-//! That rests on the term. A clock that was set in one term may be ahead of a later one, because it did not stand still
-//! in between; hence what it says may only go into the log in its own term ([`Stamp::term`]), which
-//! [`Raft::propose`](crate::raft::Raft::propose) sees to.
+//! A timestamp is only valid in the term in which it was taken ([`Stamp::term`]), because an old leader's clock keeps
+//! running during an election. [`Raft::propose`](crate::raft::Raft::propose) enforces this rule.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,21 +17,21 @@ use crate::environment::mutants::mutant;
 use crate::raft::Leadership;
 use crate::store::{ClusterTime, Progress, Store};
 
-/// A moment of cluster time, as the leader of a term has it.
+/// A cluster timestamp taken by the leader of a given term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
-    /// The term; the moment is worth nothing in another one.
+    /// The leader's term. The timestamp is not valid in any other term.
     pub term: u64,
-    /// The moment.
+    /// The cluster time on the leader's clock.
     pub cluster_time: ClusterTime,
 }
 
-/// The decisions, without clocks or threads.
+/// Computes cluster time. The caller passes in the current instant, which keeps this type deterministic.
 #[derive(Debug, Default)]
 pub struct ClusterClock {
-    /// Of the last term that this node led and whose entries it has applied.
+    /// Starting point of the clock in this node's most recent term as leader.
     base: Option<Base>,
-    /// The cluster time that was found applied last, and when it first was.
+    /// The latest applied cluster time, and the local instant at which it was first observed.
     applied: Option<(ClusterTime, Instant)>,
 }
 
@@ -44,8 +43,10 @@ struct Base {
 }
 
 impl ClusterClock {
-    /// The moment, if this node leads in the term `leads` and has applied an entry of it: then it has applied all that
-    /// leaders before it have stamped. `cluster_time` is that of the applied state, if that is asked for.
+    /// Returns the current cluster time, or `None` unless this node is the leader and has applied an entry from its own
+    /// term. Applying such an entry guarantees that all timestamps from earlier leaders have been applied.
+    ///
+    /// `leads` is the current term if this node is the leader. `cluster_time` returns the time of the applied state.
     pub fn stamp(
         &mut self,
         leads: Option<u64>,
@@ -64,14 +65,15 @@ impl ClusterClock {
         Some(Stamp { term, cluster_time: base.cluster_time + passed })
     }
 
-    /// Notes that the applied state has this cluster time.
+    /// Records the cluster time of the most recently applied entry.
     pub fn note_applied(&mut self, cluster_time: ClusterTime, now: Instant) {
         if self.applied.is_none_or(|(last, _)| last != cluster_time) {
             self.applied = Some((cluster_time, now));
         }
     }
 
-    /// What cluster time may be by now, though nothing tells. A leader that is gone makes it too late.
+    /// Estimates the current cluster time from the last applied entry and the local clock. The estimate runs ahead
+    /// while there is no leader.
     pub fn guess(&self, now: Instant) -> ClusterTime {
         self.applied.map_or_else(ClusterTime::default, |(cluster_time, since)| {
             cluster_time + now.saturating_duration_since(since)
@@ -79,7 +81,7 @@ impl ClusterClock {
     }
 }
 
-/// The log clock of a node. Cheap to clone; clones are the same clock.
+/// A shared handle to a node's cluster clock. Cheap to clone.
 #[derive(Clone)]
 pub struct SharedClusterClock {
     inner: Arc<Inner>,
@@ -93,7 +95,7 @@ struct Inner {
 }
 
 impl SharedClusterClock {
-    /// The clock of a node with this state.
+    /// Creates a clock that follows the node's leadership state and store.
     pub fn new(leadership: watch::Receiver<Leadership>, store: Store) -> Self {
         let progress = store.progress();
         Self { inner: Arc::new(Inner { clock: Mutex::default(), leadership, progress, store }) }
@@ -103,30 +105,32 @@ impl SharedClusterClock {
         self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The moment, if this node leads and knows it.
+    /// Returns the current cluster time if this node is the leader and has applied an entry from its own term.
     pub fn stamp(&self) -> Option<Stamp> {
         let leads = Some(self.inner.leadership.borrow()).filter(|now| now.is_leader()).map(|now| now.term);
         let applied_term = self.inner.progress.borrow().applied.map_or(0, |at| at.term);
-        // Asked for after the position: so the cluster time is that of the position, or of a later one.
+        // Read the store's time after reading `applied_term`, so that the time is at least as recent as the term.
         self.clock().stamp(leads, applied_term, || self.inner.store.cluster_time(), Instant::now())
     }
 
-    /// Notes what the state has come to. Has to be called soon after each entry for [`SharedClusterClock::remaining`] to be right.
+    /// Updates the clock from the store. Call this soon after each entry is applied, to keep
+    /// [`SharedClusterClock::remaining`] accurate.
     pub fn note_applied(&self) {
         self.clock().note_applied(self.inner.store.cluster_time(), Instant::now());
     }
 
-    /// About which moment it is.
+    /// Returns the current cluster time. On a follower, the result is an estimate.
     pub fn now(&self) -> ClusterTime {
         let now = match self.stamp() {
             Some(stamp) => stamp.cluster_time,
             None => self.clock().guess(Instant::now()),
         };
-        // The state may be ahead of what was noted of it: what was just given a ttl never seems to live longer than that.
+        // Never return a time earlier than the store's time, or a newly written key could report more time remaining
+        // than its TTL.
         now.max(self.inner.store.cluster_time())
     }
 
-    /// About how long it is until then.
+    /// Returns the approximate time remaining until `deadline`.
     pub fn remaining(&self, deadline: ClusterTime) -> Duration {
         deadline.saturating_duration_since(self.now())
     }
@@ -145,7 +149,7 @@ mod tests {
         ClusterTime::from_millis(millis)
     }
 
-    /// A clock, and what it is told, in milliseconds since the test began.
+    /// Test helper that drives a clock using milliseconds since the start of the test.
     struct Script {
         clock: ClusterClock,
         start: Instant,
@@ -167,17 +171,17 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_goes_on_where_the_log_ends() {
+    fn leader_resumes_from_last_logged_time() {
         let mut script = Script::new();
         assert_eq!(script.stamp(None, 1, 500, 0), None, "a follower");
-        assert_eq!(script.stamp(Some(2), 1, 500, 10), None, "what leaders before it stamped may not be applied yet");
+        assert_eq!(script.stamp(Some(2), 1, 500, 10), None, "entries from earlier terms may not be applied yet");
         assert_eq!(script.stamp(Some(2), 2, 700, 20), Some(700));
         assert_eq!(script.stamp(Some(2), 2, 700, 120), Some(800));
-        assert_eq!(script.stamp(Some(2), 2, 800, 130), Some(810), "its own stamps are behind it");
+        assert_eq!(script.stamp(Some(2), 2, 800, 130), Some(810), "the leader's own entries don't reset the clock");
     }
 
     #[test]
-    fn a_leader_that_is_elected_again_forgets_the_time_in_between() {
+    fn reelected_leader_skips_time_between_terms() {
         let mut script = Script::new();
         assert_eq!(script.stamp(Some(2), 2, 700, 0), Some(700));
         assert_eq!(script.stamp(None, 2, 700, 1_000), None);
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn others_guess_by_their_own_clock() {
+    fn followers_estimate_from_local_clock() {
         let mut script = Script::new();
         assert_eq!(script.clock.guess(script.at(0)), ms(0));
         let mut note = |cluster_time, now| {
@@ -196,12 +200,12 @@ mod tests {
             script.clock.guess(now + Duration::from_millis(100)).as_millis()
         };
         assert_eq!(note(500, 0), 600);
-        assert_eq!(note(500, 200), 800, "it went on meanwhile");
+        assert_eq!(note(500, 200), 800, "the estimate advances between entries");
         assert_eq!(note(550, 300), 650, "there was no leader for a while");
     }
 
     #[test]
-    fn what_was_just_written_has_no_more_left_than_it_was_given() {
+    fn remaining_time_never_exceeds_ttl() {
         let follower = Leadership { role: Role::Follower, leader: None, term: 1, leader_changes: 0, failure: None };
         let (_leadership, leadership) = watch::channel(follower);
         let store = Store::new();
@@ -209,19 +213,19 @@ mod tests {
         clock.note_applied();
         let write = command::set("k", "v");
         store.apply(Position { term: 1, index: 1 }, ms(5_000), &[write]).expect("applied");
-        // Nothing was noted of it yet.
+        // The remaining time must be correct even before `note_applied` is called for the new entry.
         assert!(clock.remaining(ms(6_000)) <= Duration::from_secs(1));
     }
 
     proptest! {
-        /// Leaders follow each other; what they stamp never goes back, and never runs ahead of real time.
+        /// Across leader changes, cluster time never goes backwards and never advances faster than real time.
         #[test]
-        fn log_time_never_passes_faster_than_real_time(
+        fn cluster_time_never_runs_faster_than_real_time(
             steps in prop::collection::vec((0_usize..3, 0_u64..500, any::<bool>(), any::<bool>()), 1..200),
         ) {
             let start = Instant::now();
             let mut clocks = [ClusterClock::default(), ClusterClock::default(), ClusterClock::default()];
-            // The state, as all nodes apply it.
+            // The replicated cluster time, and the real time at which it was last updated.
             let (mut cluster_time, mut stamped_at) = (ClusterTime::default(), 0);
             let (mut term, mut leader, mut now) = (1, 0, 0);
             for (node, pass, elect, has_applied) in steps {
@@ -235,9 +239,9 @@ mod tests {
                     let leads = (node == leader).then_some(term);
                     let Some(stamp) = clock.stamp(leads, applied_term, || cluster_time, at) else { continue };
                     prop_assert_eq!((node, stamp.term), (leader, term));
-                    prop_assert!(stamp.cluster_time >= cluster_time, "it went back");
+                    prop_assert!(stamp.cluster_time >= cluster_time, "cluster time went backwards");
                     let passed = stamp.cluster_time.saturating_duration_since(cluster_time);
-                    prop_assert!(passed <= Duration::from_millis(now - stamped_at), "it ran ahead");
+                    prop_assert!(passed <= Duration::from_millis(now - stamped_at), "cluster time ran faster than real time");
                     (cluster_time, stamped_at) = (stamp.cluster_time, now);
                 }
             }

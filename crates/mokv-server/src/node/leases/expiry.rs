@@ -1,11 +1,11 @@
-//! Ends what is due, while this node leads: keys whose time to live is over, and leases that nobody kept alive.
+//! Background task that expires keys and leases while this node is the leader.
 //!
-//! It only proposes. Which keys go is decided where the entry is applied, by the cluster time that the entry carries; so they go
-//! at the same revision on every node, and not before their time, whoever proposed that. Of leases the leader knows
-//! best, see [`lessor`](crate::node::leases::lessor).
+//! The task only proposes commands. The state machine selects the expired keys using the timestamp in the log entry, so
+//! keys never expire early and are deleted at the same revision on every node. Expired leases are selected by the
+//! leader's [`lessor`](crate::node::leases::lessor).
 //!
-//! What no entry told of is lost with a leader, also the time that has passed. So while something lives for a while, there is an
-//! entry at least every `TICK`: a leader that takes over adds no more than that to a life.
+//! A leader change loses the time elapsed since the last log entry. To limit this loss, the leader writes an entry at
+//! least once per `TICK` while any TTL or lease exists.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,32 +22,34 @@ use crate::store::Progress;
 use crate::store::access::Asker;
 use crate::store::command::{self, Command, OutcomeResult};
 
-/// What is due is looked for at most so often: under load an entry is applied every few hundred microseconds.
+/// Minimum interval between expiry checks. Without this limit, a check would run after every applied entry, thousands
+/// of times per second under load.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Log time is written down so often while nothing else is.
+/// Interval at which an idle leader writes the cluster time to the log.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What was refused is proposed again after this time.
+/// Delay before retrying a rejected proposal.
 const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 
-/// Leases of one revocation at most. The keys of each go in one revision, so a command should not have too many.
+/// Maximum number of leases revoked by one command. This bounds the work per command, since all keys of a lease are
+/// deleted at once.
 const LEASES_TOGETHER_MAX: usize = 64;
 
-/// What has expired. Cheap to clone.
+/// Counter of expired keys. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Expired {
     keys: Arc<AtomicU64>,
 }
 
 impl Expired {
-    /// Keys that ended with their time to live, or with a lease that was not kept alive, while this node led.
+    /// Returns the number of keys deleted by TTL or lease expiry while this node was the leader.
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
 }
 
-/// Starts looking.
+/// Spawns the task that expires keys and leases.
 pub(crate) fn start(node: &Node, expired: Expired) {
     let expiry = Expiry { node: node.clone(), progress: node.store().progress(), expired };
     node.tasks().spawn(expiry.run());
@@ -86,7 +88,8 @@ impl Expiry {
         }
     }
 
-    /// As [`Expiry::expire`], but gives up what a leader that was deposed has proposed: it may wait for its fate for long.
+    /// Runs [`Expiry::expire`], but stops waiting if this node loses leadership. A deposed leader may not learn the
+    /// outcome of its proposals for a long time.
     async fn expire_in_term(&self, due: Due) -> Option<Instant> {
         let term = due.now.term;
         let mut leadership = self.node.raft().leadership();
@@ -98,14 +101,16 @@ impl Expiry {
         }
     }
 
-    /// Proposes what is due, and answers when to look again at the latest.
+    /// Proposes the removal of expired keys and leases. Returns the time of the next check, or `None` if there is
+    /// nothing left to expire.
     async fn expire(&self, due: Due) -> Option<Instant> {
         let now = due.now.cluster_time;
         let key_due = self.node.store().next_deadline();
         let tick_due = self.node.store().cluster_time() + TICK;
         let has_lives = due.next.is_some() || key_due.is_some();
         let is_tick = has_lives && tick_due <= now && !mutant!(TimeUntold);
-        // An expiry of nothing tells the time, also to nodes of earlier releases.
+        // Propose an expiry on each tick even if no key is due. The command advances the cluster time, and older
+        // releases understand it too.
         let keys = key_due.is_some_and(|deadline| deadline <= now) || is_tick;
         if due.doomed.is_none() && !keys {
             let first = due.next.into_iter().chain(key_due).min()?.min(tick_due);
@@ -141,12 +146,12 @@ impl Expiry {
     }
 }
 
-/// What became of a proposal.
+/// Outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Proposed {
     Applied,
-    /// It may take effect yet.
+    /// The outcome is unknown, and the proposal may still be applied.
     Unknown,
-    /// It had no effect.
+    /// The proposal was rejected and had no effect.
     Refused,
 }

@@ -1,5 +1,8 @@
-//! Keys and leases that live for a while: cluster time, by which they end ([`cluster_clock`]), the leader's knowledge of who was
-//! kept alive until when ([`lessor`]), and the end of what is due ([`expiry`]).
+//! Leases and key expiry.
+//!
+//! - [`cluster_clock`] provides the time by which keys and leases expire.
+//! - [`lessor`] tracks lease deadlines on the leader.
+//! - [`expiry`] removes expired keys and leases.
 
 pub mod cluster_clock;
 pub mod expiry;
@@ -24,11 +27,11 @@ use crate::types::error::RequestError;
 use crate::types::units::millis;
 
 impl Node {
-    /// Renews a lease to its whole time to live, which is the answer; `None`: there is no such lease any more.
+    /// Renews a lease and returns its TTL, or `None` if the lease does not exist.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. The lease may have been renewed.
+    /// See [`RequestError`]. The lease may have been renewed even if an error is returned.
     pub async fn keep_alive(
         &self,
         asker: &Asker,
@@ -39,7 +42,7 @@ impl Node {
         Ok(lease.map(|lease| lease.ttl))
     }
 
-    /// As [`Node::keep_alive`], if this node leads.
+    /// Implements [`Node::keep_alive`] on the leader.
     pub(super) async fn keep_alive_as_leader(&self, lease_id: u64) -> Result<Option<LeaseTime>, ForwardFailure> {
         self.check_serves().map_err(ForwardFailure::Refused)?;
         let (store, lessor) = (self.store(), self.lessor());
@@ -54,7 +57,8 @@ impl Node {
                 }
             }
             let kept = lessor.keep_alive(lease_id).await.map_err(|_| ForwardFailure::NotLeader)?;
-            // The next leader has to know that there may have been a renewal.
+            // Accept an in-memory renewal only if the next leader will know to extend the lease. Otherwise, retry
+            // through the log.
             if !is_logged() || store.lease(lease_id).is_none_or(|lease| lease.is_renewed_in_memory) {
                 break kept;
             }
@@ -63,7 +67,8 @@ impl Node {
         Ok(kept)
     }
 
-    /// While disks are full, nobody is to lose a lease for it. One small entry for all leases is let in where none is else.
+    /// Switches all leases to in-memory renewal, so that clients don't lose their leases while disks are full. The
+    /// switch is one small log entry that bypasses the disk space check.
     async fn allow_renewals_in_memory(&self, lease_id: u64) -> Result<(), ForwardFailure> {
         if self.store().lease(lease_id).is_some_and(|lease| !lease.is_renewed_in_memory) {
             self.propose(Group::new([&command::renew_in_memory()])).await?;
@@ -75,7 +80,7 @@ impl Node {
         let outcome =
             self.write_as_leader(&Asker::Node, &command::renew_leases(vec![lease_id])).await.map_err(|failure| {
                 match failure {
-                    // It does no harm to renew it once more.
+                    // Renewing a lease twice is harmless, so treat an unknown outcome as retryable.
                     ForwardFailure::Unknown(_) => ForwardFailure::NotLeader,
                     failure => failure,
                 }
@@ -85,7 +90,7 @@ impl Node {
         Ok(ttl.map(|ttl| LeaseTime { ttl, remaining: ttl }))
     }
 
-    /// How long a lease has still to live; `None`: there is no such lease.
+    /// Returns the TTL and remaining lifetime of a lease, or `None` if the lease does not exist.
     ///
     /// # Errors
     ///
@@ -94,12 +99,12 @@ impl Node {
         self.ask_for_lease(&Asker::Plain, Call::LeaseTime(AskLeaseTime { lease_id }), deadline).await
     }
 
-    /// About how long it is until then, as far as this node can tell: it guesses cluster time by its own clock.
+    /// Returns the approximate time until `deadline`, based on this node's estimate of the cluster time.
     pub fn remaining(&self, deadline: ClusterTime) -> Duration {
         self.inner.clock.remaining(deadline)
     }
 
-    /// Asks the leader about a lease. Repeating that does no harm.
+    /// Sends a lease request to the leader, retrying until `deadline`. Lease requests are always safe to retry.
     async fn ask_for_lease(
         &self,
         asker: &Asker,

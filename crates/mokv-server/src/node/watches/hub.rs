@@ -1,4 +1,5 @@
-//! Who waits for a change of what, and who is woken by one. A plain value: it is told of changes and says whom to wake.
+//! Tracks the keys that each watcher is waiting on, and determines which watchers to wake for a change. This module
+//! does no I/O.
 
 use std::collections::{BTreeMap, btree_map};
 use std::mem;
@@ -13,18 +14,18 @@ use super::ranges::RangeMap;
 use crate::environment::mutants::mutant;
 use crate::store::KeyRange;
 
-/// There is no more waiting: the node stops.
+/// Error returned to watchers when the node is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Closed;
 
-/// Those who watch, by what they watch.
+/// Registry of watchers, indexed by the key or range that they watch.
 ///
-/// A watcher waits here only when it has seen all that the hub has, so while it waits nothing that it watches has changed
-/// up to `position`: it need not read what lies behind.
+/// A watcher may only wait after it has caught up with `position`. As long as it is waiting, no revision up to
+/// `position` has new changes in its range, so it can skip those revisions.
 pub(super) struct Hub {
     keys: BTreeMap<Bytes, Group>,
     ranges: RangeMap<Group>,
-    /// All changes up to this revision have been here.
+    /// The hub has processed all changes up to this revision.
     position: u64,
     next_id: u64,
     watchers: usize,
@@ -33,7 +34,7 @@ pub(super) struct Hub {
     is_closed: bool,
 }
 
-/// Those who don't wait, but read or were given something: when each last had all that there was.
+/// Maps the ID of each watcher that is reading or delivering changes to the time at which it was last caught up.
 type Busy = BTreeMap<u64, Instant>;
 
 /// The watchers of one key or one range.
@@ -41,18 +42,19 @@ type Busy = BTreeMap<u64, Instant>;
 struct Group {
     members: usize,
     waiting: BTreeMap<u64, Waiting>,
-    /// The revision of the change that woke each. They have not been here since.
+    /// Maps the ID of each woken watcher to the revision that woke it. The entry is removed when the watcher next
+    /// polls.
     woken: BTreeMap<u64, u64>,
 }
 
 struct Waiting {
-    /// The watcher has seen everything up to here, which may be ahead of the hub.
+    /// The last revision that the watcher has seen. It may be ahead of the hub's position.
     seen: u64,
     waker: Waker,
 }
 
 impl Group {
-    /// Wakes those who have not seen `revision`.
+    /// Wakes the waiting watchers that have not seen `revision`.
     fn wake(&mut self, revision: u64, now: Instant, busy: &mut Busy, wakers: &mut Vec<Waker>) {
         if self.waiting.is_empty() {
             return;
@@ -68,7 +70,7 @@ impl Group {
         }
     }
 
-    /// Wakes all, to look for themselves at what came after `position`.
+    /// Wakes all waiting watchers, so that they read the history after `position` themselves.
     fn wake_all(&mut self, position: u64, now: Instant, busy: &mut Busy, wakers: &mut Vec<Waker>) {
         for (id, waiting) in mem::take(&mut self.waiting) {
             self.woken.insert(id, waiting.seen.max(position) + 1);
@@ -79,7 +81,7 @@ impl Group {
 }
 
 impl Hub {
-    /// Nobody watches, and everything up to `position` is past.
+    /// Creates an empty hub that starts after revision `position`.
     pub(super) fn new(position: u64, rng: SmallRng) -> Self {
         Self {
             keys: BTreeMap::new(),
@@ -93,7 +95,7 @@ impl Hub {
         }
     }
 
-    /// Takes in a watcher.
+    /// Registers a watcher for `range` and returns its ID.
     pub(super) fn join(&mut self, range: &KeyRange, now: Instant) -> u64 {
         match self.group(range) {
             Some(group) => group.members += 1,
@@ -111,11 +113,11 @@ impl Hub {
         self.next_id
     }
 
-    /// A watcher is gone.
+    /// Unregisters a watcher.
     pub(super) fn leave(&mut self, id: u64, range: &KeyRange) {
         self.stop_waiting(id, range);
         self.busy.remove(&id);
-        let Some(group) = self.group(range) else { unreachable!("a watcher leaves once") };
+        let Some(group) = self.group(range) else { unreachable!("the watcher was already unregistered") };
         group.members -= 1;
         let is_empty = group.members == 0;
         match range.only_key() {
@@ -126,7 +128,8 @@ impl Hub {
         self.watchers -= 1;
     }
 
-    /// A watcher is given changes: the last ones that there are, or not.
+    /// Records that a watcher received a batch of changes. `are_last` is `true` if the batch brought the watcher up to
+    /// date.
     pub(super) fn give(&mut self, id: u64, are_last: bool, now: Instant) {
         match self.busy.entry(id) {
             btree_map::Entry::Vacant(place) => drop(place.insert(now)),
@@ -135,24 +138,26 @@ impl Hub {
         }
     }
 
-    /// How many watchers have not had all that there was for so long, or have not taken what they were given.
+    /// Returns the number of watchers that have been lagging or stalled for at least `duration`.
     pub(super) fn behind_for(&self, duration: Duration, now: Instant) -> usize {
         self.busy.values().filter(|since| now.duration_since(**since) >= duration).count()
     }
 
-    /// Waits for a change after `seen`, the last revision that the watcher has seen. Returns the revision after which it has to read on.
+    /// Polls for a change in `range` after revision `seen`. Returns the revision after which the watcher should resume
+    /// reading.
     pub(super) fn wait(&mut self, id: u64, range: &KeyRange, seen: u64, waker: &Waker) -> Poll<Result<u64, Closed>> {
         if self.is_closed {
             return Poll::Ready(Err(Closed));
         }
         let position = self.position;
-        let Some(group) = self.group(range) else { unreachable!("a watcher waits before it leaves") };
+        let Some(group) = self.group(range) else { unreachable!("an unregistered watcher cannot wait") };
         if let Some(revision) = group.woken.remove(&id) {
             return Poll::Ready(Ok(if mutant!(WatchSkipsRevision) { revision } else { revision - 1 }));
         }
         match group.waiting.entry(id) {
             btree_map::Entry::Occupied(mut waiting) => waiting.get_mut().waker.clone_from(waker),
-            // What lies between has to be read: nobody has looked at it for this watcher.
+            // The hub processed newer revisions while this watcher was not waiting, so the watcher must read them
+            // first.
             btree_map::Entry::Vacant(_) if position > seen => return Poll::Ready(Ok(seen)),
             btree_map::Entry::Vacant(place) => {
                 place.insert(Waiting { seen, waker: waker.clone() });
@@ -163,7 +168,8 @@ impl Hub {
         Poll::Pending
     }
 
-    /// Ends the waiting of a watcher, if it waits. Answers as [`Hub::wait`] does.
+    /// Cancels a watcher's wait. Returns the revision after which it should resume reading, or `None` if it was not
+    /// waiting.
     pub(super) fn stop_waiting(&mut self, id: u64, range: &KeyRange) -> Option<u64> {
         let position = self.position;
         let group = self.group(range)?;
@@ -174,22 +180,23 @@ impl Hub {
         group.woken.remove(&id).map(|revision| revision - 1)
     }
 
-    /// Whether nobody waits: then nobody needs to be told of changes, only that they were ([`Hub::pass`]).
+    /// Returns `true` if no watcher is waiting. The caller can then skip individual changes and just call
+    /// [`Hub::pass`].
     pub(super) fn is_idle(&self) -> bool {
         self.waiting == 0
     }
 
-    /// How many there are.
+    /// Returns the number of registered watchers.
     pub(super) fn watchers(&self) -> usize {
         self.watchers
     }
 
-    /// Up to where changes have been here.
+    /// Returns the last revision that the hub has processed.
     pub(super) fn position(&self) -> u64 {
         self.position
     }
 
-    /// A key has changed. Those who are to be woken are added to `wakers`.
+    /// Processes a change to `key`, adding the wakers of all affected watchers to `wakers`.
     pub(super) fn change(&mut self, key: &[u8], revision: u64, now: Instant, wakers: &mut Vec<Waker>) {
         let before = wakers.len();
         if let Some(group) = self.keys.get_mut(key) {
@@ -199,18 +206,19 @@ impl Hub {
         self.waiting -= wakers.len() - before;
     }
 
-    /// All changes up to `position` have been here.
+    /// Marks all revisions up to `position` as processed.
     pub(super) fn pass(&mut self, position: u64) {
         self.position = self.position.max(position);
     }
 
-    /// Changes up to `position` were missed: everybody has to look.
+    /// Skips to revision `position` after the hub has missed changes. Wakes all watchers, because any of them could be
+    /// affected.
     pub(super) fn miss(&mut self, position: u64, now: Instant, wakers: &mut Vec<Waker>) {
         self.wake_everybody(now, wakers);
         self.pass(position);
     }
 
-    /// Ends all waiting, for good.
+    /// Closes the hub permanently and wakes all waiting watchers.
     pub(super) fn close(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
         self.is_closed = true;
         self.wake_everybody(now, wakers);
@@ -253,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn only_those_are_woken_whose_keys_change() {
+    fn change_wakes_only_affected_watchers() {
         let mut hub = hub(7);
         let ranges = [KeyRange::key("a"), KeyRange::prefix("a"), KeyRange::key("b"), KeyRange::all()];
         let ids = ranges.each_ref().map(|range| hub.join(range, Instant::now()));
@@ -264,28 +272,28 @@ mod tests {
         assert_eq!(wait(&mut hub, ids[1], &ranges[1], 7), Poll::Ready(Ok(7)));
         assert_eq!(wait(&mut hub, ids[0], &ranges[0], 7), Poll::Pending);
         assert_eq!(change(&mut hub, "b", 9), 1);
-        // What it was woken for first, though it has not come since.
+        // The watcher of all keys was woken by revision 8 and has not polled since, so it resumes after revision 7.
         assert_eq!(wait(&mut hub, ids[3], &ranges[3], 7), Poll::Ready(Ok(7)));
-        // Revision 8 was none of its business.
+        // The watcher of key "b" skips revision 8, which changed a different key.
         assert_eq!(wait(&mut hub, ids[2], &ranges[2], 7), Poll::Ready(Ok(8)));
     }
 
     #[test]
-    fn nobody_waits_with_something_left_to_read() {
+    fn watcher_with_unread_changes_does_not_wait() {
         let mut hub = hub(7);
         let range = KeyRange::key("a");
         let id = hub.join(&range, Instant::now());
         assert_eq!(wait(&mut hub, id, &range, 6), Poll::Ready(Ok(6)));
         assert!(hub.is_idle());
         assert_eq!(wait(&mut hub, id, &range, 9), Poll::Pending);
-        assert_eq!(change(&mut hub, "a", 9), 0, "it has seen that");
+        assert_eq!(change(&mut hub, "a", 9), 0, "the watcher has already seen revision 9");
         assert_eq!(change(&mut hub, "a", 10), 1);
         assert!(hub.is_idle());
         assert_eq!(wait(&mut hub, id, &range, 9), Poll::Ready(Ok(9)));
     }
 
     #[test]
-    fn who_stops_waiting_knows_how_far_nothing_happened() {
+    fn stop_waiting_returns_resume_revision() {
         let mut hub = hub(7);
         let range = KeyRange::prefix("a");
         let id = hub.join(&range, Instant::now());
@@ -306,29 +314,29 @@ mod tests {
     }
 
     #[test]
-    fn who_is_behind_is_counted_until_there_is_nothing_left() {
+    fn watcher_counts_as_behind_until_caught_up() {
         let mut hub = hub(7);
         let range = KeyRange::key("a");
         let id = hub.join(&range, Instant::now());
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
         let behind = |hub: &Hub, now| hub.behind_for(Duration::from_secs(2), at(now));
-        assert_eq!(behind(&hub, 9), 1, "it has not looked yet");
+        assert_eq!(behind(&hub, 9), 1, "the watcher has not polled yet");
         hub.give(id, true, at(1));
         hub.give(id, false, at(2));
-        assert_eq!((behind(&hub, 2), behind(&hub, 3)), (0, 1), "it still lacks some");
+        assert_eq!((behind(&hub, 2), behind(&hub, 3)), (0, 1), "the watcher still has unread changes");
         hub.give(id, true, at(3));
-        assert_eq!((behind(&hub, 4), behind(&hub, 5)), (0, 1), "it does not take them");
+        assert_eq!((behind(&hub, 4), behind(&hub, 5)), (0, 1), "the watcher has not consumed its changes");
         assert_eq!(wait(&mut hub, id, &range, 7), Poll::Pending);
         assert_eq!(behind(&hub, 9), 0);
         hub.change(b"a", 8, at(9), &mut Vec::new());
-        assert_eq!((behind(&hub, 10), behind(&hub, 11)), (0, 1), "it does not come to read them");
+        assert_eq!((behind(&hub, 10), behind(&hub, 11)), (0, 1), "the watcher was woken but has not polled");
         hub.leave(id, &range);
         assert_eq!(behind(&hub, 11), 0);
     }
 
     #[test]
-    fn everybody_looks_for_themselves_where_changes_were_missed() {
+    fn missed_changes_wake_all_watchers() {
         let mut hub = hub(7);
         let ranges = [KeyRange::key("a"), KeyRange::prefix("b")];
         let ids = ranges.each_ref().map(|range| hub.join(range, Instant::now()));

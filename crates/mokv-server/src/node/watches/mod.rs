@@ -1,12 +1,12 @@
-//! Watches: the changes of a key or a range, in the order of their revisions, each revision whole and once.
+//! Watches stream the changes to a key or range in revision order. Each revision is delivered completely and exactly
+//! once.
 //!
-//! A watcher is a cursor in the store's history and nothing else: it reads on when it is asked to, so one that is slow
-//! costs nobody anything. If the history has forgotten changes that a slow watcher has not read, the watcher goes on if none of them can have
-//! been in its range. Otherwise it ends with an error.
-//! A watcher that has read everything waits in the hub; one task looks at each change once and wakes those whom it concerns.
+//! A watcher is a cursor into the store's history that only advances when polled, so a slow watcher never delays
+//! others. A watcher that has caught up waits in the hub. A single task scans each new change and wakes the affected
+//! watchers.
 //!
-//! It promises that a watcher is told of every change of what it watches, or that some are forgotten; and never of anything
-//! that was not applied here, which only committed entries are.
+//! Watchers only see committed changes, and never miss one silently. If unread history is compacted, the watcher
+//! continues only if none of the compacted changes could be in its range. Otherwise, it fails with an error.
 
 mod hub;
 mod ranges;
@@ -25,49 +25,49 @@ use self::hub::{Closed, Hub};
 use crate::environment::runtime::Tasks;
 use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Store};
 
-/// Watchers at one time. Each costs some kilobytes, most of it for its stream.
+/// Maximum number of concurrent watchers. Each uses a few kilobytes of memory, mostly for its stream.
 pub const WATCHERS_MAX: usize = 100_000;
 
-/// A watcher that has not had all that there was for so long is slow.
+/// A watcher is reported as slow after it has been lagging for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
-/// A revision that is larger than all that is remembered otherwise stays until all who had everything before have read it, but no
-/// longer than this.
+/// Maximum time to retain a revision that exceeds the history size limit. The revision is released sooner once all
+/// up-to-date watchers have read it.
 const LARGE_HELD_MAX: Duration = Duration::from_secs(60);
 
-/// How often it is looked whether they have.
+/// Interval for checking whether watchers have finished reading an oversized revision.
 const LARGE_TICK: Duration = Duration::from_millis(200);
 
-/// Why there are no more changes for a watcher.
+/// Error that ends a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// Some that it has not seen are forgotten. It can begin again, with what there is.
+    /// Changes that the watcher has not read were compacted. The client can start over from the current state.
     #[error(transparent)]
     Compacted(#[from] Compacted),
-    /// The node stops. The changes go on at any other node.
+    /// The node is shutting down. The client can resume the watch on another node.
     #[error("the node is stopping")]
     Stopping,
 }
 
-/// There are too many watchers here.
+/// Error returned when this node has reached its limit on concurrent watchers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("there are {WATCHERS_MAX} watches already")]
+#[error("this node has reached its limit of {WATCHERS_MAX} watches")]
 pub struct TooManyWatchers;
 
-/// What is known of all watchers.
+/// Statistics about the watchers on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchStats {
-    /// How many there are.
+    /// Number of active watchers.
     pub watchers: u64,
-    /// How many of them have been behind for over a second: they take changes more slowly than those come, or not at all.
+    /// Number of watchers that have been lagging or stalled for more than a second.
     pub slow: u64,
-    /// How many events they were sent.
+    /// Total number of events sent to watchers.
     pub events: u64,
-    /// How many ended because what they lacked was forgotten.
+    /// Number of watches that failed because changes were compacted before being read.
     pub compacted: u64,
 }
 
-/// The watchers of a store. Cheap to clone; clones are the same.
+/// Registry of all watchers of a store. Cheap to clone, and clones share the same state.
 #[derive(Clone)]
 pub struct Watches {
     shared: Arc<Shared>,
@@ -81,7 +81,8 @@ struct Shared {
 }
 
 impl Watches {
-    /// Starts the task that looks at what changes. When it ends with the others of the node, so do all watches.
+    /// Spawns the task that wakes watchers when the store changes. All watches end when the task is aborted at
+    /// shutdown.
     pub fn start(tasks: &Tasks, store: Store) -> Self {
         let hub = Mutex::new(Hub::new(store.revision(), tasks.rng()));
         let shared = Arc::new(Shared { store, hub, events: AtomicU64::new(0), compacted: AtomicU64::new(0) });
@@ -92,12 +93,12 @@ impl Watches {
         watches
     }
 
-    /// After which revision a watch of a range has to go on that has seen everything up to `after`: a later one, if what came after
-    /// it is forgotten and had nothing for this watch.
+    /// Returns the revision after which a watch on `range` should resume. This is normally `after`, but compacted
+    /// revisions are skipped if they did not affect `range`.
     ///
     /// # Errors
     ///
-    /// [`Compacted`]: something may have been missed.
+    /// Returns [`Compacted`] if a compacted revision may have affected `range`.
     pub async fn go_on(&self, range: &KeyRange, after: u64) -> Result<u64, Compacted> {
         match after >= self.shared.store.history().oldest {
             true => Ok(after),
@@ -105,11 +106,11 @@ impl Watches {
         }
     }
 
-    /// Watches a range from the first change after a revision on, which may be one to come.
+    /// Starts watching `range` for changes after revision `after`, which may be a future revision.
     ///
     /// # Errors
     ///
-    /// [`TooManyWatchers`].
+    /// Returns [`TooManyWatchers`] if the node has reached its watcher limit.
     pub fn watch(&self, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
         let mut hub = self.shared.hub();
         if hub.watchers() >= WATCHERS_MAX {
@@ -121,17 +122,17 @@ impl Watches {
         Ok(Watcher { shared, id, range, cursor, is_within: false, search: None })
     }
 
-    /// Ends all watches, now and for good.
+    /// Ends all current and future watches.
     pub fn close(&self) {
         self.shared.wake(|hub, wakers| hub.close(Instant::now(), wakers));
     }
 
-    /// Counts events that were sent to watchers.
+    /// Adds `events` to the count of events sent to watchers.
     pub fn count_events(&self, events: usize) {
         self.shared.events.fetch_add(events as u64, Ordering::Relaxed);
     }
 
-    /// What is known of all watchers.
+    /// Returns statistics about the watchers on this node.
     pub fn stats(&self) -> WatchStats {
         let hub = self.shared.hub();
         let (watchers, slow) = (hub.watchers(), hub.behind_for(SLOW_AFTER, Instant::now()));
@@ -152,12 +153,12 @@ impl fmt::Debug for Watches {
 }
 
 impl Shared {
-    /// Each call leaves the hub whole, so one that panicked has spoilt nothing.
+    /// Locks the hub. Poisoning is ignored, because every hub method leaves the hub in a consistent state.
     fn hub(&self) -> MutexGuard<'_, Hub> {
         self.hub.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does something to the hub, and wakes those who are to be woken when it is free again.
+    /// Runs `act` with the hub locked, then wakes the collected wakers after releasing the lock.
     fn wake(&self, act: impl FnOnce(&mut Hub, &mut Vec<Waker>)) {
         let mut wakers = Vec::new();
         act(&mut self.hub(), &mut wakers);
@@ -165,8 +166,8 @@ impl Shared {
     }
 }
 
-/// Looks whether what is forgotten has changes of a range after a revision. If not, the revision from which to go on. Who calls again
-/// with the same search goes on with it.
+/// Checks that no compacted revision after `after` affected `range`, and returns the revision to resume from. Progress
+/// is saved in `search`, so a cancelled call can be resumed.
 async fn pass(store: &Store, range: &KeyRange, after: u64, search: &mut Option<Search>) -> Result<u64, Compacted> {
     loop {
         let search_now = match search {
@@ -177,26 +178,29 @@ async fn pass(store: &Store, range: &KeyRange, after: u64, search: &mut Option<S
             *search = None;
             return Ok(seen);
         }
-        // It may be a large range.
+        // Yield between steps, so that scanning a large range does not starve other tasks.
         yield_now().await;
     }
 }
 
-/// One who watches.
+/// A subscription to the changes in one key range.
 pub struct Watcher {
     shared: Arc<Shared>,
     id: u64,
     range: KeyRange,
     cursor: Cursor,
-    /// Whether what was returned last is the part of a revision.
+    /// Whether the last batch of changes ended in the middle of a revision.
     is_within: bool,
-    /// For changes that are forgotten. It goes on where it was when the watcher is asked again.
+    /// Progress of the check for missed changes after a compaction. Stored here so that a cancelled call can resume the
+    /// check.
     search: Option<Search>,
 }
 
 impl Watcher {
-    /// Waits for the next changes. The list is empty only when a revision came in parts and its last part has nothing in this range.
-    /// What is read is read once, so this may be dropped at any time and called again.
+    /// Waits for the next batch of changes. The batch is only empty if it completes a partially delivered revision that
+    /// has no more changes in the watched range.
+    ///
+    /// This method is cancel safe.
     ///
     /// # Errors
     ///
@@ -219,13 +223,13 @@ impl Watcher {
             }
             match changes.is_end {
                 true => self.wait().await?,
-                // Others want to run, too, while this one passes over what it doesn't watch.
+                // Yield so that skipping many unrelated changes does not starve other tasks.
                 false => yield_now().await,
             }
         }
     }
 
-    /// Goes on after what is forgotten, if that had nothing for this one.
+    /// Moves the cursor past compacted revisions. Fails if any of them may have affected the watched range.
     async fn pass_forgotten(&mut self, compacted: Compacted) -> Result<(), Compacted> {
         let passed = match self.is_within {
             true => Err(compacted),
@@ -247,8 +251,10 @@ impl Watcher {
         Ok(())
     }
 
-    /// Up to which revision everything that this watches was returned. `None` if the store has not come so far, or the last
-    /// revision was returned in part. For the time between two calls of [`Watcher::changes`].
+    /// Returns the revision up to which all watched changes have been delivered. Call this between calls to
+    /// [`Watcher::changes`].
+    ///
+    /// Returns `None` if the watch starts at a future revision, or if a revision has only been partly delivered.
     pub fn progress(&mut self) -> Option<u64> {
         let mut hub = self.shared.hub();
         if let Some(seen) = hub.stop_waiting(self.id, &self.range) {
@@ -273,7 +279,7 @@ impl Drop for Watcher {
     }
 }
 
-/// Nobody wakes anybody any more when the task is gone.
+/// Guard that closes all watches when the notification task exits, so that watchers don't wait forever.
 struct EndOfTask(Watches);
 
 impl Drop for EndOfTask {
@@ -282,13 +288,13 @@ impl Drop for EndOfTask {
     }
 }
 
-/// Lets large revisions go when they were read.
+/// Releases oversized revisions from the history once watchers have read them or a timeout expires.
 async fn release_large(shared: Arc<Shared>) {
     let mut progress = shared.store.progress();
     while progress.changed().await.is_ok() {
         while let Some(revision) = shared.store.history().large {
             let found = Instant::now();
-            // Those whom it concerns are woken first.
+            // First, wait until the hub has woken all watchers affected by this revision.
             while shared.hub().position() < revision && found.elapsed() < LARGE_HELD_MAX {
                 sleep(LARGE_TICK).await;
             }
@@ -305,7 +311,7 @@ async fn look_at_changes(watches: EndOfTask) {
     let shared = &*watches.0.shared;
     let mut progress = shared.store.progress();
     let mut cursor = Cursor::after(shared.hub().position());
-    // The sender lives in the store.
+    // This loop runs until the task is aborted, because the store keeps the sender alive.
     while progress.changed().await.is_ok() {
         let newest = progress.borrow_and_update().revision;
         while !look(shared, &mut cursor, newest) {
@@ -314,11 +320,13 @@ async fn look_at_changes(watches: EndOfTask) {
     }
 }
 
-/// Looks at the next changes of a store that has come to `newest`; `true` if there are no more.
+/// Processes the next chunk of changes and wakes the affected watchers. `newest` is the store's current revision.
+/// Returns `true` if no changes remain.
 fn look(shared: &Shared, cursor: &mut Cursor, newest: u64) -> bool {
     let mut hub = shared.hub();
     if hub.is_idle() {
-        // No watcher waits, so none has to be woken. A watcher that has not seen `newest` reads on before it waits.
+        // Skip the changes, since there is no watcher to wake. A watcher that is behind `newest` reads the history
+        // itself before waiting.
         hub.pass(newest);
         *cursor = Cursor::after(hub.position());
         return true;

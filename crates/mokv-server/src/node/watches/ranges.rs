@@ -1,7 +1,7 @@
-//! A map from ranges of keys that finds those in which a key is.
+//! An interval tree that finds all ranges containing a given key.
 //!
-//! A search tree over the ranges in the order of their starts, in which each node knows how far the ranges below it
-//! reach, so that whole branches are passed over. Random priorities keep it balanced (a treap).
+//! The tree is a treap ordered by range start. Each node stores the maximum range end in its subtree, so lookups can
+//! skip whole subtrees.
 
 use std::cmp::Ordering;
 
@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 
 use crate::store::KeyRange;
 
-/// Ranges and their values.
+/// A map from possibly overlapping key ranges to values.
 pub(super) struct RangeMap<V> {
     root: Tree<V>,
     rng: SmallRng,
@@ -19,8 +19,10 @@ pub(super) struct RangeMap<V> {
 
 type Tree<V> = Option<Box<Node<V>>>;
 
-/// Invariants: in the order of the ranges, the left ones come before and the right ones after; no child has a higher
-/// priority; `reach` is the furthest end of the range and all below.
+/// A treap node. Invariants:
+/// - Ranges in `left` sort before `range`, and ranges in `right` sort after it.
+/// - No child has a higher priority than its parent.
+/// - `reach` is the maximum range end in the subtree.
 struct Node<V> {
     range: KeyRange,
     value: V,
@@ -30,7 +32,7 @@ struct Node<V> {
     right: Tree<V>,
 }
 
-/// Where a range ends.
+/// The exclusive upper bound of a key range.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
@@ -71,7 +73,7 @@ impl<V> RangeMap<V> {
         None
     }
 
-    /// Takes in a range that is not in the map.
+    /// Inserts a range, which must not already be in the map.
     pub(super) fn insert(&mut self, range: KeyRange, value: V) {
         let (left, right) = split(self.root.take(), &range);
         let (reach, priority) = (End::of(&range), self.rng.next_u64());
@@ -83,19 +85,19 @@ impl<V> RangeMap<V> {
         self.root = remove(self.root.take(), range);
     }
 
-    /// Visits the values of all ranges that a key is in.
+    /// Calls `visitor` on the value of every range that contains `key`.
     pub(super) fn visit(&mut self, key: &[u8], mut visitor: impl FnMut(&mut V)) {
         visit(&mut self.root, key, &mut visitor);
     }
 
-    /// Visits all values.
+    /// Calls `visitor` on every value in the map.
     pub(super) fn visit_all(&mut self, mut visitor: impl FnMut(&mut V)) {
         visit_all(&mut self.root, &mut visitor);
     }
 }
 
 impl<V> Node<V> {
-    /// Finds out anew how far the range and those below reach.
+    /// Recomputes `reach`, the maximum range end in this subtree.
     fn measure(mut self: Box<Self>) -> Tree<V> {
         let below = [&self.left, &self.right].into_iter().flatten().map(|node| node.reach.clone());
         self.reach = below.fold(End::of(&self.range), End::max);
@@ -103,7 +105,7 @@ impl<V> Node<V> {
     }
 }
 
-/// The ranges before one that is not in the tree, and those after it.
+/// Splits the tree into the ranges that sort before and after `range`. The tree must not contain `range`.
 fn split<V>(tree: Tree<V>, range: &KeyRange) -> (Tree<V>, Tree<V>) {
     let Some(mut node) = tree else { return (None, None) };
     match order(range, &node.range) {
@@ -120,7 +122,7 @@ fn split<V>(tree: Tree<V>, range: &KeyRange) -> (Tree<V>, Tree<V>) {
     }
 }
 
-/// One tree of two; all ranges of the first come before those of the second.
+/// Merges two trees. All ranges in `left` must sort before all ranges in `right`.
 fn join<V>(left: Tree<V>, right: Tree<V>) -> Tree<V> {
     match (left, right) {
         (Some(mut left), Some(right)) if left.priority >= right.priority => {
@@ -187,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_finds_the_ranges_that_it_is_in(
+        fn visit_finds_all_ranges_containing_key(
             steps in vec((ranges(), any::<bool>()), 0..60),
             keys in vec(vec(0..4_u8, 0..4), 1..20),
         ) {
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_in_order_make_no_list() {
+    fn sorted_inserts_keep_tree_balanced() {
         let mut map = RangeMap::new(SmallRng::seed_from_u64(1));
         for n in 0..10_000 {
             map.insert(KeyRange::prefix(format!("{n:05}/")), ());

@@ -1,40 +1,40 @@
-//! Which leases live until when, as the leader of one term has it. All times are cluster time.
+//! Tracks lease deadlines on the leader for one term. All times are cluster time.
 //!
-//! As long as nodes of earlier releases are in the cluster, renewals are in memory alone. A new leader does not know them, and
-//! renews every lease that may have been renewed like that.
+//! While any member runs an older release, renewals are kept only in the leader's memory. A new leader cannot see those
+//! renewals, so it extends every lease that may have had one.
 //!
-//! Invariants, in the term of the deadlines:
-//! - A lease is doomed not before its deadline, which is the latest of: that of the state; each renewal in memory and its ttl;
-//!   and if there may have been some before, the beginning of the deadlines and its ttl.
-//! - What is doomed is not renewed, unless it is known that its revocation had no effect.
+//! Invariants within a term:
+//! - A lease is never marked for revocation before its deadline in the store, or within one TTL of an in-memory
+//!   renewal. If an earlier leader may have renewed the lease in memory, the start of tracking counts as a renewal.
+//! - A lease marked for revocation cannot be renewed, unless the revocation is known to have had no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::environment::mutants::mutant;
 use crate::store::{ClusterTime, Lease};
 
-/// What became of a renewal.
+/// Outcome of a lease renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease lives for its whole ttl from now on, if this node still leads.
+    /// The lease was renewed for its full TTL, provided that this node is still the leader.
     Renewed,
-    /// Its revocation is under way.
+    /// The lease was not renewed because it is being revoked.
     PendingRevocation,
 }
 
-/// The leases of one term.
+/// The lease deadlines tracked by the leader during one term.
 #[derive(Debug, Default)]
 pub struct LeaseDeadlines {
     term: u64,
     leases: BTreeMap<u64, Kept>,
-    /// Deadlines of those that are not doomed.
+    /// Deadlines and IDs of the leases that are not being revoked, earliest first.
     deadlines: BTreeSet<(ClusterTime, u64)>,
     doomed: BTreeSet<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Kept {
-    /// Which grant of this id it is: its deadline is that of no other.
+    /// The lease's deadline in the store. Used to tell apart two grants with the same lease ID.
     granted: ClusterTime,
     deadline: ClusterTime,
 }
@@ -46,8 +46,10 @@ impl Kept {
 }
 
 impl LeaseDeadlines {
-    /// The deadlines of a leader whose cluster time is `now`, and whose state has all that leaders before it have decided. Who kept a lease
-    /// alive in the memory of another leader was promised no more than its ttl.
+    /// Initializes the deadlines for a new leader. `leases` must reflect all entries committed by earlier leaders.
+    ///
+    /// A lease that an earlier leader may have renewed in memory gets a full TTL from `now`, which covers any such
+    /// renewal.
     pub fn begin(term: u64, now: ClusterTime, leases: impl IntoIterator<Item = Lease>) -> Self {
         let mut deadlines = Self { term, ..Self::default() };
         for lease in leases {
@@ -57,29 +59,29 @@ impl LeaseDeadlines {
         deadlines
     }
 
-    /// The term; 0 if none has begun.
+    /// Returns the term that these deadlines belong to, or 0 if this node has not been the leader yet.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// How many leases are kept; those that were revoked are forgotten when they are due.
+    /// Returns the number of tracked leases. A revoked lease may still be counted until its deadline.
     pub fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Whether none is kept.
+    /// Returns `true` if no leases are tracked.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
-    /// Takes in a lease of the state, if it is new.
+    /// Starts tracking `lease` if it is not already tracked.
     pub fn learn(&mut self, lease: &Lease) {
         if !self.leases.get(&lease.id).is_some_and(|kept| kept.is_of(lease)) {
             self.keep(lease, lease.deadline);
         }
     }
 
-    /// Renews a lease of the state.
+    /// Extends `lease` to a full TTL from `now`, unless it is being revoked.
     pub fn renew(&mut self, lease: &Lease, now: ClusterTime) -> Renewal {
         self.learn(lease);
         if self.doomed.contains(&lease.id) {
@@ -90,12 +92,12 @@ impl LeaseDeadlines {
         Renewal::Renewed
     }
 
-    /// Until when a lease lives, at least.
+    /// Returns the earliest time at which `lease` can expire.
     pub fn deadline(&self, lease: &Lease) -> ClusterTime {
         self.leases.get(&lease.id).filter(|kept| kept.is_of(lease)).map_or(lease.deadline, |kept| kept.deadline)
     }
 
-    /// When the next lease is due; the beginning of time if one is doomed.
+    /// Returns the time at which the next lease expires, or zero if a revocation is pending.
     pub fn next_due(&self) -> Option<ClusterTime> {
         match self.doomed.is_empty() {
             true => self.deadlines.first().map(|(deadline, _)| *deadline),
@@ -103,8 +105,11 @@ impl LeaseDeadlines {
         }
     }
 
-    /// Dooms those that are due, as `state` still has them, and answers with all that are doomed, `limit` at most. From here
-    /// on they are not renewed, until their revocation is applied ([`LeaseDeadlines::forget`]) or had no effect ([`LeaseDeadlines::spare`]).
+    /// Marks expired leases for revocation and returns the IDs of up to `limit` marked leases. `state` looks up a lease
+    /// in the store.
+    ///
+    /// A marked lease cannot be renewed. Call [`LeaseDeadlines::forget`] once its revocation is applied, or
+    /// [`LeaseDeadlines::spare`] if the revocation had no effect.
     pub fn doom_due(&mut self, now: ClusterTime, limit: usize, state: impl Fn(u64) -> Option<Lease>) -> Vec<u64> {
         while let Some((deadline, id)) = self.deadlines.first().copied() {
             if deadline > now || self.doomed.len() >= limit {
@@ -112,7 +117,7 @@ impl LeaseDeadlines {
             }
             match state(id) {
                 None => self.forget(id),
-                // It was revoked, and granted again.
+                // The lease was renewed through the log or its ID was reused, so track the new deadline.
                 Some(lease) if !self.leases.get(&id).is_some_and(|kept| kept.is_of(&lease)) => {
                     self.keep(&lease, lease.deadline);
                 }
@@ -125,7 +130,7 @@ impl LeaseDeadlines {
         self.doomed.iter().take(limit).copied().collect()
     }
 
-    /// The revocation of these is known to have had no effect: they may be renewed again.
+    /// Makes the given leases renewable again. Call this only if their revocation is known to have had no effect.
     pub fn spare(&mut self, ids: &[u64]) {
         for id in ids {
             if let Some(kept) = self.leases.get(id).filter(|_| self.doomed.remove(id)) {
@@ -134,7 +139,7 @@ impl LeaseDeadlines {
         }
     }
 
-    /// The state has no such lease any more.
+    /// Stops tracking the lease with the given ID.
     pub fn forget(&mut self, id: u64) {
         self.doomed.remove(&id);
         if let Some(kept) = self.leases.remove(&id) {
@@ -142,7 +147,7 @@ impl LeaseDeadlines {
         }
     }
 
-    /// Forgets those that the state does not have.
+    /// Stops tracking all leases that no longer exist in the store.
     pub fn retain(&mut self, state: impl Fn(u64) -> Option<Lease>) {
         let gone: Vec<u64> = self.leases.keys().copied().filter(|id| state(*id).is_none()).collect();
         gone.into_iter().for_each(|id| self.forget(id));

@@ -1,18 +1,18 @@
-//! The leader's care for leases: who is revoked, and when.
+//! Lease management on the leader: handles renewals and decides when to revoke leases.
 //!
-//! A keep-alive is a log entry ([`LOGGED_RENEWALS`]), so every leader knows it. A revocation has no effect on a lease that was renewed
-//! before it in the log.
+//! A keep-alive is normally written to the log ([`LOGGED_RENEWALS`]), so every future leader sees it. An expiry has no
+//! effect if a renewal of the lease reaches the log first.
 //!
-//! While there are nodes of earlier releases in the cluster, or disks are full, a keep-alive writes nothing. It is noted ([`core::LeaseDeadlines`]), then a
-//! majority confirms that this node still leads, and only then it is answered, if the lease is still in the state. So what is
-//! answered holds, whoever leads afterwards:
+//! While disks are full or any member runs an older release, keep-alives are recorded only in memory
+//! ([`core::LeaseDeadlines`]). The leader records the renewal, confirms its leadership with a quorum, checks that the
+//! lease still exists, and then responds. No leader can expire the lease early:
 //!
-//! - this leader revokes the lease not before the renewed deadline, because the renewal was noted before;
-//! - leaders before it have decided nothing that this one had not applied when its lessor began;
-//! - one after it was elected after the round began, and renews every such lease when it takes over.
+//! - The current leader recorded the new deadline before responding.
+//! - All revocations by earlier leaders were applied before the current leader started tracking leases.
+//! - Any later leader is elected after the quorum check started, and extends all such leases when it takes over.
 //!
-//! A lease whose revocation was proposed is doomed: its keep-alive waits for what becomes of that. Keepers are of one
-//! term ([`Stamp::term`]); a revocation has no effect in a log entry of another one.
+//! If a revocation has already been proposed, a keep-alive waits for its outcome. Deadlines are valid for one term
+//! ([`Stamp::term`]), so a revocation has no effect if it is logged in a different term.
 
 pub mod core;
 #[cfg(test)]
@@ -32,13 +32,13 @@ use crate::raft::ReadIndexError;
 use crate::store::features::LOGGED_RENEWALS;
 use crate::store::{ClusterTime, Lease, Progress, Store};
 
-/// How often a keep-alive looks what became of a revocation, if nothing is applied meanwhile.
-const DOOMED_RETRY: Duration = Duration::from_millis(50);
+/// Interval at which a keep-alive rechecks a pending revocation when no entries are being applied.
+const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// When so many leases more are kept than there were after the last sweep, those that are gone are forgotten.
+/// Minimum growth in the number of tracked leases before revoked leases are cleaned up again.
 const SWEEP_MIN: usize = 1024;
 
-/// The leases of a node while it leads. Cheap to clone; clones are the same lessor.
+/// Manages leases while this node is the leader. Cheap to clone, and clones share the same state.
 #[derive(Clone)]
 pub struct Lessor {
     inner: Arc<Inner>,
@@ -48,7 +48,7 @@ struct Inner {
     clock: SharedClusterClock,
     store: Store,
     progress: watch::Receiver<Progress>,
-    /// Rounds of this node as leader.
+    /// Confirms with a quorum that this node is still the leader.
     gate: ReadIndexBatcher,
     kept: Mutex<Kept>,
     keep_alives: AtomicU64,
@@ -60,53 +60,54 @@ struct Kept {
     sweep_at: usize,
 }
 
-/// What is known of a lease that lives.
+/// The TTL and remaining lifetime of an active lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseTime {
-    /// As granted.
+    /// The TTL that the lease was granted with.
     pub ttl: Duration,
-    /// About how long it has still to live.
+    /// Approximate time until the lease expires.
     pub remaining: Duration,
 }
 
-/// Leases that shall be revoked, as the leader of this term has decided.
+/// A batch of expired leases that the leader has decided to revoke.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingRevocation {
-    /// The term.
+    /// The term in which the leader decided to revoke the leases.
     pub term: u64,
-    /// The leases.
+    /// IDs of the leases to revoke.
     pub lease_ids: Vec<u64>,
 }
 
-/// What is due, and when to look again.
+/// Result of a check for expired leases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Due {
-    /// The present.
+    /// The cluster time of the check.
     pub now: Stamp,
-    /// Leases that shall be revoked, if there are any.
+    /// The expired leases to revoke, if any.
     pub doomed: Option<PendingRevocation>,
-    /// When the next one is due.
+    /// The time at which the next lease expires.
     pub next: Option<ClusterTime>,
 }
 
 impl Lessor {
-    /// The lessor of a node; `gate` runs its rounds as leader.
+    /// Creates a lessor. `gate` is used to confirm this node's leadership with a quorum.
     pub fn new(clock: SharedClusterClock, store: Store, gate: ReadIndexBatcher) -> Self {
         let progress = store.progress();
         let (kept, keep_alives) = (Mutex::default(), AtomicU64::default());
         Self { inner: Arc::new(Inner { clock, store, progress, gate, kept, keep_alives }) }
     }
 
-    /// Renews a lease, in memory. `None`: there is none any more.
+    /// Renews a lease in memory, without writing to the log. Returns `None` if the lease does not exist.
     ///
     /// # Errors
     ///
-    /// See [`ReadIndexError`]. The lease may live longer than it would have.
+    /// Returns a [`ReadIndexError`] if leadership cannot be confirmed. The lease may still have been extended.
     pub async fn keep_alive(&self, id: u64) -> Result<Option<LeaseTime>, ReadIndexError> {
         let mut asked = false;
         loop {
             let Some(lease) = self.inner.store.lease(id) else {
-                // It may have been granted by a leader before this one.
+                // Catch up once before reporting the lease as missing, because a grant by the previous leader may not
+                // be applied yet.
                 if asked {
                     return Ok(None);
                 }
@@ -115,7 +116,8 @@ impl Lessor {
                 continue;
             };
             let Some(renewal) = self.note(&lease) else {
-                // This node does not lead, or has not yet applied what it found. A round tells, or brings it there.
+                // This node is either not the leader or still applying entries from earlier terms. `confirm` fails in
+                // the first case and waits in the second.
                 self.inner.confirm().await?;
                 if self.inner.clock.stamp().is_none() {
                     return Err(ReadIndexError::NotLeader);
@@ -134,14 +136,14 @@ impl Lessor {
                 Some(now) if now.deadline == lease.deadline => {
                     return Ok(Some(LeaseTime { ttl: now.ttl, remaining: now.ttl }));
                 }
-                // It was revoked, and granted again: that is another one, which is not renewed yet.
+                // The lease was revoked and its ID reused in the meantime. Retry to renew the new lease.
                 Some(_) => {}
                 None => return Ok(None),
             }
         }
     }
 
-    /// How long a lease has still to live. `None`: there is none.
+    /// Returns the TTL and remaining lifetime of a lease, or `None` if the lease does not exist.
     ///
     /// # Errors
     ///
@@ -154,7 +156,7 @@ impl Lessor {
         Ok(Some(LeaseTime { ttl: lease.ttl, remaining }))
     }
 
-    /// Takes in a lease that this node, as leader, has granted.
+    /// Starts tracking a lease that this leader has just granted.
     pub fn granted(&self, id: u64) {
         let Some((mut kept, _)) = self.begun() else { return };
         if let Some(lease) = self.inner.store.lease(id) {
@@ -166,8 +168,8 @@ impl Lessor {
         }
     }
 
-    /// What is due now; `limit` leases at most. From here on those are not renewed. `None`: this node does not lead, or does
-    /// not know the time yet.
+    /// Marks up to `limit` expired leases for revocation, which blocks their renewal. Returns `None` if this node is
+    /// not the leader or has not yet applied an entry from its own term.
     pub fn due(&self, limit: usize) -> Option<Due> {
         let (mut kept, now) = self.begun()?;
         let lease_ids = kept.lessor.doom_due(now.cluster_time, limit, |id| self.inner.store.lease(id));
@@ -175,7 +177,8 @@ impl Lessor {
         Some(Due { now, doomed, next: kept.lessor.next_due() })
     }
 
-    /// The revocation was applied, or will be, or not: whoever is gone is forgotten, and whoever was renewed before it lives on.
+    /// Updates the tracked leases after a revocation that was or may have been applied. Deleted leases are dropped, and
+    /// leases that were renewed in time get their new deadline.
     pub fn settle(&self, doomed: &PendingRevocation) {
         let mut kept = self.inner.kept();
         for id in &doomed.lease_ids {
@@ -186,7 +189,7 @@ impl Lessor {
         }
     }
 
-    /// The revocation was refused, and had no effect.
+    /// Makes leases renewable again after their revocation was rejected.
     pub fn spare(&self, doomed: &PendingRevocation) {
         let mut kept = self.inner.kept();
         if kept.lessor.term() == doomed.term {
@@ -194,20 +197,21 @@ impl Lessor {
         }
     }
 
-    /// A keep-alive was answered.
+    /// Increments the keep-alive counter.
     pub fn count_keep_alive(&self) {
         self.inner.keep_alives.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Keep-alives that this node has answered as leader.
+    /// Returns the number of keep-alives that this node has handled as the leader.
     pub fn keep_alives(&self) -> u64 {
         self.inner.keep_alives.load(Ordering::Relaxed)
     }
 
-    /// The lessor of the present term, and the present. `None`: see [`SharedClusterClock::stamp`].
+    /// Locks the lease deadlines and returns them with the current cluster time. The deadlines are rebuilt on the first
+    /// call in each term. Returns `None` if [`SharedClusterClock::stamp`] has no timestamp.
     fn begun(&self) -> Option<(MutexGuard<'_, Kept>, Stamp)> {
         let mut kept = self.inner.kept();
-        // The present is looked at under the lock: what is noted before another is no later.
+        // Read the clock while holding the lock, so that timestamps never decrease from one update to the next.
         let now = self.inner.clock.stamp()?;
         if kept.lessor.term() != now.term {
             let is_logged = self.inner.store.feature_level() >= LOGGED_RENEWALS;
@@ -231,8 +235,7 @@ impl Inner {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns when a majority has confirmed that this node led after the call, and the state has all that was acknowledged
-    /// before.
+    /// Confirms this node's leadership with a quorum, then waits until all previously acknowledged writes are applied.
     async fn confirm(&self) -> Result<(), ReadIndexError> {
         let index = self.gate.read_index().await?.index;
         let mut progress = self.progress.clone();
@@ -240,10 +243,10 @@ impl Inner {
         applied.map(drop).map_err(|_| ReadIndexError::NotLeader)
     }
 
-    /// Returns when something was applied, or after a while.
+    /// Waits until the next log entry is applied or a short timeout elapses.
     async fn progressed(&self) {
         let mut progress = self.progress.clone();
         progress.mark_unchanged();
-        drop(timeout(DOOMED_RETRY, progress.changed()).await);
+        drop(timeout(REVOCATION_POLL_INTERVAL, progress.changed()).await);
     }
 }

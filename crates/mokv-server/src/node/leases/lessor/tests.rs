@@ -1,4 +1,4 @@
-//! The deadlines against scripts, and against a model in which every promise is written down.
+//! Unit tests for `LeaseDeadlines`, and a property test that no lease expires earlier than promised.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +14,13 @@ fn ms(millis: u64) -> ClusterTime {
     ClusterTime::from_millis(millis)
 }
 
-/// As granted at this time.
+/// Returns a lease that was granted at cluster time `granted`, in milliseconds.
 fn lease(id: u64, granted: u64) -> Lease {
     Lease { id, ttl: Duration::from_millis(TTL), deadline: ms(granted + TTL), is_renewed_in_memory: true, keys: 0 }
 }
 
 #[test]
-fn a_lease_that_nobody_keeps_is_doomed_at_its_deadline() {
+fn unrenewed_lease_expires_at_its_deadline() {
     let state = |id| Some(lease(id, 0));
     let mut deadlines = LeaseDeadlines::begin(1, ms(0), []);
     deadlines.learn(&lease(7, 0));
@@ -28,7 +28,7 @@ fn a_lease_that_nobody_keeps_is_doomed_at_its_deadline() {
     assert!(deadlines.doom_due(ms(9_999), 10, state).is_empty());
     assert_eq!(deadlines.doom_due(ms(10_000), 10, state), [7]);
     assert_eq!(deadlines.renew(&lease(7, 0), ms(10_001)), Renewal::PendingRevocation);
-    assert_eq!(deadlines.doom_due(ms(10_001), 10, state), [7], "until it is known to be gone");
+    assert_eq!(deadlines.doom_due(ms(10_001), 10, state), [7], "the revocation is still pending");
     deadlines.forget(7);
     assert!(deadlines.is_empty() && deadlines.next_due().is_none());
 }
@@ -45,14 +45,14 @@ fn a_renewal_counts_from_its_own_time_and_never_shortens() {
 }
 
 #[test]
-fn a_new_leader_renews_what_may_have_been_renewed_in_memory() {
+fn new_leader_extends_leases_renewed_in_memory() {
     let deadlines = LeaseDeadlines::begin(2, ms(9_000), [lease(7, 0), lease(8, 5_000)]);
     assert_eq!(deadlines.deadline(&lease(7, 0)), ms(19_000));
     assert_eq!(deadlines.deadline(&lease(8, 5_000)), ms(19_000));
 }
 
 #[test]
-fn a_new_leader_adds_nothing_to_a_life_that_the_log_tells_of() {
+fn new_leader_does_not_extend_logged_leases() {
     let logged = Lease { is_renewed_in_memory: false, ..lease(7, 0) };
     let deadlines = LeaseDeadlines::begin(2, ms(9_000), [logged]);
     assert_eq!(deadlines.deadline(&logged), ms(10_000));
@@ -63,12 +63,12 @@ fn a_new_leader_adds_nothing_to_a_life_that_the_log_tells_of() {
 #[should_panic(expected = "19")]
 fn planted_new_leader_renews_all() {
     crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::NewLeaderRenewsAll));
-    a_new_leader_adds_nothing_to_a_life_that_the_log_tells_of();
+    new_leader_does_not_extend_logged_leases();
 }
 
-/// One command may be on its way while the other takes effect.
+/// A renewal can be applied while a revocation of the same lease is still in flight.
 #[test]
-fn what_was_renewed_before_its_revocation_took_effect_lives_on() {
+fn lease_renewed_before_revocation_survives() {
     let mut deadlines = LeaseDeadlines::begin(1, ms(0), [lease(7, 0)]);
     assert_eq!(deadlines.doom_due(ms(10_000), 10, |_| Some(lease(7, 0))), [7]);
     let renewed = lease(7, 9_990);
@@ -78,7 +78,7 @@ fn what_was_renewed_before_its_revocation_took_effect_lives_on() {
 }
 
 #[test]
-fn a_revocation_that_had_no_effect_spares() {
+fn rejected_revocation_allows_renewal() {
     let state = |id| Some(lease(id, 0));
     let mut deadlines = LeaseDeadlines::begin(1, ms(0), [lease(7, 0)]);
     assert_eq!(deadlines.doom_due(ms(10_000), 10, state), [7]);
@@ -94,7 +94,7 @@ fn an_id_that_is_granted_again_is_another_lease() {
     assert!(deadlines.doom_due(ms(10_000), 10, |_| Some(again)).is_empty());
     assert_eq!(deadlines.next_due(), Some(ms(19_000)));
     assert_eq!(deadlines.deadline(&again), ms(19_000));
-    // One that was doomed as another one is not.
+    // A pending revocation must not block the renewal of a new lease with the same ID.
     assert_eq!(deadlines.doom_due(ms(19_000), 10, |_| Some(again)), [7]);
     assert_eq!(deadlines.renew(&lease(7, 19_500), ms(19_600)), Renewal::Renewed);
 }
@@ -109,26 +109,27 @@ fn revoked_leases_are_not_kept_for_ever() {
 }
 
 #[test]
-fn few_are_doomed_at_a_time() {
+fn pending_revocations_are_limited() {
     let state = |id| Some(lease(id, 0));
     let mut deadlines = LeaseDeadlines::begin(1, ms(0), (0..100).map(|id| lease(id, 0)));
     assert_eq!(deadlines.doom_due(ms(10_000), 3, state), [0, 1, 2]);
     assert_eq!(deadlines.doom_due(ms(10_000), 3, state), [0, 1, 2]);
-    assert_eq!(deadlines.renew(&lease(3, 0), ms(10_000)), Renewal::Renewed, "it is not doomed yet");
+    assert_eq!(deadlines.renew(&lease(3, 0), ms(10_000)), Renewal::Renewed, "lease 3 is not being revoked yet");
     [0, 1, 2].into_iter().for_each(|id| deadlines.forget(id));
     assert_eq!(deadlines.doom_due(ms(10_000), 3, state), [4, 5, 6]);
 }
 
-/// What may happen to a cluster's leases.
+/// One step in a randomly generated lease scenario.
 #[derive(Debug, Clone)]
 enum Step {
     Pass(u64),
     Grant(u64, u64),
     Revoke(u64),
     KeepAlive(u64),
-    /// Another leader takes over, after a while without one.
+    /// A new leader is elected after this many milliseconds without a leader.
     Elect(u64),
-    /// The leader looks what is due; whether the revocation takes effect, had none, or is not known.
+    /// The leader revokes expired leases. The revocation is applied (`Some(true)`), is rejected (`Some(false)`), or has
+    /// an unknown outcome (`None`).
     Look(Option<bool>),
 }
 
@@ -144,12 +145,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// All that a client was told, in real time.
+/// Reference model of the lease lifetimes promised to clients.
 #[derive(Default)]
 struct Model {
-    /// The state.
+    /// The leases in the store, by ID.
     leases: BTreeMap<u64, Lease>,
-    /// Until when each lives at least, and at most (if looked at).
+    /// The earliest real time at which each lease may expire, by lease ID.
     promised: BTreeMap<u64, u64>,
     real: u64,
     cluster_time: u64,
@@ -157,7 +158,7 @@ struct Model {
 
 proptest! {
     #[test]
-    fn no_lease_ends_before_what_was_promised(steps in prop::collection::vec(step(), 1..120)) {
+    fn no_lease_expires_early(steps in prop::collection::vec(step(), 1..120)) {
         let mut model = Model::default();
         let mut deadlines = LeaseDeadlines::begin(1, ms(0), []);
         let mut term = 1;
@@ -181,7 +182,7 @@ proptest! {
                     }
                 }
                 Step::Elect(outage) => {
-                    // Log time stands still meanwhile.
+                    // Advance only real time, because cluster time pauses while there is no leader.
                     (model.real, term) = (model.real + outage, term + 1);
                     deadlines = LeaseDeadlines::begin(term, now, model.leases.values().copied());
                 }
@@ -204,7 +205,7 @@ proptest! {
                 }
             }
         }
-        // None lives for ever, either.
+        // Check that every lease eventually expires.
         let end = ms(model.cluster_time + 20_000);
         for _ in 0..10 {
             for id in deadlines.doom_due(end, 2, |id| model.leases.get(&id).copied()) {
