@@ -1,8 +1,8 @@
-//! Where nodes are by now, as far as gossip knows.
+//! Falls back to addresses from gossip when a member is unreachable at its stored address.
 //!
-//! The membership has an address for each member. All of them can be out of date at once: when pods were replaced, or while a name server
-//! still returns old IP addresses. Then no leader could be elected, which would store the new ones. So a node that can't reach a member also
-//! tries the addresses in gossip. A call can't be misdelivered, because it names the node that is meant.
+//! All addresses in the Raft membership can become stale at once, for example when pods are replaced or DNS returns old
+//! IPs. Without a fallback, no leader could be elected to store the new addresses. Trying another address is safe,
+//! because every request names its intended recipient.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::cluster::discovery::{self, PeerState, Peers};
 use crate::peer::{Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target};
 use crate::raft::types::NodeId;
 
-/// A network that also knows what gossip says of addresses.
+/// A `PeerNetwork` wrapper that falls back to the addresses advertised in gossip.
 pub struct Addresses {
     network: Arc<dyn PeerNetwork>,
     known: Arc<Mutex<Known>>,
@@ -25,19 +25,20 @@ pub struct Addresses {
 
 #[derive(Default)]
 struct Known {
-    /// The addresses of each node in gossip.
+    /// The addresses that each node advertises in gossip.
     addresses: BTreeMap<NodeId, Vec<String>>,
-    /// Index of the address at which each node is called, if it is not the first one.
+    /// Index of the address currently used for each node. Nodes without an entry use their first address.
     detours: BTreeMap<NodeId, usize>,
 }
 
 impl Addresses {
-    /// Of the nodes that `network` reaches. None is known yet.
+    /// Wraps `network`, starting with no addresses from gossip.
     pub fn new(network: Arc<dyn PeerNetwork>) -> Self {
         Self { network, known: Arc::default() }
     }
 
-    /// Takes what gossip has now. Of several nodes that claim to be the same the one that is up is believed.
+    /// Replaces the known addresses with the ones in `peers`. If several peers claim the same node ID, a live peer
+    /// takes precedence.
     pub fn update(&self, peers: &Peers) {
         let mut addresses = BTreeMap::new();
         for is_alive in [false, true] {
@@ -55,7 +56,8 @@ fn lock(known: &Mutex<Known>) -> MutexGuard<'_, Known> {
     known.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the gRPC address that a node advertises. If this address has a host name, also returns one with the IP address from gossip.
+/// Returns the gRPC addresses to try for a peer. If the advertised address uses a host name, the peer's gossip IP is
+/// added as a fallback.
 fn addresses_in(peer: &discovery::Peer) -> Vec<String> {
     let Some(tags) = &peer.tags else { return Vec::new() };
     let port = tags.rpc_addr.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -66,7 +68,7 @@ fn addresses_in(peer: &discovery::Peer) -> Vec<String> {
 
 impl PeerNetwork for Addresses {
     fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer> {
-        // Consensus chooses among the addresses itself: see `raft::network`.
+        // Pass Raft connections through unchanged, because `raft::network` implements its own address fallback.
         let Some(node_id) = target.node_id.filter(|_| class == ConnectionClass::Forward) else {
             return self.network.peer(caller, target, class);
         };
@@ -84,11 +86,11 @@ impl PeerNetwork for Addresses {
     }
 }
 
-/// A node at one of its addresses. If it can't be reached there, the next call goes to the next address.
+/// A peer client for one of a node's addresses. If the node is unreachable there, later clients use its next address.
 struct PeerWithDetours {
     peer: Arc<dyn Peer>,
     node_id: NodeId,
-    /// Index of the address for the call after one that failed.
+    /// Index of the address to try next if a request fails.
     next: usize,
     known: Arc<Mutex<Known>>,
 }
@@ -129,7 +131,7 @@ mod tests {
     use crate::cluster::discovery::PeerTags;
 
     #[test]
-    fn a_node_is_also_called_at_the_address_of_its_gossip() {
+    fn gossip_ip_is_fallback_for_host_name() {
         let addresses = |rpc_addr: &str| {
             let rpc_addr = rpc_addr.to_owned();
             let tags = PeerTags { node_id: 1, cluster_id: None, rpc_addr, version: String::new(), has_keys: false };
@@ -142,6 +144,6 @@ mod tests {
             })
         };
         assert_eq!(addresses("a.example.com:8400"), ["a.example.com:8400", "10.0.0.1:8400"]);
-        assert_eq!(addresses("10.0.0.2:8400"), ["10.0.0.2:8400"], "it is an address already");
+        assert_eq!(addresses("10.0.0.2:8400"), ["10.0.0.2:8400"], "an IP address needs no fallback");
     }
 }

@@ -1,4 +1,4 @@
-//! The other nodes, as gossip sees them.
+//! Types that describe the nodes discovered through gossip.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,57 +7,58 @@ use tokio::time::Instant;
 
 use crate::raft::types::NodeId;
 
-/// A node, as gossip sees it.
+/// A node in the gossip pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name.
+    /// The peer's node name.
     pub name: String,
-    /// Where its gossip is.
+    /// The address on which the peer receives gossip.
     pub gossip_addr: SocketAddr,
-    /// How it is doing.
+    /// The peer's liveness according to gossip.
     pub state: PeerState,
-    /// Since when it is in this state, or has these tags, as far as this node saw.
+    /// The time at which this node last saw the peer's state, tags or address change.
     pub since: Instant,
-    /// What it says of itself; none if it is no mökv node.
+    /// The metadata that the peer advertises, or `None` if the peer is not a mökv node.
     pub tags: Option<PeerTags>,
 }
 
-/// What a mökv node says of itself.
+/// Metadata that a mökv node advertises through gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTags {
-    /// Who it is.
+    /// The node's unique ID.
     pub node_id: NodeId,
-    /// The cluster that it belongs to; none if it is in none yet.
+    /// ID of the node's cluster, or `None` if it has not joined one yet.
     pub cluster_id: Option<String>,
-    /// Where its gRPC is.
+    /// The node's gRPC address.
     pub rpc_addr: String,
-    /// The version of its program.
+    /// The mökv version that the node runs.
     pub version: String,
-    /// Whether its gossip is encrypted.
+    /// Whether the node encrypts its gossip traffic.
     pub has_keys: bool,
 }
 
-/// How a peer is doing.
+/// A peer's liveness according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerState {
-    /// It answers.
+    /// The peer responds to probes.
     Alive,
-    /// It said that it is about to leave for good.
+    /// The peer has announced that it is leaving permanently.
     Leaving,
-    /// It has left for good.
+    /// The peer has left permanently.
     Left,
-    /// It stopped answering.
+    /// The peer has stopped responding to probes.
     Failed,
 }
 
-/// Another node that has the name of this one. It is not among the [`Peers`]: there each name stands for one node.
+/// Another node that uses the same name as this node. It is tracked separately because [`Peers`] holds only one node
+/// per name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namesake {
-    /// Where its gossip is.
+    /// Gossip address of the conflicting node.
     pub gossip_addr: SocketAddr,
-    /// When it was heard of last.
+    /// The time at which the conflicting node was last seen.
     pub heard: Instant,
 }
 
-/// All of them, by name; this node is one.
+/// All nodes in the gossip pool by name, including the local node.
 pub type Peers = BTreeMap<String, Peer>;

@@ -1,7 +1,7 @@
-//! Members that were added before their node runs, as guides to etcd do it, and members that are about to move.
+//! Supports etcd-style workflows that register a member's address before the node starts or moves there.
 //!
-//! Such a member is a learner without a name: it has no vote, so writes never wait for it. When a node starts at its address, that node joins
-//! under its own identity, and the member without a name is removed.
+//! A member added in advance is a placeholder: an unnamed learner that never counts towards quorum. When a node starts
+//! at its address, the node joins with its own ID and the placeholder is removed.
 
 use mokv_proto::cluster;
 use mokv_proto::internal::ExpectMember;
@@ -16,21 +16,23 @@ use crate::raft::{Members, MembersChange};
 use crate::types::error::RequestError;
 
 impl Membership {
-    /// Adds a member for a node that is to start at `rpc_addr`.
+    /// Adds a placeholder member for a node that will start at `rpc_addr`.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. A member has this address already.
+    /// Fails if a member already has this address. See [`RequestError`] for other errors.
     pub async fn expect_member(&self, rpc_addr: String, deadline: Instant) -> Result<cluster::Member, RequestError> {
         self.change(Change::Expect(ExpectMember { rpc_addr, node_id: 0 }), deadline).await
     }
 
-    /// Gives a member that is down, or was never started, another address. For a member that answers at its present one, only notes where it
-    /// will be: it announces its new address itself when it starts there.
+    /// Changes a member's address.
+    ///
+    /// If the member is still reachable at its old address, the new one is only recorded as pending. The member
+    /// announces the new address itself when it restarts there.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. Another member may have the address already.
+    /// Fails if another member already has this address. See [`RequestError`] for other errors.
     pub async fn move_member(
         &self,
         node_id: NodeId,
@@ -80,7 +82,7 @@ impl Membership {
         self.view(node_id)
     }
 
-    /// Removes members that were added for a node at this address, which is a member of its own now.
+    /// Removes any placeholder members for `rpc_addr` after the real node has joined.
     pub(super) async fn forget_expected(&self, rpc_addr: &str) -> Result<(), RequestError> {
         let remove = |members: &Members| {
             let mut expected = members.members.iter().filter(|member| !member.has_started());
@@ -97,7 +99,7 @@ fn check_free(members: &Members, node_id: NodeId, rpc_addr: &str) -> Result<(), 
     let mut others = members.members.iter().filter(|member| member.node_id != node_id);
     match others.find(|member| member.info.rpc_addr == rpc_addr) {
         Some(member) => {
-            Err(RequestError::Refused(format!("member {} has the address {rpc_addr} already", member.node_id)))
+            Err(RequestError::Refused(format!("member {} already has the address {rpc_addr}", member.node_id)))
         }
         None => Ok(()),
     }

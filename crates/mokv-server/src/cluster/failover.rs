@@ -1,12 +1,12 @@
-//! Replaces a leader at once when its process is gone.
+//! Fast failover: replaces a leader whose process has exited, without waiting for the election timeout.
 //!
-//! A follower that hears nothing of its leader waits for an election timeout: the leader may only be slow. But when a process ends, its
-//! connections break, and its machine refuses new ones. So each follower keeps a call to the leader open. When the call breaks, the
-//! follower tries the leader's newest address: if it refuses connections, or a later start of the node answers, the leader is gone. The
-//! follower believes that for the leader's term, or until it hears from the leader again.
+//! Each follower keeps a stream open to the leader. When the stream breaks, the follower probes the leader's latest
+//! address. If the connection is refused or the node has restarted, the follower considers the leader dead until the
+//! term ends or the leader contacts it again.
 //!
-//! A follower that knows this votes without waiting, and stands for election as soon as a majority says that it knows it, too. A leader
-//! that is slow, paused or cut off breaks no connection or refuses none: it is replaced as late as ever.
+//! The follower then grants votes immediately, and starts an election as soon as a majority agrees that the leader is
+//! dead. A slow, paused or partitioned leader does not refuse connections, so it is replaced after the normal election
+//! timeout.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -29,43 +29,43 @@ use crate::store::features::NO_LEASES;
 use crate::types::Start;
 use crate::types::backoff::Backoff;
 
-/// A node that is up answers in far less.
+/// Timeout for probing the leader or requesting a pre-vote. A healthy node responds much faster.
 const ASK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The voters stand one after the other, so that they don't take each other's votes.
+/// Voters stagger their election attempts by this delay to avoid split votes.
 const HEAD_START: Duration = Duration::from_millis(20);
 
-/// Between two questions to the others, who notice a little later.
+/// Delay between pre-vote attempts, which gives other voters time to notice that the leader is dead.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
-/// How often they are asked.
+/// Maximum number of pre-vote attempts after detecting a dead leader.
 const ASKED_MAX: usize = 30;
 
-/// Pauses between two looks at a leader that can't be reached: the first, and the longest.
+/// Minimum and maximum backoff between probes of an unreachable leader.
 const LOOK_AGAIN_MIN: Duration = Duration::from_millis(10);
 const LOOK_AGAIN_MAX: Duration = Duration::from_millis(500);
 
-/// What a follower knows of the end of its leader. Cheap to clone.
+/// Detects that the leader's process has exited and triggers an early election. Cheap to clone.
 #[derive(Clone)]
 pub struct Failover {
     parts: Parts,
     rejoin_check: RejoinCheck,
-    /// Whether this node is about to stop: then it must not become the leader.
+    /// Whether this node is shutting down, in which case it must not become the leader.
     stopping: watch::Receiver<bool>,
     gone: Arc<Mutex<Option<Gone>>>,
     favourite: Arc<Mutex<Favourite>>,
 }
 
-/// The leader of this term is gone.
+/// Records that the leader of `term` was found to be dead.
 #[derive(Debug, Clone, Copy)]
 struct Gone {
     term: u64,
-    /// When that was found out.
+    /// The time at which the leader's exit was detected.
     at: Instant,
 }
 
 impl Failover {
-    /// Starts to watch the leader, whichever node it is.
+    /// Spawns the task that monitors the current leader.
     pub fn start(parts: &Parts, rejoin_check: RejoinCheck, stopping: watch::Receiver<bool>) -> Self {
         let favourite = Arc::new(Mutex::new(Favourite::new(parts.caller.node_id)));
         let this = Self { parts: parts.clone(), rejoin_check, stopping, gone: Arc::default(), favourite };
@@ -73,14 +73,14 @@ impl Failover {
         this
     }
 
-    /// Whether the leader of the present term is gone, as far as this node knows.
+    /// Returns whether this node has detected that the current leader's process has exited.
     pub fn is_leader_gone(&self) -> bool {
         let gone = *self.gone.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(Gone { term, at }) = gone else { return false };
         term == self.parts.raft.term() && !self.parts.raft.leader_contact().was_after(at)
     }
 
-    /// Whether this node would vote for another one now that its leader is gone.
+    /// Handles a pre-vote request after this node has detected that the leader is dead.
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
         let (vote, last) = (self.parts.raft.greeting(0).vote, self.parts.log.last());
         let candidate = request.vote.map_or(0, |vote| vote.node_id);
@@ -95,7 +95,7 @@ impl Failover {
     }
 
     async fn run(self) {
-        // A node that has just started must not vote yet, not for itself either.
+        // Wait for the rejoin check, because a restarted node must not vote before it finishes, even for itself.
         if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
             return;
         }
@@ -106,7 +106,8 @@ impl Failover {
         loop {
             let now = leadership.borrow_and_update().clone();
             let other = now.leader.filter(|(node_id, _)| *node_id != self.parts.caller.node_id);
-            // A leader of commit `ccf250a` may rely on the followers' patience.
+            // Fast failover requires the `NO_LEASES` feature level. A leader on release `ccf250a` serves lease reads,
+            // which rely on followers waiting for the full election timeout.
             let watched = other.filter(|_| now.role == Role::Follower && self.parts.store.feature_level() >= NO_LEASES);
             let Some((leader, info)) = watched else {
                 tokio::select! {
@@ -148,16 +149,17 @@ impl Failover {
         self.parts.peers.peer(&self.parts.caller, &target, ConnectionClass::Heartbeat)
     }
 
-    /// Keeps a call to the leader open. Completes when the connection breaks, with the start of the node that had answered; or at once, if
-    /// nothing answers.
+    /// Spawns a task that keeps a stream open to the leader until the connection breaks or the leader changes. The task
+    /// returns the leader's incarnation, or `None` if it could not connect.
     ///
-    /// A task of its own, which ends the call in an orderly way when another node leads, and with this node.
+    /// Using a separate task lets the stream close cleanly even if the caller stops waiting.
     fn hold(&self, leader: NodeId, info: &MemberInfo) -> JoinHandle<Option<Start>> {
         let peer = self.peer(leader, info.rpc_addr.clone());
         let (starts, replaced) =
             (self.parts.caller.starts.clone(), leader_changed(self.parts.raft.leadership(), leader));
         self.parts.tasks.spawn(async move {
-            // Nothing is ever appended: the call only shows that the leader's process lives.
+            // Open an append stream but never send on it. Its only purpose is to detect when the leader's process
+            // exits.
             let (open, nothing) = mpsc::channel(1);
             let nothing = stream::unfold(nothing, |mut nothing| async move { Some((nothing.recv().await?, nothing)) });
             let mut answers = peer.append(nothing.boxed()).await.ok()?;
@@ -172,7 +174,8 @@ impl Failover {
         })
     }
 
-    /// Whether the leader's process has ended, which was this start of it if that is known.
+    /// Probes the leader and returns whether its process has exited. `held` is the incarnation that was leading, if
+    /// known.
     async fn is_gone(&self, leader: NodeId, info: &MemberInfo, held: Option<Start>) -> bool {
         let newest = self.parts.peers.addresses_of(leader).into_iter().next().unwrap_or_else(|| info.rpc_addr.clone());
         let peer = self.peer(leader, newest);
@@ -183,7 +186,7 @@ impl Failover {
         is_evidence(answer.ok().map(|answer| answer.map(drop)), is_later)
     }
 
-    /// Stands for election as soon as a majority knows that the leader is gone.
+    /// Starts an election as soon as a pre-vote shows that a majority considers the leader dead.
     async fn stand(&self, leader: NodeId) {
         let (me, raft) = (self.parts.caller.node_id, &self.parts.raft);
         let mut voters = raft.members();
@@ -222,8 +225,8 @@ impl Failover {
     }
 }
 
-/// Which start of a node led this term. Once the node has started again it no longer leads, even if it answers before anybody has noticed
-/// that it was gone.
+/// Returns the first incarnation of the leader seen in `term`, caching it in `led`. A later incarnation means that the
+/// node has restarted and is no longer the leader.
 fn first_start(led: &mut Option<(u64, Start)>, term: u64, held: Option<Start>) -> Option<Start> {
     if led.is_none_or(|(known, _)| known != term) {
         *led = held.map(|start| (term, start));
@@ -231,8 +234,8 @@ fn first_start(led: &mut Option<(u64, Start)>, term: u64, held: Option<Start>) -
     led.map(|(_, start)| start)
 }
 
-/// Whether the leader's process has ended, by the answer to a question: connections are refused, or a later start answers. Silence proves
-/// nothing.
+/// Returns whether a probe result proves that the leader's process has exited. A refused connection or a response from
+/// a later incarnation is proof, but a timeout is not.
 fn is_evidence(answer: Option<Result<(), Status>>, is_later: bool) -> bool {
     match answer {
         Some(Ok(())) => is_later,
@@ -241,7 +244,8 @@ fn is_evidence(answer: Option<Result<(), Status>>, is_later: bool) -> bool {
     }
 }
 
-/// Whether a candidate may have the vote of a node with this vote and this last entry: as in Raft, without the leader's lease.
+/// Applies Raft's voting rule, ignoring the leader lease. The candidate must have a higher term and a log that is at
+/// least as up to date as this node's.
 fn is_better(request: &VoteRequest, vote: Option<&Vote>, last: Option<LogId>) -> bool {
     let term = vote.map_or(0, |vote| vote.term);
     request.vote.is_some_and(|asked| asked.term > term) && request.last_log_id.as_ref().map(log_id_from_proto) >= last
@@ -264,17 +268,17 @@ mod tests {
         assert!(!is_evidence(Some(Ok(())), false), "only the connection broke");
         assert!(is_evidence(Some(Ok(())), true) && is_evidence(failure(io::ErrorKind::ConnectionRefused), false));
         assert!(!is_evidence(failure(io::ErrorKind::TimedOut), false));
-        assert!(!is_evidence(failure(io::ErrorKind::ConnectionReset), false), "the network may do that");
+        assert!(!is_evidence(failure(io::ErrorKind::ConnectionReset), false), "the network can cause a reset");
         assert!(!is_evidence(None, false), "it may be slow");
     }
 
     #[test]
-    fn a_leader_that_starts_again_is_told_by_its_first_start() {
+    fn first_leader_incarnation_is_kept_for_the_term() {
         let (first, later) = (Start { incarnation: 1, number: 7 }, Start { incarnation: 2, number: 9 });
         let mut led = None;
         assert_eq!(first_start(&mut led, 5, None), None);
         assert_eq!(first_start(&mut led, 5, Some(first)), Some(first));
-        assert_eq!(first_start(&mut led, 5, Some(later)), Some(first), "it only answers again");
+        assert_eq!(first_start(&mut led, 5, Some(later)), Some(first), "the node restarted but was not re-elected");
         assert_eq!(first_start(&mut led, 5, None), Some(first));
         assert_eq!(first_start(&mut led, 6, Some(later)), Some(later), "it was elected again");
     }
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_needs_a_later_term_and_a_log_that_has_everything() {
+    fn vote_requires_higher_term_and_up_to_date_log() {
         let request = |term, last: Option<(u64, u64)>| VoteRequest {
             vote: Some(Vote { term, node_id: 2, committed: false }),
             last_log_id: last.map(|(term, index)| log_id_to_proto(&log_id(term, index))),

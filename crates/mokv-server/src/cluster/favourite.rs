@@ -1,5 +1,5 @@
-//! Whom a node helps to become the leader, so that of several that stand at the same moment one wins: each would vote for itself, and the
-//! next try comes only after an election timeout.
+//! Avoids split votes during fast failover by having each node support only one candidate at a time. A split vote would
+//! delay the failover by a full election timeout.
 
 use std::time::Duration;
 
@@ -7,16 +7,17 @@ use tokio::time::Instant;
 
 use crate::raft::types::NodeId;
 
-/// Longer than an election takes. If there is still no leader after this time, the favourite has failed, too.
+/// Time for which a node supports only one candidate. This is longer than an election takes, so the candidate has
+/// probably failed if it has not won by then.
 const FAVOURED_FOR: Duration = Duration::from_millis(100);
 
-/// The decision of one node, for a moment.
+/// Tracks the candidate that this node currently supports.
 #[derive(Debug)]
 pub(super) struct Favourite {
     me: NodeId,
-    /// Another node, or this one when it has begun.
+    /// The supported candidate, which may be this node, and the time at which it was chosen.
     decided: Option<(NodeId, Instant)>,
-    /// Since when this one asks the others: nodes with a smaller id go first.
+    /// The time at which this node last requested pre-votes. If two nodes compete, the lower node ID wins.
     asking: Option<Instant>,
 }
 
@@ -29,8 +30,10 @@ impl Favourite {
         self.decided.filter(|(_, since)| now - *since < FAVOURED_FOR).map(|(node, _)| node)
     }
 
-    /// Whether this node helps `candidate`. If so, it helps nobody else for a moment. A candidate that `is_ahead` has entries that this
-    /// node lacks, and would not vote for it.
+    /// Returns whether this node supports `candidate`. If so, other candidates are rejected for a short time.
+    ///
+    /// `is_ahead` means that the candidate's log is newer than this node's. This node then gives up its own attempt,
+    /// since the candidate would not vote for it.
     pub(super) fn is(&mut self, candidate: NodeId, is_ahead: bool, now: Instant) -> bool {
         let is_asking = self.asking.is_some_and(|since| now - since < FAVOURED_FOR);
         let is_it = match self.decided(now) {
@@ -43,14 +46,15 @@ impl Favourite {
         is_it
     }
 
-    /// Whether this node may ask the others whether they would vote for it.
+    /// Returns whether this node may request pre-votes. It may not while it supports another candidate.
     pub(super) fn may_ask(&mut self, now: Instant) -> bool {
         let may_ask = self.decided(now).is_none_or(|decided| decided == self.me);
         self.asking = may_ask.then_some(now);
         may_ask
     }
 
-    /// Whether this node may stand for election, now that enough others would vote for it. If so, it helps nobody else.
+    /// Returns whether this node may start an election after winning the pre-vote. If so, other candidates are rejected
+    /// for a short time.
     pub(super) fn may_stand(&mut self, now: Instant) -> bool {
         let me = self.me;
         let may_stand = self.decided(now).is_none_or(|decided| decided == me);
@@ -66,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_that_ask_at_once_the_first_stands() {
+    fn lower_node_id_wins_a_tie() {
         let now = Instant::now();
         let (mut one, mut two) = (Favourite::new(1), Favourite::new(2));
         assert!(one.may_ask(now) && two.may_ask(now));
@@ -77,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_first_to_be_helped_goes_on() {
+    fn first_supported_candidate_keeps_priority() {
         let now = Instant::now();
         let (mut one, mut two) = (Favourite::new(1), Favourite::new(2));
         assert!(two.may_ask(now) && one.is(2, false, now) && two.may_stand(now));

@@ -1,4 +1,4 @@
-//! Has a cluster use what a new release brings when all of its members run it: see [`features`](crate::store::features).
+//! Raises the cluster's feature level once all members support the new level. See [`features`](crate::store::features).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,19 +13,21 @@ use crate::store::ClusterTime;
 use crate::store::command::{self, Batch};
 use crate::store::features::FEATURE_LEVEL;
 
-/// How often the leader asks, as long as the cluster does not use all that this release has.
+/// Interval at which the leader polls the members for their supported feature level.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A node that is up answers in far less.
+/// Timeout for querying a member's feature level. A healthy node responds much faster.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the last answer of a silent member counts. The member may come back with an older release.
+/// Time for which a member's reported feature level stays valid. It is short because the member could restart with an
+/// older release.
 const ANSWER_VALID: Duration = Duration::from_secs(2);
 
-/// Raises the cluster's level while this node leads. Ends when there is nothing left to raise.
+/// Raises the cluster's feature level while this node is the leader. Returns once the cluster reaches the highest level
+/// that this release supports.
 pub(crate) async fn raise(parts: Parts) {
     let mut leadership = parts.raft.leadership();
-    // A new cluster may lose a node before all have answered at the same time.
+    // Cache recent responses, so that the members don't all have to respond in the same round.
     let mut answered = BTreeMap::new();
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -35,7 +37,8 @@ pub(crate) async fn raise(parts: Parts) {
             changed = leadership.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {}
         }
-        // Without room, an entry would have to come out of the reserve.
+        // Only the leader raises the level. Skip this while the disk is full, so that the entry does not use up
+        // reserved space.
         if !leadership.borrow_and_update().is_leader() || !parts.log.has_room() {
             continue;
         }
@@ -47,13 +50,13 @@ pub(crate) async fn raise(parts: Parts) {
         answered.retain(|_, (_, at)| now - *at < ANSWER_VALID);
         let levels: Vec<_> = members.iter().map(|member| Some(answered.get(&member.node_id)?.0)).collect();
         let Some(common) = common_level(&levels) else { continue };
-        // Who came meanwhile was not asked.
+        // Check that the membership is unchanged, because a member that just joined has not reported its level.
         let is_same = ids(&members) == ids(&parts.raft.members());
         if is_same && common > parts.store.feature_level() {
             let batch = Batch::new(&[command::raise_level(common)], ClusterTime::default());
             match parts.raft.propose(batch, None).await {
                 Ok(_) => {
-                    tracing::info!(level = common, "all members run a release with this feature level: it is used now")
+                    tracing::info!(level = common, "raised the feature level, because all members now support it")
                 }
                 Err(error) => tracing::debug!(?error, "the feature level was not raised"),
             }
@@ -65,12 +68,12 @@ fn ids(members: &[Member]) -> Vec<u64> {
     members.iter().map(|member| member.node_id).collect()
 }
 
-/// What all of them understand; `None` while one did not answer.
+/// Returns the highest feature level that all members support, or `None` if any member's level is unknown.
 fn common_level(levels: &[Option<u32>]) -> Option<u32> {
     levels.iter().copied().min().flatten()
 }
 
-/// What a member understands, if it answers.
+/// Returns the feature level that `member` supports, or `None` if it does not respond.
 async fn level_of(parts: &Parts, member: &Member) -> Option<u32> {
     if member.node_id == parts.caller.node_id {
         return Some(FEATURE_LEVEL);
@@ -78,7 +81,7 @@ async fn level_of(parts: &Parts, member: &Member) -> Option<u32> {
     let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
     let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
     let answer = timeout(ASK_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok()?.ok()?;
-    // Another node may have its address by now.
+    // Check the node ID, because a different node may have taken over the member's address.
     (answer.node_id == member.node_id).then_some(answer.feature_level)
 }
 
@@ -87,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_release_decides_and_who_is_silent_may_run_it() {
+    fn common_level_is_the_minimum_and_requires_all_responses() {
         assert_eq!(common_level(&[Some(2), Some(1), Some(3)]), Some(1));
         assert_eq!(common_level(&[Some(2), None, Some(3)]), None);
         assert_eq!(common_level(&[]), None);

@@ -1,7 +1,7 @@
-//! This node in gossip: what it says of itself, through whom it joins the others, and what it sees of them.
+//! Runs this node's Serf agent, which joins the gossip pool and advertises the node's metadata.
 //!
-//! Facts go up as [`Peers`]; nothing else in the server knows of Serf. Membership follows these facts elsewhere
-//! ([`autopilot`](crate::cluster::autopilot), [`bootstrap`](crate::cluster::bootstrap)): here nothing is decided.
+//! The pool's members are published as [`Peers`], so the rest of the server does not depend on Serf. Membership
+//! decisions are made by [`autopilot`](crate::cluster::autopilot) and [`bootstrap`](crate::cluster::bootstrap).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,35 +25,36 @@ use crate::environment::runtime::Tasks;
 use crate::identity::DataDir;
 use crate::raft::types::NodeId;
 
-/// How often a node that has joined looks whether one of those that it was told to join through is out of sight. Gossip
-/// itself tries those again that failed, but not those that left, or that it has never seen: two halves of a pool, each
-/// without a member of the other, find each other only so.
+/// Interval for retrying join addresses that are missing from the gossip pool.
+///
+/// Serf reconnects to failed nodes, but not to nodes that left or were never seen. Without this retry, two disjoint
+/// pools would never merge.
 const LOOK_AGAIN: Duration = Duration::from_secs(20);
 
-/// Interval at which a node that sees no other one looks for nodes to join.
+/// Interval between join attempts while this node is alone in the gossip pool.
 const LOOK_AGAIN_ALONE: Duration = Duration::from_secs(2);
 
-/// Timeout for joining. A node that is up answers in far less. After that, the names are looked up again.
+/// Timeout for one attempt to join the gossip pool. Host names are resolved again before the next attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Who the node is in gossip, and whom it joins.
+/// Gossip configuration of a node.
 #[derive(Debug, Clone)]
 pub struct GossipOptions {
-    /// Its name.
+    /// The node's name in the gossip pool.
     pub name: String,
-    /// Where others reach its gossip.
+    /// The gossip address advertised to other nodes.
     pub advertise: SocketAddr,
-    /// Where others reach its gRPC, host:port.
+    /// The gRPC address advertised to other nodes, as `host:port`.
     pub rpc_addr: String,
-    /// Those that it joins through, host:port; names are looked up again each time.
+    /// The `host:port` addresses used to join the gossip pool. Host names are resolved again on every attempt.
     pub join_addrs: Vec<String>,
-    /// The keys that gossip is encrypted with.
+    /// Keys for encrypting gossip, or `None` to disable encryption.
     pub keyring: Option<Keyring>,
-    /// Whether others may do without them, while a cluster changes over.
+    /// Whether to also accept unencrypted gossip, for use while a cluster migrates to encryption.
     pub takes_plain: bool,
 }
 
-/// Where the facts go. Made before the node, which looks at them while it starts.
+/// The sending side of a `GossipView`. It is created before the node, because the node needs the view during startup.
 #[derive(Debug)]
 pub struct GossipPublisher {
     peers: watch::Sender<Arc<Peers>>,
@@ -61,7 +62,7 @@ pub struct GossipPublisher {
     namesake: watch::Sender<Option<Namesake>>,
 }
 
-/// A feed, and its other end.
+/// Creates a connected `GossipPublisher` and `GossipView`.
 pub fn feed() -> (GossipPublisher, GossipView) {
     let (peers, peers_seen) = watch::channel(Arc::default());
     let (has_joined, joined) = watch::channel(false);
@@ -71,24 +72,24 @@ pub fn feed() -> (GossipPublisher, GossipView) {
 }
 
 impl GossipPublisher {
-    /// What was published last.
+    /// Returns a channel that tracks the nodes in the gossip pool.
     pub fn peers(&self) -> watch::Receiver<Arc<Peers>> {
         self.peers.subscribe()
     }
 }
 
-/// The node's gossip. Cheap to clone.
+/// Handle to the node's gossip agent. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Gossip {
     agent: Agent,
 }
 
 impl Gossip {
-    /// Starts gossip for the node whose directory this is.
+    /// Starts the gossip agent, using the node identity stored in `data_dir`.
     ///
     /// # Errors
     ///
-    /// If what the node says of itself is too long for gossip: its name and addresses.
+    /// Returns an error if the node's name and addresses are too long for a gossip message.
     pub fn start(
         tasks: &Tasks,
         data_dir: &DataDir,
@@ -99,14 +100,15 @@ impl Gossip {
     ) -> Result<Self, SendError> {
         let identity = data_dir.identity();
         let mut config = gossip::Config::lan(Text::from(options.name.as_str()), options.advertise);
-        // A node is who its data directory says, wherever it is. And a new one may take the place, and the name, of one that is gone.
+        // Identify nodes by ID so that they can change address, and let a new node immediately reuse the name of a dead
+        // one.
         config.is_same_node = is_same_node;
         config.dead_reclaim = Some(Duration::ZERO);
         let (keyring, takes_plain) = (options.keyring.clone(), options.takes_plain);
         let has_keys = keyring.is_some();
         let codec = Codec { label: Default::default(), compression: true, keyring, takes_plain };
         let mut config = serf::Config::new(config, codec);
-        // A node that serves must not stop because another one has its name.
+        // Keep running on a name conflict, so that a misconfigured node cannot take down a healthy one.
         config.yields_name = false;
         config.tags = tags(identity.node_id, identity.cluster_id.as_deref(), &options.rpc_addr, has_keys);
         let seed = tasks.rng().random::<[u8; 32]>();
@@ -120,23 +122,23 @@ impl Gossip {
         Ok(Self { agent })
     }
 
-    /// Tells the others that this node has left for good, and waits until they can know.
+    /// Announces that this node is leaving permanently, and waits for the announcement to propagate.
     pub async fn leave(&self) {
         self.agent.leave().await;
     }
 
-    /// Stops without a word, as for a restart.
+    /// Stops gossip without announcing a leave, which is appropriate for a restart.
     pub fn shutdown(&self) {
         self.agent.shutdown();
     }
 
-    /// The agent, for its counters and keys.
+    /// Returns the underlying Serf agent, for access to its metrics and keyring.
     pub fn agent(&self) -> &Agent {
         &self.agent
     }
 }
 
-/// What the node says of itself.
+/// Builds the gossip tags that this node advertises.
 fn tags(node_id: NodeId, cluster_id: Option<&str>, rpc_addr: &str, has_keys: bool) -> Tags {
     let tag = |name: &str, value: &str| (Text::from(name), Text::from(value));
     let mut tags = Tags::from([
@@ -149,13 +151,13 @@ fn tags(node_id: NodeId, cluster_id: Option<&str>, rpc_addr: &str, has_keys: boo
     tags
 }
 
-/// Whether two sets of tags, encoded, are those of one node.
+/// Returns whether two encoded tag sets contain the same node ID.
 fn is_same_node(one: &[u8], other: &[u8]) -> bool {
     let id = |tags| read_tags(&decode_tags(tags).ok()?).map(|tags| tags.node_id);
     id(one).is_some_and(|one| id(other) == Some(one))
 }
 
-/// What another node says of itself, if it is one of ours.
+/// Parses a peer's gossip tags. Returns `None` if the peer is not a mökv node.
 fn read_tags(tags: &Tags) -> Option<PeerTags> {
     let tag = |name: &str| tags.get(&Text::from(name))?.as_str();
     Some(PeerTags {
@@ -167,9 +169,9 @@ fn read_tags(tags: &Tags) -> Option<PeerTags> {
     })
 }
 
-/// The peers that these members are. What has not changed keeps its time.
+/// Converts Serf members to `Peers`. Unchanged peers keep their `since` timestamp from `before`.
 fn peers(members: &Members, before: &Peers, now: Instant) -> Peers {
-    // A name that is no text is none of ours: our nodes have names that can be written down.
+    // Skip members whose name is not valid UTF-8, because they cannot be mökv nodes.
     let named = members.values().filter_map(|member| Some((member.name.as_str()?.to_owned(), member)));
     named
         .map(|(name, member)| {
@@ -194,7 +196,7 @@ fn peer(name: String, member: &Member, now: Instant) -> Peer {
     Peer { name, gossip_addr: member.addr, state, since: now, tags: read_tags(&member.tags) }
 }
 
-/// What gossip sees, for the rest of the server.
+/// Publishes the gossip agent's state to the rest of the server.
 struct Seen {
     agent: Agent,
     peers: watch::Sender<Arc<Peers>>,
@@ -221,7 +223,7 @@ impl Seen {
     }
 }
 
-/// Publishes whatever changes.
+/// Publishes the gossip state whenever the members change or a name conflict is detected.
 async fn publish(seen: Arc<Seen>) {
     let (mut members, mut namesake) = (seen.agent.members(), seen.agent.namesake());
     loop {
@@ -239,7 +241,7 @@ async fn publish(seen: Arc<Seen>) {
     }
 }
 
-/// Tells the others when the node has come into a cluster.
+/// Updates this node's gossip tags when it joins a cluster.
 async fn introduce(agent: Agent, data_dir: DataDir, rpc_addr: String, has_keys: bool) {
     let mut cluster_id = data_dir.watch_cluster_id();
     loop {
@@ -249,12 +251,12 @@ async fn introduce(agent: Agent, data_dir: DataDir, rpc_addr: String, has_keys: 
         let identity = data_dir.identity();
         let tags = tags(identity.node_id, identity.cluster_id.as_deref(), &rpc_addr, has_keys);
         if let Err(error) = agent.set_tags(tags).await {
-            tracing::warn!(%error, "gossip can't be told which cluster this node is in");
+            tracing::warn!(%error, "failed to advertise this node's cluster ID in gossip");
         }
     }
 }
 
-/// Joins, and goes on looking for those that it was told to join through.
+/// Joins the gossip pool, then periodically retries any join addresses that are missing from it.
 async fn join(
     agent: Agent,
     lookup: Arc<Lookup>,
@@ -276,16 +278,17 @@ async fn join(
                 Err(_) => Err(format!("no answer from {missing:?} within {JOIN_TIMEOUT:?}")),
             },
         };
-        // One that answers is enough: gossip brings the others.
+        // Reaching one node is enough, because the rest are discovered through gossip.
         let alive = self::alive(&agent.members().borrow());
         let is_connected =
             found.is_alone() || result.is_ok() || found.addresses.iter().any(|address| alive.contains(address));
         let pause = match (is_connected, result) {
             (true, result) => {
                 if tries.worked() || !*has_joined.borrow() && !found.is_alone() {
-                    tracing::info!(joined = result.unwrap_or_default(), "in gossip with others");
+                    tracing::info!(joined = result.unwrap_or_default(), "joined the gossip pool");
                 }
-                // Who sees that the node has joined also sees what it learned by that.
+                // Publish the peers before setting `has_joined`, so that a reader of the flag also sees the newly
+                // discovered peers.
                 seen.publish();
                 has_joined.send_replace(true);
                 let may_find_others = alive.len() == 1 && !options.join_addrs.is_empty();

@@ -1,7 +1,7 @@
-//! The addresses through which a node joins gossip: resolved again for every try, all that a name stands for.
+//! Resolves the addresses used to join gossip, and schedules retries.
 //!
-//! A name may not be known yet, or stand for other machines by now (a restarted pod, a headless service that fills up). So
-//! nothing is remembered but whether it works. Trying is somebody else's; this says whom, and when to try again.
+//! Host names are resolved on every attempt and all of their IPs are used. Results are never cached, because DNS
+//! records change as pods restart or a headless service gains endpoints.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -15,44 +15,44 @@ use tokio::time::timeout;
 
 use crate::types::backoff::Backoff;
 
-/// A name server that does not answer in this time is asked again with the next try.
+/// Timeout for a DNS lookup. A lookup that times out is retried on the next join attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The first pause after a try that did not work; each further one is twice as long, up to [`PAUSE_MAX`].
+/// Initial backoff after a failed join attempt. Doubles after each failure, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(250);
-/// See [`PAUSE_MIN`]. Nodes that start together at new addresses are found only when the name server has them.
+/// Maximum backoff between join attempts. It is short so that new nodes are found soon after their DNS records appear.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Looks a host and port up, as [`tokio::net::lookup_host`] does.
+/// A function that resolves a `host:port` string, like [`tokio::net::lookup_host`].
 pub type Lookup = dyn Fn(String) -> Found + Send + Sync;
 
-/// What a lookup comes to.
+/// Future returned by a DNS lookup.
 pub type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
-/// The operating system's lookup.
+/// Resolves `address` using the operating system's resolver.
 pub fn system_lookup(address: String) -> Found {
     Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
 }
 
-/// Addresses, and what could not be resolved.
+/// The result of resolving the configured join addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolved {
-    /// Each once, without those of the node itself; those that stand first in the configuration first.
+    /// The resolved addresses in configuration order, without duplicates or this node's own addresses.
     pub addresses: Vec<SocketAddr>,
-    /// Whether the node itself was among them.
+    /// Whether any join address resolved to this node.
     pub has_itself: bool,
-    /// What is wrong, one line each.
+    /// One error message for each address that could not be resolved.
     pub problems: Vec<String>,
 }
 
 impl Resolved {
-    /// Whether there is nobody else to join, now or later: the node was told only itself, or nobody.
+    /// Returns `true` if the list of join addresses is empty or refers only to this node.
     pub fn is_alone(&self) -> bool {
         self.addresses.is_empty() && self.problems.is_empty()
     }
 }
 
-/// Resolves `addresses` (host:port each), all at once. Those for which `is_own` holds are this node's.
+/// Resolves all `host:port` addresses concurrently, excluding results for which `is_own` returns `true`.
 pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool, lookup: &Lookup) -> Resolved {
     let lookups = addresses.iter().map(|address| async move {
         let found = timeout(LOOKUP_TIMEOUT, lookup(address.clone())).await;
@@ -62,7 +62,9 @@ pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool,
     let (mut resolved, mut seen) = (Resolved::default(), BTreeSet::new());
     for (address, found) in addresses.iter().zip(found) {
         match found {
-            Ok(found) if found.is_empty() => resolved.problems.push(format!("{address} stands for no address")),
+            Ok(found) if found.is_empty() => {
+                resolved.problems.push(format!("{address} did not resolve to any address"))
+            }
             Err(error) => resolved.problems.push(format!("{address}: {error}")),
             Ok(found) => {
                 for one in found.into_iter().filter(|one| seen.insert(*one)) {
@@ -78,22 +80,23 @@ pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool,
     resolved
 }
 
-/// Whether an address leads to the node that listens at `listening` and tells others `advertised`.
+/// Returns whether `address` refers to this node, given its listen and advertised addresses.
 pub fn is_own(address: &SocketAddr, listening: &SocketAddr, advertised: &SocketAddr) -> bool {
     let is_here = listening.ip().is_unspecified() && address.ip().is_loopback() && address.port() == listening.port();
     address == listening || address == advertised || is_here
 }
 
-/// When to try again, and what to say: for ever, with longer and longer pauses, one line for each change.
+/// Retry state for joining gossip. Provides exponential backoff and suppresses repeated log messages.
 #[derive(Debug, Default)]
 pub struct Tries {
-    /// Of the tries that did not work, since the last that did.
+    /// The current backoff, or `None` if no attempt has failed since the last success.
     backoff: Option<Backoff>,
     last_problem: Option<String>,
 }
 
 impl Tries {
-    /// A try did not work. How long to wait, and the problem if it is another one than last time.
+    /// Records a failed attempt and returns the delay before the next one. Also returns `problem` for logging if it
+    /// differs from the previous error.
     pub fn failed(&mut self, problem: String) -> (Duration, Option<String>) {
         let pause = self.backoff.get_or_insert(Backoff::new(PAUSE_MIN, PAUSE_MAX)).pause();
         let is_news = self.last_problem.as_ref() != Some(&problem);
@@ -101,7 +104,7 @@ impl Tries {
         (pause, is_news.then_some(problem))
     }
 
-    /// A try worked. Whether that is news.
+    /// Records a successful attempt. Returns `true` if the previous attempt had failed.
     pub fn worked(&mut self) -> bool {
         let is_news = self.backoff.is_some();
         *self = Self::default();
@@ -135,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_that_names_stand_for_is_tried_once_each() {
+    async fn resolved_addresses_are_deduplicated() {
         let found = resolved(&["one:1", "pool:1", "me:1"]).await;
         assert_eq!(found.addresses, [addr("10.0.0.2:1"), addr("10.0.0.1:1"), addr("[fd00::1]:1")]);
         assert!(found.has_itself && found.problems.is_empty() && !found.is_alone());
@@ -145,13 +148,16 @@ mod tests {
     async fn one_name_that_is_wrong_does_not_hide_the_others() {
         let found = resolved(&["wrong:1", "silent:1", "nobody:1", "one:1"]).await;
         assert_eq!(found.addresses, [addr("10.0.0.2:1")]);
-        let problems =
-            ["wrong:1: unknown host", "silent:1: no answer from the name server", "nobody:1 stands for no address"];
+        let problems = [
+            "wrong:1: unknown host",
+            "silent:1: no answer from the name server",
+            "nobody:1 did not resolve to any address",
+        ];
         assert_eq!(found.problems, problems);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_told_only_itself_is_alone_but_not_who_is_told_a_name_that_is_not_known_yet() {
+    async fn node_is_alone_only_if_all_addresses_resolve_to_itself() {
         assert!(resolved(&[]).await.is_alone());
         assert!(resolved(&["me:1"]).await.is_alone());
         assert!(!resolved(&["me:1", "wrong:1"]).await.is_alone());
@@ -159,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_system_knows_itself() {
+    async fn system_lookup_resolves_localhost() {
         let found = resolve(&["localhost:8401".to_owned(), "127.0.0.1:1".to_owned()], |_| false, &system_lookup).await;
         assert!(found.addresses.iter().any(|address| address.ip().is_loopback() && address.port() == 8401));
         assert!(found.addresses.contains(&addr("127.0.0.1:1")));
@@ -176,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn tries_go_on_for_ever_and_say_each_thing_once() {
+    fn retries_back_off_and_report_each_error_once() {
         let mut tries = Tries::default();
         assert_eq!(tries.failed("refused".into()), (PAUSE_MIN, Some("refused".into())));
         assert_eq!(tries.failed("refused".into()).0, 2 * PAUSE_MIN);

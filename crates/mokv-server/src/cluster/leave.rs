@@ -1,9 +1,11 @@
-//! Leaving for good: the membership first, then the process.
+//! Permanently removes a member from the cluster and shuts it down.
 //!
-//! A member leaves by itself, so whoever is asked passes the question on to it. It hands leadership over if it leads, has
-//! the leader take it out of the membership, which is refused where the rest could not go on, notes on its disk that it
-//! is out, and ends ([`Membership::left`]). A member that does not answer is removed by the leader. A cluster of one may end
-//! like this, too.
+//! A leave request is forwarded to the departing member, which then:
+//! 1. Transfers leadership, if it is the leader.
+//! 2. Requests its removal from the leader. This fails if the remaining voters would have no quorum.
+//! 3. Records on disk that it has left, and exits ([`Membership::left`]).
+//!
+//! If the member does not respond, the leader removes it directly. The last member of a cluster can also leave.
 
 use std::time::Duration;
 
@@ -18,18 +20,19 @@ use crate::peer::{Target, admin_error, millis};
 use crate::raft::Member;
 use crate::types::error::RequestError;
 
-/// How often a condition of the cluster is looked at while waiting for it.
+/// Delay before retrying a failed request to remove this node.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Of the time that there is, the part in which a member that is to leave has to answer before it is removed without.
+/// A departing member gets `1 / ANSWER_PART` of the request timeout to respond. After that, the leader removes it
+/// directly.
 const ANSWER_PART: u32 = 2;
 
 impl Membership {
-    /// Lets `member` (a node id or a name; empty: this node) leave for good.
+    /// Makes `member` leave the cluster permanently. `member` is a node ID, a name, or an empty string for this node.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. Where the outcome is unknown, the same call goes on from there.
+    /// See [`RequestError`]. If the outcome is unknown, call this method again to resume.
     pub async fn leave_member(&self, member: &str, deadline: Instant) -> Result<(), RequestError> {
         if member.is_empty() {
             return self.leave(deadline).await;
@@ -47,7 +50,7 @@ impl Membership {
             Ok(Err(error @ (RequestError::Refused(_) | RequestError::NotFound(_) | RequestError::Invalid(_)))) => {
                 Err(error)
             }
-            // It is down, or can't reach the leader.
+            // The member is down or cannot reach the leader, so remove it directly.
             Ok(Err(_)) | Err(_) => match self.remove_member(&leaving.node_id.to_string(), false, deadline).await {
                 Err(RequestError::NotFound(_)) => Ok(()),
                 removed => removed,
@@ -55,15 +58,15 @@ impl Membership {
         }
     }
 
-    /// Takes this node out of its cluster for good. When this has succeeded, [`Membership::left`] completes.
+    /// Permanently removes this node from its cluster. On success, [`Membership::left`] completes.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. Unless it has left, the node stays a member and goes on.
+    /// See [`RequestError`]. If the node was not removed, it keeps running as a member.
     pub async fn leave(&self, deadline: Instant) -> Result<(), RequestError> {
         loop {
             let Some(_leaving) = self.leave_state.begin() else {
-                // Another call is at it, and leads to the same.
+                // Another leave request is already in progress, so wait for its result.
                 match timeout_at(deadline, self.leave_state.settled()).await {
                     Ok(true) => return Ok(()),
                     Ok(false) => continue,
@@ -76,24 +79,24 @@ impl Membership {
         }
     }
 
-    /// Completes when this node is no member any more, by its own wish or by somebody else's, and has heard of it: then
-    /// its process has to end. It does not start again on this data directory.
+    /// Completes when this node learns that it has left or been removed from the cluster. The process must then exit,
+    /// and cannot be restarted with the same data directory.
     pub async fn left(&self) {
         self.leave_state.left().await;
     }
 
-    /// This node is out.
+    /// Records that this node is no longer a member, which triggers its shutdown.
     pub(crate) async fn note_left(&self) {
         tracing::warn!("this node has left the cluster or was removed from it; shutting down");
         self.leave_state.finish().await;
     }
 
-    /// The leader says that the entry at `index` removed this node.
+    /// Handles the leader's notification that the log entry at `index` removed this node.
     pub(crate) async fn note_removed(&self, index: u64) -> Result<(), RequestError> {
         let members = self.raft.membership();
-        // A notice that was on its way for long.
+        // Reject a stale notification if this node has since been added back.
         if members.index() > index && members.get(self.node_id()).is_some() {
-            return Err(RequestError::Refused("this node is a member again".into()));
+            return Err(RequestError::Refused("ignoring a stale removal notice: this node has since rejoined".into()));
         }
         self.note_left().await;
         Ok(())
@@ -113,7 +116,7 @@ impl Membership {
                 match self.change(Change::Remove(request), deadline).await {
                     Ok(_) | Err(RequestError::NotFound(_)) => return Ok(()),
                     Err(error @ (RequestError::Refused(_) | RequestError::Invalid(_))) => return Err(error),
-                    // There is no leader at the moment, or another one by now.
+                    // Retry, because the leader is unavailable or has just changed.
                     Err(_) => sleep(POLL).await,
                 }
                 continue;
@@ -126,7 +129,7 @@ impl Membership {
                 self.promote(heir.node_id).await?;
             } else {
                 return Err(RequestError::Refused(
-                    "no other member has caught up enough to lead: what was written would be out of reach".into(),
+                    "no other member has caught up enough to lead, so leaving would make the data unavailable".into(),
                 ));
             }
         }
@@ -138,5 +141,5 @@ impl Membership {
 }
 
 fn unfinished() -> RequestError {
-    RequestError::OutcomeUnknown { reason: "leaving was not finished in time: call again to go on with it".into() }
+    RequestError::OutcomeUnknown { reason: "timed out while leaving the cluster: retry to resume".into() }
 }

@@ -1,6 +1,6 @@
-//! How far this node is on its way out of its cluster.
+//! Tracks this node's progress in leaving its cluster.
 //!
-//! While a node leaves, `IdentifyResponse.leaving` is set, so that no leader adds it again.
+//! A leaving node sets `IdentifyResponse.leaving`, so that the leader does not add it back.
 
 use tokio::sync::watch;
 
@@ -14,7 +14,7 @@ enum Stage {
     Left,
 }
 
-/// The leave state of one node. Cheap to clone.
+/// Tracks whether this node is leaving or has left its cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaveState {
     tasks: Tasks,
@@ -23,7 +23,7 @@ pub struct LeaveState {
     stage: watch::Sender<Stage>,
 }
 
-/// A node that leaves, until this is dropped without [`LeaveState::finish`].
+/// Guard for a leave in progress. Dropping it before [`LeaveState::finish`] cancels the leave.
 pub struct Leaving<'a>(&'a LeaveState);
 
 impl Drop for Leaving<'_> {
@@ -39,12 +39,12 @@ impl Drop for Leaving<'_> {
 }
 
 impl LeaveState {
-    /// The state of a node that has just started. `pod_uid` is its pod, on Kubernetes.
+    /// Creates the state for a node that is not leaving. `pod_uid` identifies its Kubernetes pod, if any.
     pub fn new(tasks: Tasks, data_dir: DataDir, pod_uid: Option<String>) -> Self {
         Self { tasks, data_dir, pod_uid, stage: watch::Sender::new(Stage::Staying) }
     }
 
-    /// Begins to leave. `None` while another call is at it.
+    /// Marks the node as leaving. Returns `None` if it is already leaving or has left.
     pub fn begin(&self) -> Option<Leaving<'_>> {
         let begun = self.stage.send_if_modified(|stage| {
             let is_first = *stage == Stage::Staying;
@@ -56,19 +56,19 @@ impl LeaveState {
         begun.then_some(Leaving(self))
     }
 
-    /// Whether the node leaves, or has left.
+    /// Returns whether the node is leaving or has already left.
     pub fn has_begun(&self) -> bool {
         *self.stage.borrow() != Stage::Staying
     }
 
-    /// Waits while a call is at leaving; says whether the node has left then.
+    /// Waits until no leave is in progress, then returns whether the node has left.
     pub async fn settled(&self) -> bool {
         let mut stage = self.stage.subscribe();
-        // The sender is `self`.
+        // `wait_for` cannot fail, because `self` owns the sender.
         stage.wait_for(|stage| *stage != Stage::Leaving).await.is_ok_and(|stage| *stage == Stage::Left)
     }
 
-    /// Completes when the node has left.
+    /// Waits until the node has left its cluster.
     pub async fn left(&self) {
         let mut stage = self.stage.subscribe();
         if stage.wait_for(|stage| *stage == Stage::Left).await.is_err() {
@@ -76,7 +76,7 @@ impl LeaveState {
         }
     }
 
-    /// Notes that the node has left its cluster. Completed even if the caller does not wait for it.
+    /// Records on disk that the node has left its cluster. The write completes even if the caller is cancelled.
     pub async fn finish(&self) {
         if *self.stage.borrow() == Stage::Left {
             return;
@@ -84,7 +84,7 @@ impl LeaveState {
         let this = self.clone();
         let finishing = self.tasks.spawn(async move {
             if let Err(error) = this.data_dir.note_left(this.pod_uid.as_deref()).await {
-                // It is out, noted or not.
+                // Only log the error, because the node has already been removed and must shut down anyway.
                 tracing::error!(
                     %error,
                     "left the cluster, but could not write the marker file: move the data directory away before restarting"
@@ -105,7 +105,7 @@ mod tests {
     use crate::environment::runtime::DiskTasks;
 
     #[tokio::test]
-    async fn one_call_at_a_time_leaves_and_may_give_up() {
+    async fn leave_is_exclusive_and_can_be_cancelled() {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let data_dir = DataDir::open(&tasks, Arc::new(SimDisk::default()), "/data".into(), "a").await.expect("new");
         let leave_state = LeaveState::new(tasks, data_dir, None);

@@ -1,7 +1,7 @@
-//! Changing who is in the cluster, and who leads. The leader does it; every other node passes the request on.
+//! Membership changes and leadership transfers. The leader performs them, and other nodes forward requests to it.
 //!
-//! A new node is first a learner that copies the data, and votes only when it has caught up: quorum never depends on a
-//! node that has nothing. Each step can be repeated, so a call that was cut off is simply made again.
+//! A new node joins as a learner and is promoted only after catching up, so quorum never depends on an empty node.
+//! Every step is idempotent, so an interrupted request can simply be retried.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,37 +21,37 @@ use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersSt
 use crate::types::error::RequestError;
 use crate::types::units;
 
-/// How often a condition of the cluster is looked at while waiting for it.
+/// Polling interval while waiting for a membership change to become possible.
 const POLL: Duration = Duration::from_millis(20);
 
-/// A voter counts as reachable if the leader heard from it within this many election timeouts.
+/// A voter counts as reachable if it has responded to the leader within this many election timeouts.
 const REACHABLE_TIMEOUTS: u32 = 2;
 
-/// A node that is up says who it is in far less.
+/// Timeout for an `Identify` request. A healthy node responds much faster.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a leader tries to tell a member that it is removed. One that is up hears it in far less.
+/// Timeout for notifying a member that it has been removed.
 const TELL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a change of the membership needs next.
+/// The next step of a membership operation.
 pub(super) enum Step {
-    /// Nothing: it is done.
+    /// The operation is complete.
     Done,
-    /// This change, if the membership is still the same, and a majority of the voters is up.
+    /// Apply this change, provided that the membership is unchanged and a quorum of voters is reachable.
     Change(MembersChange),
-    /// This change, if the membership is still the same, whether voters are up or not.
+    /// Apply this change if the membership is unchanged, skipping the quorum check.
     ForcedChange(MembersChange),
-    /// That something else comes about first.
+    /// Wait and try again, for example because a learner is still catching up.
     Wait,
 }
 
 impl Membership {
-    /// The members, in the order of their names.
+    /// Returns the cluster members, sorted by name.
     pub fn members(&self) -> Vec<cluster::Member> {
         self.views_of(self.raft.members())
     }
 
-    /// The members, and those whose nodes were never started: these have no name.
+    /// Returns all members, including unnamed placeholders for nodes that have not started yet.
     pub fn members_and_expected(&self) -> Vec<cluster::Member> {
         self.views_of(self.raft.membership().members)
     }
@@ -62,11 +62,12 @@ impl Membership {
         members
     }
 
-    /// Takes the node at `rpc_addr` into the cluster, as a voter once it has caught up unless `learner` is set.
+    /// Adds the node at `rpc_addr` to the cluster. Unless `learner` is set, the node is promoted to voter once it has
+    /// caught up.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. Where time runs out the node stays a learner; the same call goes on from there.
+    /// See [`RequestError`]. After a timeout, the node may remain a learner. Call this method again to resume.
     pub async fn add_member(
         &self,
         rpc_addr: String,
@@ -76,7 +77,7 @@ impl Membership {
         self.change(Change::Add(cluster::AddMemberRequest { rpc_addr, learner }), deadline).await
     }
 
-    /// Gives the learner `member` (a node id or a name) a vote when it has caught up.
+    /// Waits for a learner to catch up, then promotes it to voter. `member` is a node ID or name.
     ///
     /// # Errors
     ///
@@ -85,18 +86,19 @@ impl Membership {
         self.change(Change::Promote(cluster::PromoteMemberRequest { member: member.into() }), deadline).await
     }
 
-    /// Removes `member` (a node id or a name) for good.
+    /// Permanently removes a member from the cluster. `member` is a node ID or name.
     ///
     /// # Errors
     ///
-    /// See [`RequestError`]. Refused if fewer than a majority of the remaining voters answer now, unless `force` is set.
+    /// Unless `force` is set, fails if a majority of the remaining voters cannot be reached. See [`RequestError`] for
+    /// other errors.
     pub async fn remove_member(&self, member: &str, force: bool, deadline: Instant) -> Result<(), RequestError> {
         let request = cluster::RemoveMemberRequest { member: member.into(), force };
         self.change(Change::Remove(request), deadline).await.map(drop)
     }
 
-    /// Hands leadership to `member` (a node id or a name), or to the fittest voter if that is empty; answers with the
-    /// new leader.
+    /// Transfers leadership and returns the new leader's ID. `member` is a node ID or name. If it is empty, the most
+    /// suitable voter is chosen.
     ///
     /// # Errors
     ///
@@ -121,7 +123,7 @@ impl Membership {
         }
     }
 
-    /// Changes the membership if this node leads.
+    /// Performs a membership change on the leader.
     pub(crate) async fn change_as_leader(
         &self,
         change: Change,
@@ -137,20 +139,20 @@ impl Membership {
                 Change::Remove(request) => self.remove(request).await,
                 Change::Transfer(request) => self.transfer(&request.member, deadline).await,
                 Change::Expect(request) => self.expect(request).await,
-                Change::Leave(_) | Change::Removed(_) => {
-                    Err(RequestError::Invalid("this is for the member that it is about, not for the leader".into()))
-                }
+                Change::Leave(_) | Change::Removed(_) => Err(RequestError::Invalid(
+                    "this request must be sent to the affected member, not the leader".into(),
+                )),
             }
         };
         match timeout_at(deadline, doing).await {
             Ok(result) => result,
             Err(_) => Err(RequestError::OutcomeUnknown {
-                reason: "the change was not finished in time: call again to go on with it".into(),
+                reason: "the membership change timed out: retry to resume it".into(),
             }),
         }
     }
 
-    /// The membership, once no change is under way that another call, or another leader, has begun.
+    /// Waits until no membership change is in progress, then returns the membership.
     async fn settled(&self) -> Result<Members, RequestError> {
         loop {
             let members = self.raft.membership();
@@ -158,15 +160,16 @@ impl Membership {
                 return Ok(members);
             }
             if !self.raft.is_leader() {
-                return Err(RequestError::Unavailable { reason: "leadership changed: call again".into() });
+                return Err(RequestError::Unavailable { reason: "leadership changed: retry the request".into() });
             }
             sleep(POLL).await;
         }
     }
 
-    /// Decides on a settled membership what to do next and does it on just that one, until all is done: what another call
-    /// changes in between is decided on anew. Answers with the index of the last entry that this took. Bounded by the
-    /// caller's deadline.
+    /// Repeatedly calls `decide` on the current membership and applies its step, until it returns `Step::Done`. If the
+    /// membership changes concurrently, the step is discarded and `decide` is called again.
+    ///
+    /// Returns the log index of the last change made, if any. The caller must enforce a timeout.
     pub(super) async fn change_settled(
         &self,
         mut decide: impl FnMut(&Members) -> Result<Step, RequestError>,
@@ -188,17 +191,18 @@ impl Membership {
                     MembersChange::Voters { remove, .. } if !remove.is_empty() => {
                         return Err(refusal(&members, remove, &no_quorum));
                     }
-                    // A node that is to vote may come back.
+                    // Keep retrying a promotion, because the unreachable nodes may come back.
                     _ => continue,
                 }
             }
             match self.raft.change_members(&members, change).await {
                 Ok(at) => index = Some(at),
-                // Another change came first; or this leader is about to hand over, or has just lost its majority.
+                // Retry after transient errors caused by a concurrent change, a pending leadership transfer, or a brief
+                // loss of quorum.
                 Err(ChangeError::InProgress) => sleep(POLL).await,
                 Err(ChangeError::NotLeader) if self.raft.is_leader() => sleep(POLL).await,
                 Err(ChangeError::NotLeader) => {
-                    return Err(RequestError::Unavailable { reason: "leadership changed: call again".into() });
+                    return Err(RequestError::Unavailable { reason: "leadership changed: retry the request".into() });
                 }
                 Err(ChangeError::Refused(why)) => return Err(RequestError::Refused(why)),
                 Err(ChangeError::Unknown(reason)) => return Err(RequestError::OutcomeUnknown { reason }),
@@ -229,14 +233,14 @@ impl Membership {
             return self.view(node_id);
         }
         self.promote(node_id).await.map_err(|error| match error {
-            RequestError::Unavailable { reason } if is_new => {
-                RequestError::OutcomeUnknown { reason: format!("it is a member, but may have no vote yet: {reason}") }
-            }
+            RequestError::Unavailable { reason } if is_new => RequestError::OutcomeUnknown {
+                reason: format!("the node was added, but may not be a voter yet: {reason}"),
+            },
             error => error,
         })
     }
 
-    /// Asks the node at an address who it is.
+    /// Fetches the identity of the node at `rpc_addr`.
     pub(crate) async fn identify(&self, rpc_addr: &str) -> Result<IdentifyResponse, RequestError> {
         let peer = self.peer(&Target { node_id: None, rpc_addr: rpc_addr.to_owned() });
         let answer = timeout(IDENTIFY_TIMEOUT, peer.identify(IdentifyRequest {})).await;
@@ -251,7 +255,7 @@ impl Membership {
             return match member.info.rpc_addr == rpc_addr {
                 true => Ok(()),
                 false => Err(RequestError::Refused(format!(
-                    "node {} is a member already, at {}",
+                    "node {} is already a member at {}",
                     newcomer.name, member.info.rpc_addr
                 ))),
             };
@@ -259,22 +263,22 @@ impl Membership {
         self.check_welcome(newcomer)?;
         match known.members.iter().find(|member| member.info.name == newcomer.name) {
             Some(namesake) => Err(RequestError::Refused(format!(
-                "a member is called {} already (node {}, at {}): remove it first if this node takes its place",
+                "a member named {} already exists (node {}, at {}): remove it first if this node replaces it",
                 newcomer.name, namesake.node_id, namesake.info.rpc_addr
             ))),
             None => Ok(()),
         }
     }
 
-    /// Whether a node may become a member at all, whatever the membership is.
+    /// Checks that a node is eligible to join this cluster. Conflicts with existing members are checked separately.
     pub(crate) fn check_welcome(&self, newcomer: &IdentifyResponse) -> Result<(), RequestError> {
         if let Some(reason) = self.halted() {
-            return Err(RequestError::Refused(format!("this cluster takes in no node now: {reason}")));
+            return Err(RequestError::Refused(format!("this cluster is not accepting new nodes: {reason}")));
         }
         let ours = self.data_dir.identity().cluster_id.unwrap_or_default();
         if !newcomer.cluster_id.is_empty() && newcomer.cluster_id != ours {
             return Err(RequestError::Refused(format!(
-                "node {} belongs to another cluster ({}): a node joins with an empty data directory",
+                "node {} belongs to another cluster ({}): it needs an empty data directory to join",
                 newcomer.name, newcomer.cluster_id
             )));
         }
@@ -282,27 +286,27 @@ impl Membership {
         if theirs < used {
             return Err(RequestError::Refused(format!(
                 "node {} runs release {}, which is too old for this cluster: it has feature level {theirs}, and the cluster uses \
-                 {used}. Start it with the release of the members",
+                 {used}. Upgrade it to the release that the members run",
                 newcomer.name, newcomer.version
             )));
         }
         if self.store.access().rules().mode() == Mode::On && !newcomer.requires_tls {
             return Err(RequestError::Refused(format!(
-                "node {} takes connections without TLS, over which anybody could pass for a node, and permissions are on: start it with \
-                 --tls-dir, and without tls-mode prefer",
+                "node {} accepts connections without TLS, so a client could impersonate a node and bypass permissions: restart it with \
+                 --tls-dir and without tls-mode prefer",
                 newcomer.name
             )));
         }
         match newcomer.leaving {
             true => Err(RequestError::Refused(format!(
-                "node {} is leaving, or was removed: a node joins with an empty data directory",
+                "node {} is leaving, or was removed: it needs an empty data directory to join",
                 newcomer.name
             ))),
             false => Ok(()),
         }
     }
 
-    /// Takes a node that is in no cluster into this one. No effect if it is in this one.
+    /// Assigns this cluster's ID to a new node. Does nothing if the node already has that cluster ID.
     pub(crate) async fn adopt(&self, newcomer: &IdentifyResponse, rpc_addr: &str) -> Result<(), RequestError> {
         let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
         let peer = self.peer(&Target { node_id: None, rpc_addr: rpc_addr.to_owned() });
@@ -338,7 +342,7 @@ impl Membership {
             }
             let mut add = BTreeSet::new();
             if members.voters().count() == 1 {
-                // Of two members one votes. The other one takes its place.
+                // The only voter is being removed, so promote an up-to-date learner to replace it.
                 let can_vote =
                     |member: &&Member| !member.is_voter && member.has_caught_up() && self.is_reachable(member);
                 let heir = members.members.iter().find(can_vote);
@@ -359,18 +363,20 @@ impl Membership {
         Ok(view)
     }
 
-    /// A voter that was heard of within this time can be reached.
+    /// Returns how recently a member must have responded to count as reachable.
     pub(crate) fn reachable_within(&self) -> Duration {
         REACHABLE_TIMEOUTS * self.election_timeout_max
     }
 
-    /// Whether this node, which leads, heard of the member lately.
+    /// Returns whether `member` has responded recently. Only meaningful on the leader.
     pub(crate) fn is_reachable(&self, member: &Member) -> bool {
         member.was_heard_within(self.reachable_within())
     }
 
-    /// Tells a node that the entry at `index` removed it, so that it stops. One that can't be told stays out all the same:
-    /// nobody asks for its vote, and nobody gives it one while there is a leader.
+    /// Notifies a member that the log entry at `index` removed it, so that it shuts down.
+    ///
+    /// This is best effort. A removed node is harmless even if it keeps running, because its vote no longer counts and
+    /// it gets no votes while there is a leader.
     pub(crate) async fn tell_removed(&self, member: &Member, index: u64) {
         if member.node_id == self.node_id() {
             return self.note_left().await;
@@ -435,17 +441,17 @@ impl Membership {
     }
 }
 
-/// The member with this node id or this name.
+/// Finds a member by node ID or name.
 pub(crate) fn find(members: &[Member], id_or_name: &str) -> Result<Member, RequestError> {
     let id = id_or_name.parse::<NodeId>().ok();
     let found = members.iter().find(|member| Some(member.node_id) == id || member.info.name == id_or_name);
     found.cloned().ok_or_else(|| {
         let names: Vec<&str> = members.iter().map(|member| member.info.name.as_str()).collect();
-        RequestError::NotFound(format!("no member is called {id_or_name}; there are {}", names.join(", ")))
+        RequestError::NotFound(format!("no member is called {id_or_name}; the members are {}", names.join(", ")))
     })
 }
 
-/// The error for a removal after which too few voters would be up.
+/// Builds the error for a removal that would leave the cluster without a quorum.
 fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) -> RequestError {
     let names: Vec<&str> = leaving.iter().filter_map(|id| members.get(*id)).map(|of| of.info.name.as_str()).collect();
     let NoQuorum { quorum, silent } = no_quorum;
@@ -459,10 +465,10 @@ fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) 
 }
 
 fn no_member_any_more(node_id: NodeId) -> RequestError {
-    RequestError::NotFound(format!("node {node_id} is no member any more"))
+    RequestError::NotFound(format!("node {node_id} is no longer a member"))
 }
 
-/// How a peer is doing, as messages have it.
+/// Converts a peer's gossip state to its protobuf representation.
 pub(crate) fn peer_state_to_proto(state: Option<PeerState>) -> cluster::PeerState {
     match state {
         None => cluster::PeerState::Unknown,

@@ -1,6 +1,6 @@
-//! Who belongs to the cluster, and where its members are.
+//! Shared state for inspecting and changing the cluster membership.
 //!
-//! What operators ask for is in `members` and `leave`; `autopilot` has the membership follow gossip.
+//! Manual changes are implemented in `members` and `leave`. Automatic changes based on gossip are in `autopilot`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::raft::Raft;
 use crate::raft::types::NodeId;
 use crate::store::Store;
 
-/// The membership, as one member sees and changes it. Cheap to clone.
+/// Handle for inspecting and changing the cluster membership. Cheap to clone.
 #[derive(Clone)]
 pub struct Membership {
     pub(crate) tasks: Tasks,
@@ -29,39 +29,40 @@ pub struct Membership {
     pub(crate) store: Store,
     pub(crate) leave_state: LeaveState,
     pub(crate) addresses: Arc<Addresses>,
-    /// See [`RaftOptions`](crate::raft::RaftOptions).
+    /// Upper bound of the election timeout. See [`RaftOptions`](crate::raft::RaftOptions).
     pub(crate) election_timeout_max: Duration,
-    /// What bootstrap says of this node's cluster.
+    /// The node's bootstrap status, used to check whether the cluster has halted.
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,
-    /// The gossip that the membership follows.
+    /// The gossip peers and policy that autopilot uses, or `None` if gossip is not running.
     pub(crate) following: watch::Sender<Option<AutopilotConfig>>,
 }
 
 impl Membership {
-    /// From now on the membership follows these peers, of which this node is one, while this node leads.
+    /// Enables autopilot, which keeps the membership in sync with `peers` while this node is the leader. `peers` must
+    /// include this node.
     pub fn follow_peers(&self, peers: watch::Receiver<Arc<Peers>>, policy: Policy) {
         self.following.send_replace(Some(AutopilotConfig { peers, policy }));
     }
 
-    /// Returns why this cluster refuses clients and new nodes. `None` if it serves. A cluster refuses them if it was formed by mistake, for
-    /// example by a node that had lost its disk.
+    /// Returns the reason why this cluster rejects clients and new nodes, or `None` if it is serving normally. A
+    /// cluster halts if it was formed by accident, for example by a node that lost its disk.
     pub(crate) fn halted(&self) -> Option<String> {
         self.bootstrap.borrow().halted.clone()
     }
 
-    /// The nodes in gossip, as this one sees them; none without gossip.
+    /// Returns the nodes in the gossip pool, or `None` if gossip is disabled.
     pub fn peers(&self) -> Option<Arc<Peers>> {
         self.following.borrow().as_ref().map(|following| following.peers.borrow().clone())
     }
 
-    /// How a node is doing, as gossip sees it.
+    /// Returns a node's gossip state, or `None` if the node is not in the gossip pool.
     pub(crate) fn gossip_of(&self, node_id: NodeId) -> Option<PeerState> {
         let peers = self.peers()?;
         let claims = peers.values().filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == node_id));
         claims.map(|peer| peer.state).min()
     }
 
-    /// Where nodes are by now.
+    /// Updates the known node addresses from gossip.
     pub(crate) fn note_addresses(&self, peers: &Peers) {
         self.addresses.update(peers);
     }
@@ -70,7 +71,7 @@ impl Membership {
         self.caller.node_id
     }
 
-    /// Reaches another node by its address, and by its identity where that is known.
+    /// Returns a client for sending requests to the node at `target`.
     pub(crate) fn peer(&self, target: &Target) -> Arc<dyn Peer> {
         self.addresses.peer(&self.caller, target, ConnectionClass::Forward)
     }

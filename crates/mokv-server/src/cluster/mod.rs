@@ -1,4 +1,4 @@
-//! How a node gets into a cluster, and who belongs to it.
+//! Cluster formation, node discovery, membership changes and failover.
 
 pub mod addresses;
 pub mod autopilot;

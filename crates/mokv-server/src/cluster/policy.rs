@@ -1,4 +1,4 @@
-//! Which gossip the membership follows, and how.
+//! Configuration for autopilot, which keeps the membership in sync with gossip.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,25 +7,25 @@ use tokio::sync::watch;
 
 use crate::cluster::discovery::Peers;
 
-/// The gossip that a node follows.
+/// The gossip state and policy that autopilot uses to manage the membership.
 #[derive(Clone)]
 pub struct AutopilotConfig {
-    /// The nodes in it, this one included.
+    /// All nodes in the gossip pool, including this node.
     pub peers: watch::Receiver<Arc<Peers>>,
-    /// How to follow it.
+    /// Rules for promoting and removing members.
     pub policy: Policy,
 }
 
-/// How the membership follows gossip.
+/// Limits and delays for automatic membership changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// More voters make each write wait for more disks, and add little safety.
+    /// Maximum number of voters. More voters slow down writes and add little safety.
     pub max_voters: usize,
-    /// Failures alone leave at least so many voters.
+    /// Failed voters are not removed automatically if fewer than this many voters would remain.
     pub voters_min: usize,
-    /// A node that has been alive for so long may vote.
+    /// Minimum time that a node must be alive before it is promoted to voter.
     pub stable_for: Duration,
-    /// A member that has failed for so long is removed; `None`: never.
+    /// Grace period after which a failed member is removed. If `None`, failed members are never removed.
     pub failed_grace: Option<Duration>,
 }
 

@@ -1,7 +1,7 @@
-//! Counts the voters that are up, and checks before a change of the voters that there are enough.
+//! Verifies that a quorum is reachable before the set of voters is changed.
 //!
-//! The leader remembers a node that has just died as healthy for some seconds. If a change counts on such a node, a majority may be
-//! missing to commit it. Then the cluster stops.
+//! A node that has just died still looks healthy to the leader for a few seconds. A change that relies on that node
+//! might never commit, which would block the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,11 +12,10 @@ use crate::cluster::membership::Membership;
 use crate::raft::types::NodeId;
 use crate::raft::{Members, MembersChange};
 
-/// Interval between two looks at the answers to heartbeats.
+/// Polling interval while waiting for heartbeat responses.
 const POLL: Duration = Duration::from_millis(20);
 
-/// How many voters there are, and how many of them are healthy. Operators and autopilot remove a member only if the remaining
-/// voters can still commit.
+/// Counts of total and healthy voters, used to check that a membership change preserves quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Quorum {
     /// Number of voters.
@@ -26,7 +25,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// Counts voters; each value says whether one is healthy.
+    /// Counts voters from an iterator that yields `true` for each healthy voter and `false` for each unhealthy one.
     pub(crate) fn of(voters: impl Iterator<Item = bool>) -> Self {
         voters.fold(Self { voters: 0, healthy: 0 }, |all, is_healthy| Self {
             voters: all.voters + 1,
@@ -34,33 +33,33 @@ impl Quorum {
         })
     }
 
-    /// Whether the healthy voters are a majority.
+    /// Returns whether a majority of the voters is healthy.
     pub(crate) fn can_commit(self) -> bool {
         self.healthy > self.voters / 2
     }
 }
 
-/// Too few voters answer to commit a change.
+/// Error returned when too few voters respond to commit a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoQuorum {
-    /// The voters that would have to commit the change.
+    /// Total and healthy counts for the voter set that lacks a quorum.
     pub(crate) quorum: Quorum,
-    /// Names of those that did not answer.
+    /// Names of the voters that did not respond.
     pub(crate) silent: Vec<String>,
 }
 
 impl Membership {
-    /// Waits until majorities of the voters before and after a change have answered a heartbeat that was sent after this call.
+    /// Waits until a majority of both the old and the new voters has acknowledged a heartbeat sent after this call.
     ///
     /// # Errors
     ///
-    /// [`NoQuorum`] after [`Membership::reachable_within`].
+    /// Returns [`NoQuorum`] if too few voters respond within [`Membership::reachable_within`].
     pub(crate) async fn check_quorum(&self, members: &Members, change: &MembersChange) -> Result<(), NoQuorum> {
         let MembersChange::Voters { add, remove, .. } = change else { return Ok(()) };
         let before: BTreeSet<NodeId> = members.voters().map(|member| member.node_id).collect();
         let after: BTreeSet<NodeId> = before.union(add).filter(|id| !remove.contains(id)).copied().collect();
         let began = Instant::now();
-        // Any other node refuses the change.
+        // Stop checking if this node is not the leader, because Raft will reject the change anyway.
         while self.raft.is_leader() {
             let now = self.raft.membership();
             let has_answered =

@@ -1,4 +1,4 @@
-//! Has the cluster record the starts of its members.
+//! Records each member's restarts (incarnations) in the replicated log.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::store::ClusterTime;
 use crate::store::command::{self, Batch};
 use crate::types::NodeId;
 
-/// What could not be recorded is tried again after this time.
+/// Delay before retrying a failed attempt to record a member's restart.
 const RECORD_RETRY: Duration = Duration::from_millis(500);
 
-/// While this node leads, has the cluster record every start of a member that it hears of: all members know of it then, also
-/// after they have started again.
+/// While this node is the leader, writes each new incarnation of a member to the log, so that all members remember it
+/// across restarts.
 ///
-/// A start takes part from the first call on, before it is recorded: when most members have just started, nothing could be
-/// recorded without them.
+/// A restarted member participates in Raft before its incarnation is recorded. Otherwise, nothing could be committed
+/// after a majority restarts.
 pub async fn record(starts: Starts, raft: Raft, log: Log) {
     let (mut leadership, mut news) = (raft.leadership(), starts.news());
     loop {
@@ -28,7 +28,7 @@ pub async fn record(starts: Starts, raft: Raft, log: Log) {
         let is_member = |id: NodeId| members.iter().any(|member| member.node_id == id);
         let unrecorded = starts.unrecorded().into_iter().filter(|(id, _)| is_member(*id));
         let commands: Vec<_> = unrecorded.map(|(id, incarnations)| command::record_start(id, &incarnations)).collect();
-        // Without room, an entry would have to come out of the reserve.
+        // Postpone the proposal while the disk is full, so that the entry does not use up reserved space.
         let mut is_left = is_leader && !commands.is_empty();
         if is_left && log.has_room() {
             is_left = raft.propose(Batch::new(&commands, ClusterTime::default()), None).await.is_err();

@@ -1,19 +1,18 @@
-//! What a node asks before its first vote: whether the others know better than its own disk.
+//! Startup check that protects the cluster from a node whose disk was rolled back or copied.
 //!
-//! A node that has just started greets all members that it can reach. Each greeting carries the node's start, so that a copy
-//! of a data directory is refused by who knows a later one; and the answers say what a disk that went back in time has
-//! forgotten: up to where the leader was told that this node has the log (then the node ends), and the newest vote of whom
-//! this node may have voted for (in that term and before it, this node grants no vote again).
+//! A starting node sends its incarnation to every member. A member that knows a later incarnation rejects the node as
+//! an outdated copy. The responses also contain:
+//! - The last entry that the node acknowledged to the leader. If that entry is missing from its disk, the node exits.
+//! - The member's latest vote. The node may have lost its own vote, so it grants none in that term or earlier.
 //!
-//! Until all have answered, or the time is over, no vote is granted, nothing that a leader sends is taken in, and this node
-//! does not stand for election. The time is a part of an election timeout, so that nodes that start together still find a
-//! leader as soon as ever, and a node whose peers are all away goes on without them.
+//! Until all members respond or the check times out, the node does not vote, campaign or accept entries. The timeout is
+//! shorter than an election timeout, so unreachable members don't delay elections.
 //!
-//! Below the feature level [`NO_LEASES`], the leader may be of commit `ccf250a`. Such a leader answers reads without asking its followers, for
-//! `election_timeout_max` after a follower has acknowledged it. A node that restarts has forgotten when it did that last. So for that
-//! time after its start it neither votes nor stands for election, unless that leader has answered and leads no more. Which leader it was
-//! is on the disk: a vote is synced before a leader is acknowledged. A leader that hands over answers no such reads any more, so its
-//! successor gets the vote.
+//! Below feature level [`NO_LEASES`], the leader may run release `ccf250a`, which serves lease reads for
+//! `election_timeout_max` after a follower's acknowledgement. A restarted node does not know when it last sent one, so
+//! it waits that long before voting or campaigning. It skips the wait if the leader named in its persisted vote
+//! confirms that it has stepped down. Votes for a leadership transfer don't wait either, because a transferring leader
+//! stops serving lease reads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,24 +31,24 @@ use crate::raft::{Member, Parts, RaftOptions};
 use crate::store::Store;
 use crate::store::features::NO_LEASES;
 
-/// A member that can't be reached is tried again after this time: nodes that start together come up one after the other.
+/// Delay before retrying an unreachable member, which may still be starting.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// A node waits this part of the shortest election timeout for answers before it votes.
+/// The rejoin check times out after `1 / PATIENCE_PART` of the minimum election timeout.
 const PATIENCE_PART: u32 = 2;
 
-/// What is asked about, and how long.
+/// Inputs and timeouts of the rejoin check.
 struct Check {
     parts: Parts,
-    /// The last entry on the disk when the node started, whether in the log or in a snapshot.
+    /// The last entry on disk at startup, whether in the log or in a snapshot.
     last: Option<LogId>,
-    /// How long it waits for those that don't answer.
+    /// Maximum time to wait for responses from the other members.
     patience: Duration,
-    /// For how long a leader may rely on an acknowledgement.
+    /// Duration of the read lease that a leader may hold after a follower's acknowledgement.
     lease: Duration,
 }
 
-/// How far the rejoin check of this node has come. Cheap to clone.
+/// Handle to the startup check that verifies this node's disk state with the other members. Cheap to clone.
 #[derive(Clone)]
 pub struct RejoinCheck {
     state: watch::Receiver<State>,
@@ -58,17 +57,19 @@ pub struct RejoinCheck {
 
 #[derive(Debug, Clone, Default)]
 struct State {
-    /// Who has answered, and whether it leads.
+    /// Maps each member that has responded to whether it is the leader.
     answers: BTreeMap<NodeId, bool>,
-    /// The newest vote of which an answer told.
+    /// The most recent vote reported by any member.
     newest_vote: Option<Vote>,
     is_over: bool,
     may_vote: bool,
 }
 
 impl RejoinCheck {
-    /// Begins to ask. `last` is the last entry on the disk, whether in the log or in a snapshot. Consensus stands for no
-    /// election before this has it do so: see [`Raft::allow_elections`](crate::raft::Raft::allow_elections).
+    /// Spawns the rejoin check. `last` is the last entry on disk, whether in the log or in a snapshot.
+    ///
+    /// This node starts no elections until the check calls
+    /// [`Raft::allow_elections`](crate::raft::Raft::allow_elections).
     pub fn start(parts: &Parts, last: Option<LogId>, timeouts: &RaftOptions) -> Self {
         let check = Check {
             parts: parts.clone(),
@@ -81,18 +82,18 @@ impl RejoinCheck {
         Self { state, caller: parts.caller.clone() }
     }
 
-    /// Waits until all members have answered that can be reached.
+    /// Waits until all members have responded to the rejoin check or the check has timed out.
     ///
     /// # Errors
     ///
-    /// `UNAVAILABLE` if this node was refused meanwhile: it takes nothing in any more, though the call came before.
+    /// Returns `UNAVAILABLE` if the cluster has rejected this node, even if that happened during the wait.
     pub async fn over(&self) -> Result<(), Status> {
-        // A node that is ending waits for nothing.
+        // Ignore a closed channel, which only means that the node is shutting down.
         drop(self.state.clone().wait_for(|state| state.is_over).await);
         self.caller.check_takes_part()
     }
 
-    /// Waits until a member has answered that it leads.
+    /// Waits until a member reports that it is the leader.
     pub async fn leader_found(&self) {
         let found = self.state.clone().wait_for(|state| state.answers.values().any(|leads| *leads)).await.is_ok();
         if !found {
@@ -100,29 +101,32 @@ impl RejoinCheck {
         }
     }
 
-    /// Waits until this node may help another one to leadership.
+    /// Waits until this node is allowed to vote after startup.
     ///
     /// # Errors
     ///
-    /// As [`RejoinCheck::over`].
+    /// Fails under the same conditions as [`RejoinCheck::over`].
     pub async fn may_vote(&self, request: &VoteRequest) -> Result<(), Status> {
         let forgets = mutant!(LeaseForgotten) || request.leadership_transfer;
         drop(self.state.clone().wait_for(|state| state.may_vote || (state.is_over && forgets)).await);
         self.caller.check_takes_part()
     }
 
-    /// Whether a leader by this vote leads in the term of the newest one, or later. This node may have voted for the successor of
-    /// any other, and what it acknowledged now would count for both.
+    /// Returns whether a leader's `vote` is from at least the latest term that members reported at startup.
+    ///
+    /// Older leaders must be rejected. This node may have voted for a newer leader and lost the record, so it could
+    /// otherwise count towards both leaders' quorums.
     pub fn is_current(&self, vote: Option<&Vote>) -> bool {
         let newest = self.state.borrow().newest_vote;
         newest.is_none_or(|newest| vote.is_some_and(|vote| vote.term >= newest.term))
     }
 
-    /// The refusal of a vote in a term in which this node may have voted before, and have forgotten it.
+    /// Returns a rejection if `request` is for a term in which this node may already have voted before its disk was
+    /// rolled back.
     pub fn refusal(&self, request: &VoteRequest, own_term: u64) -> Option<VoteResponse> {
         let newest = self.state.borrow().newest_vote?;
         let asked = request.vote.as_ref().map_or(0, |vote| vote.term);
-        // Whoever asks hears of the newest vote, as from a node that has it: otherwise it would never go beyond it.
+        // Include the latest known vote in the rejection, so that the candidate retries with a higher term.
         let is_open = asked <= newest.term && own_term <= newest.term;
         is_open.then_some(VoteResponse { vote: Some(newest), granted: false, last_log_id: None })
     }
@@ -139,7 +143,11 @@ impl Check {
             let asking = join_all(others.iter().map(|member| self.greet(member, own_term, &publish)));
             if timeout(self.patience, asking).await.is_err() {
                 let answers = publish.borrow().answers.len();
-                tracing::info!(answers, members = others.len(), "going on without the answers of all members");
+                tracing::info!(
+                    answers,
+                    members = others.len(),
+                    "some members did not respond to the startup check; continuing without them"
+                );
             }
             publish.send_modify(|state| state.is_over = true);
             let leads_no_more = |leader| publish.borrow().answers.get(&leader) == Some(&false);
@@ -153,21 +161,23 @@ impl Check {
         }
     }
 
-    /// Asks one member until it answers.
+    /// Sends a `Greet` request to `member`, retrying until it responds, and records the response.
     async fn greet(&self, member: &Member, own_term: u64, publish: &watch::Sender<State>) {
         let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let peer = self.parts.peers.peer(&self.parts.caller, &target, ConnectionClass::Forward);
         let answer = loop {
             match peer.greet(GreetRequest { node_id: self.parts.caller.node_id }).await {
                 Ok(answer) => break answer,
-                Err(status) => tracing::debug!(member = member.node_id, %status, "no answer to a greeting"),
+                Err(status) => {
+                    tracing::debug!(member = member.node_id, %status, "startup check request failed; retrying")
+                }
             }
             sleep(RETRY).await;
         };
         if let Some(lost) = lost(&answer, own_term, self.last) {
             self.parts.caller.starts.refuse(&format!(
-                "this data directory went back in time: node {}, which leads, was told that entries up to {lost} are on its \
-                 disk, where they end with {}. {REMEDY}",
+                "this data directory went back in time: the leader (node {}) received acknowledgements up to entry {lost}, \
+                 but the last entry on disk is {}. {REMEDY}",
                 member.node_id,
                 self.last.map_or_else(|| "none".into(), |last| last.to_string()),
             ));
@@ -182,17 +192,18 @@ impl Check {
     }
 }
 
-/// Waits until no leader can rely on an earlier acknowledgement any more. The level is known only when the log has been applied that far.
+/// Waits until any read lease held by the leader has expired. Returns early if log replay reaches the feature level
+/// that disables read leases.
 async fn wait_for_lease(store: &Store, until: Instant) {
     while Instant::now() < until && store.feature_level() < NO_LEASES {
         sleep_until(until.min(Instant::now() + RETRY)).await;
     }
 }
 
-/// The entry that this node has told a leader to have, and has no more.
+/// Returns the last entry that this node acknowledged to the leader, if that entry is now missing from its disk.
 ///
-/// What a leader knows to match was never dropped as long as nobody led in a later term; and who has followed a later leader
-/// has its term on the disk.
+/// Only a leader with a higher term can legitimately truncate an acknowledged entry. The check is therefore skipped if
+/// this node has persisted a higher term.
 fn lost(answer: &GreetResponse, own_term: u64, last: Option<LogId>) -> Option<LogId> {
     let term = answer.vote.as_ref()?.term;
     let matched = answer.matched.as_ref().map(log_id_from_proto)?;
@@ -214,15 +225,15 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_lost_that_the_leader_of_this_nodes_term_was_told_of() {
+    fn missing_acknowledged_entry_is_detected() {
         let answer =
             |term| GreetResponse { vote: vote(term), matched: Some(log_id_to_proto(&log_id(5, 100))), leads: true };
         let lost_of = |term, own_term, last| lost(&answer(term), own_term, last);
         assert_eq!(lost_of(5, 5, Some(log_id(5, 100))), None);
         assert_eq!(lost_of(5, 5, Some(log_id(5, 99))), Some(log_id(5, 100)));
-        assert_eq!(lost_of(5, 4, Some(log_id(4, 99))), Some(log_id(5, 100)), "it has even forgotten the term");
+        assert_eq!(lost_of(5, 4, Some(log_id(4, 99))), Some(log_id(5, 100)), "the term was also lost");
         assert_eq!(lost_of(5, 5, None), Some(log_id(5, 100)));
-        // A leader of a later term may have had it dropped.
+        // A missing entry is not data loss if a leader with a higher term may have truncated it.
         assert_eq!(lost_of(5, 6, Some(log_id(5, 99))), None);
         assert_eq!(lost(&GreetResponse { vote: vote(5), ..GreetResponse::default() }, 5, None), None);
     }
@@ -237,21 +248,21 @@ mod tests {
         assert_eq!((refusal.granted, refusal.vote), (false, newest_vote));
         assert!(rejoin_check.refusal(&asked(4), 5).is_some());
         assert!(rejoin_check.refusal(&asked(6), 5).is_none(), "a later term");
-        assert!(rejoin_check.refusal(&asked(5), 6).is_none(), "what its own disk says is enough");
+        assert!(rejoin_check.refusal(&asked(5), 6).is_none(), "the persisted term is already higher");
         assert!(rejoin_check.is_current(vote(5).as_ref()) && !rejoin_check.is_current(vote(4).as_ref()));
     }
 
-    /// The leader that it acknowledged last may rely on that for a while.
+    /// A restarted node must delay voting, because the previous leader may still hold a read lease.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_has_just_started_helps_nobody_else_to_leadership() {
+    async fn restarted_node_delays_voting() {
         let (publish, state) = watch::channel(State { is_over: true, ..State::default() });
         let rejoin_check = RejoinCheck { state, caller: caller(1, &[11]) };
         let (vote, handed_over) =
             (VoteRequest::default(), VoteRequest { leadership_transfer: true, ..Default::default() });
         timeout(Duration::from_secs(60), rejoin_check.may_vote(&vote)).await.expect_err("it waits");
-        rejoin_check.may_vote(&handed_over).await.expect("it takes part");
+        rejoin_check.may_vote(&handed_over).await.expect("the node may vote");
         publish.send_modify(|state| state.may_vote = true);
-        rejoin_check.may_vote(&vote).await.expect("it takes part");
+        rejoin_check.may_vote(&vote).await.expect("the node may vote");
         rejoin_check.caller.starts.refuse("an old copy");
         assert!(rejoin_check.may_vote(&vote).await.is_err() && rejoin_check.over().await.is_err());
     }
@@ -275,6 +286,6 @@ mod tests {
     #[should_panic(expected = "it waits")]
     fn planted_lease_forgotten() {
         crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::LeaseForgotten));
-        a_node_that_has_just_started_helps_nobody_else_to_leadership();
+        restarted_node_delays_voting();
     }
 }

@@ -1,9 +1,10 @@
-//! The membership follows gossip.
+//! Autopilot keeps the Raft membership in sync with the nodes seen in gossip.
 //!
-//! Every node runs the loop; only that of the leader acts. It compares the peers in gossip with the membership whenever
-//! one of them changes, and every few hundred milliseconds, so no event can be missed; what is to be done next is decided
-//! by [`plan()`], and done on just the membership that was decided on. An interrupted change of the membership is finished
-//! here too, with or without gossip.
+//! Every node runs the loop, but only the leader makes changes. The loop compares gossip with the membership on each
+//! change and on a timer, so it cannot miss an event. [`plan()`] picks the next change, which is applied only if the
+//! membership is still the same.
+//!
+//! The loop also completes interrupted membership changes, even when gossip is disabled.
 
 mod plan;
 #[cfg(test)]
@@ -27,20 +28,19 @@ use crate::raft::{ChangeError, Member, Members, MembersChange};
 use crate::types::backoff::Backoff;
 use crate::types::error::RequestError;
 
-/// What changes without an event: time, and how far learners have come.
+/// Interval for rechecking conditions that don't trigger an event, such as grace periods and learner progress.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A change that takes longer is interrupted; what is left of it is finished, or decided anew.
+/// Timeout for one membership change. After a timeout, a later iteration completes or replans the change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a node that could not be taken in, or did not answer at its new address, is left alone; each further failure
-/// doubles it.
+/// Initial backoff after failing to add a node or to reach it at its new address. Doubles after each failure.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 
-/// And at most this long.
+/// Maximum backoff between attempts to add or reach a node.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Starts the loop of a node. There may be no gossip, or none yet.
+/// Spawns the autopilot loop. Gossip is optional and can be attached later.
 pub(crate) fn start(tasks: &Tasks, membership: &Membership, log: Log) {
     let reconciler = Reconciler {
         membership: membership.clone(),
@@ -59,21 +59,21 @@ struct Reconciler {
     following: watch::Receiver<Option<AutopilotConfig>>,
     last_seen: LastSeen,
     deferred: BTreeMap<NodeId, Deferred>,
-    /// What was said to wait.
+    /// Blocked changes that have already been logged.
     waiting: BTreeSet<BlockedChange>,
 }
 
-/// A node with which the last attempt failed.
+/// Backoff state for a node that could not be added or updated.
 struct Deferred {
     until: Instant,
     backoff: Backoff,
 }
 
-/// Why a change was not made.
+/// Reason why a membership change failed.
 enum Failure {
-    /// The membership or its leader is another by now: look again.
+    /// The membership or the leader changed in the meantime, so a new plan is needed.
     Overtaken(String),
-    /// The node did not answer as it should.
+    /// The affected node was unreachable or failed validation.
     Node(NodeId, String),
 }
 
@@ -94,12 +94,12 @@ impl Reconciler {
                 () = peers_changed(&mut following) => {}
                 _ = ticks.tick() => {}
             }
-            // One change may make the next one possible.
+            // Repeat until there is nothing left to do, because one change can unblock the next.
             while self.step(&mut following).await {}
         }
     }
 
-    /// Looks at everything and makes the next change. Whether it made one.
+    /// Plans and applies the next membership change. Returns `true` if a change was made.
     async fn step(&mut self, following: &mut Option<AutopilotConfig>) -> bool {
         let now = Instant::now();
         let members = self.membership.raft.membership();
@@ -109,7 +109,8 @@ impl Reconciler {
             self.last_seen.update(&members, peers, now);
             self.membership.note_addresses(peers);
         }
-        // Without room, an entry would have to come out of the reserve. A cluster that refuses clients takes in no nodes.
+        // Only the leader changes the membership. Make no changes if the cluster has halted, or if the disk is full and
+        // an entry would use up reserved space.
         if !self.membership.raft.is_leader() || !self.log.has_room() || self.membership.halted().is_some() {
             self.deferred.clear();
             self.waiting.clear();
@@ -141,7 +142,7 @@ impl Reconciler {
         }
     }
 
-    /// Says what has to wait, once.
+    /// Logs a warning for each newly blocked change.
     fn say(&mut self, waiting: BTreeSet<BlockedChange>) {
         for news in waiting.difference(&self.waiting) {
             tracing::warn!("{news}");
@@ -167,7 +168,7 @@ impl Reconciler {
                 false
             }
             Err(_) => {
-                tracing::warn!("the change of the membership is not done after {CHANGE_TIMEOUT:?}");
+                tracing::warn!("the membership change timed out after {CHANGE_TIMEOUT:?}");
                 if let Some(node_id) = subject(&change) {
                     self.defer(node_id, "no answer");
                 }
@@ -207,7 +208,7 @@ impl Reconciler {
             Change::HandOver => {
                 let may_lead = |to: &Member| self.membership.is_reachable(to);
                 raft.hand_over(may_lead, CHANGE_TIMEOUT).await;
-                return Err(Failure::Overtaken("leadership was to be handed over".into()));
+                return Err(Failure::Overtaken("a leadership transfer was attempted first".into()));
             }
         };
         match raft.change_members(members, change).await {
@@ -216,19 +217,19 @@ impl Reconciler {
                 Err(Failure::Overtaken(error.to_string()))
             }
             Err(ChangeError::Refused(why)) => {
-                tracing::error!(why, "a change of the membership was refused");
+                tracing::error!(why, "Raft rejected the membership change");
                 Err(Failure::Overtaken(why))
             }
         }
     }
 
-    /// Makes sure that it is this node that answers at this address.
+    /// Verifies that the node at `info.rpc_addr` has the expected node ID.
     async fn identify(&self, node_id: NodeId, info: &MemberInfo) -> Result<IdentifyResponse, Failure> {
         let failed = |why: String| Failure::Node(node_id, why);
         let found = self.membership.identify(&info.rpc_addr).await.map_err(|error| failed(error.to_string()))?;
         match found.node_id == node_id {
             true => Ok(found),
-            false => Err(failed(format!("at {} is node {}, not {node_id}", info.rpc_addr, found.node_id))),
+            false => Err(failed(format!("the node at {} has ID {}, expected {node_id}", info.rpc_addr, found.node_id))),
         }
     }
 }
@@ -241,7 +242,7 @@ fn change_of_voters(promote: &BTreeSet<NodeId>, demote: &BTreeSet<NodeId>, remov
     }
 }
 
-/// Completes when the peers have changed.
+/// Waits for the gossip peers to change. Never completes if gossip is disabled or has stopped.
 async fn peers_changed(following: &mut Option<AutopilotConfig>) {
     let is_over = match following {
         Some(following) => following.peers.changed().await.is_err(),
@@ -252,7 +253,7 @@ async fn peers_changed(following: &mut Option<AutopilotConfig>) {
     }
 }
 
-/// The one node that a change is about, and that may be at fault when it fails.
+/// Returns the node to back off from if `change` fails, or `None` if the change does not depend on a single node.
 fn subject(change: &Change) -> Option<NodeId> {
     match change {
         Change::UpdateInfo(node_id, _) | Change::AddLearner(node_id, _) => Some(*node_id),
@@ -260,20 +261,22 @@ fn subject(change: &Change) -> Option<NodeId> {
     }
 }
 
-/// A change, for people.
+/// Formats a membership change for logging.
 fn describe(change: &Change, members: &Members) -> String {
     let name = |id: &NodeId| members.get(*id).map_or_else(|| id.to_string(), |member| member.info.name.clone());
     let names = |ids: &BTreeSet<NodeId>| ids.iter().map(name).collect::<Vec<_>>().join(", ");
     match change {
-        Change::FinishJoint { .. } => "an interrupted change is finished".into(),
-        Change::UpdateInfo(id, info) => format!("{} is {} at {}", name(id), info.name, info.rpc_addr),
-        Change::HandOver => "another node is to lead".into(),
-        Change::RemoveLearner(id) => format!("{} goes", name(id)),
-        Change::AddLearner(id, info) => format!("{} (node {id}, at {}) copies the data", info.name, info.rpc_addr),
+        Change::FinishJoint { .. } => "complete an interrupted change".into(),
+        Change::UpdateInfo(id, info) => {
+            format!("update {} to name {} and address {}", name(id), info.name, info.rpc_addr)
+        }
+        Change::HandOver => "transfer leadership".into(),
+        Change::RemoveLearner(id) => format!("remove {}", name(id)),
+        Change::AddLearner(id, info) => format!("add {} (node {id}, at {}) as a learner", info.name, info.rpc_addr),
         Change::Voters { promote, demote, remove } => {
-            let parts = [("gets a vote", promote), ("becomes a learner", demote), ("goes", remove)];
+            let parts = [("promote", promote), ("demote", demote), ("remove", remove)];
             let parts = parts.iter().filter(|(_, ids)| !ids.is_empty());
-            parts.map(|(what, ids)| format!("{} {what}", names(ids))).collect::<Vec<_>>().join("; ")
+            parts.map(|(what, ids)| format!("{what} {}", names(ids))).collect::<Vec<_>>().join("; ")
         }
     }
 }

@@ -1,20 +1,21 @@
-//! What the membership should be, given what gossip sees: one change at a time, as a plain value.
+//! Computes the next membership change from the gossip state. This module does no I/O.
 //!
-//! The rules, in the order of their weight:
+//! The rules, in order of priority:
 //!
-//! 1. No change is planned that its voters could not commit, or that leaves a set of voters of which fewer than a majority
-//!    are healthy: heard of by the leader lately, and not failed, leaving or gone in gossip.
-//! 2. A node gets a vote only when it has copied the data and was alive for [`Policy::stable_for`].
-//! 3. A voter loses its place when it has left; when a node that came back under its name with another identity, on an
-//!    empty disk, has caught up (one joint change swaps the two); or when gossip says that it failed, and the leader has
-//!    not heard of it either, for [`Policy::failed_grace`]. Failures alone never leave fewer than
-//!    [`Policy::voters_min`] voters: on how few disks an acknowledged write may be is the operator's to say.
-//! 4. The voters are as many as there can be, up to [`Policy::max_voters`], in an odd number; the others stay learners, and
-//!    one too many becomes one. The leader is never demoted. Whoever votes keeps its vote, unless another is healthier.
-//! 5. What gossip has never shown to this node is nobody's business here: a member that an operator added, and that takes no
-//!    part in gossip, is neither promoted nor demoted nor removed. It counts as healthy while the leader hears of it.
+//! 1. The current voters must be able to commit the change, and a majority of the resulting voters must be healthy. A
+//!    voter is healthy if it has recently responded to the leader and gossip does not report it as failed, leaving or
+//!    left.
+//! 2. A learner is promoted only after it has caught up and has been alive for [`Policy::stable_for`].
+//! 3. A voter is removed when it has left, or when both gossip and the leader have lost contact with it for
+//!    [`Policy::failed_grace`]. If it comes back with the same name and an empty disk, one joint change swaps in the
+//!    new node once that node has caught up. Failures alone never reduce the voters below [`Policy::voters_min`],
+//!    because only the operator may lower durability that far.
+//! 4. The voter count is the largest possible odd number up to [`Policy::max_voters`]. All other members are learners.
+//!    The leader is never demoted, and healthy voters are the last to be demoted.
+//! 5. A member that has never appeared in gossip, such as one added manually, is never promoted, demoted or removed. It
+//!    counts as healthy while it responds to the leader.
 //!
-//! A change leads to a membership in which the same peers ask for another change, or for none: no cycles.
+//! For a fixed gossip state, repeated planning converges and never cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,72 +29,73 @@ use crate::cluster::quorum::Quorum;
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{Member, Members, MembersState};
 
-/// What the leader sees.
+/// The leader's view of the cluster, used as input for planning.
 pub struct View<'a> {
-    /// The leader.
+    /// Node ID of the leader.
     pub node_id: NodeId,
-    /// Its cluster.
+    /// ID of the leader's cluster.
     pub cluster_id: &'a str,
-    /// The membership.
+    /// The current Raft membership.
     pub members: &'a Members,
-    /// A member that was heard of within this time can be reached.
+    /// A member counts as reachable if it has responded to the leader within this time.
     pub heard_within: Duration,
-    /// The nodes in gossip; none where there is no gossip.
+    /// The nodes known to gossip, or `None` if gossip is disabled.
     pub peers: Option<&'a Peers>,
-    /// What gossip has shown of the members so far.
+    /// Records which members have appeared in gossip, and when they disappeared.
     pub last_seen: &'a LastSeen,
-    /// Nodes with which the last attempt failed a moment ago.
+    /// Nodes to skip for now, because a recent attempt to add or update them failed.
     pub deferred: &'a BTreeSet<NodeId>,
 }
 
-/// A change of the membership.
+/// A membership change planned by autopilot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Finish a change that was interrupted between its two steps.
+    /// Complete a joint consensus change that was interrupted after its first step.
     FinishJoint {
-        /// Whether those that lose their votes stay as learners.
+        /// Whether the outgoing voters stay in the cluster as learners.
         keep_removed: bool,
     },
-    /// A member has another name or address.
+    /// Update a member's name or address.
     UpdateInfo(NodeId, MemberInfo),
-    /// The leader itself has left gossip: another voter is to lead.
+    /// Transfer leadership to another voter, because the leader has left the gossip pool.
     HandOver,
-    /// Change the voters, in one joint change.
+    /// Change the set of voters atomically, using joint consensus.
     Voters {
-        /// Learners that get a vote.
+        /// Learners to promote to voters.
         promote: BTreeSet<NodeId>,
-        /// Voters that become learners.
+        /// Voters to demote to learners.
         demote: BTreeSet<NodeId>,
-        /// Voters that are to be members no more. Where others are demoted they are learners at first.
+        /// Voters to remove from the cluster. If `demote` is not empty, they become learners first and are removed
+        /// later.
         remove: BTreeSet<NodeId>,
     },
-    /// A learner is to be a member no more.
+    /// Remove a learner from the cluster.
     RemoveLearner(NodeId),
-    /// A node in gossip is to copy the data.
+    /// Add a node discovered through gossip as a learner.
     AddLearner(NodeId, MemberInfo),
 }
 
-/// Why something is not as it should be, and stays like that for now.
+/// Reason why autopilot cannot currently make a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BlockedChange {
-    /// A member is to go, and the rest would not be safe without it.
+    /// Removing these members would leave too few healthy voters for a quorum.
     NoQuorumWithout(Vec<String>),
-    /// Voters don't answer, and without them no majority would commit the change.
+    /// The change cannot reach a quorum because these voters are not responding.
     NoAnswer(Vec<String>),
-    /// A voter has failed for long, and without it too few would be left.
+    /// Removing these failed voters would leave fewer than the minimum number of voters.
     TooFewWithout(Vec<String>),
-    /// A node has the name of a member that is up.
+    /// A node cannot join because a live member already has its name.
     NameTaken(String),
-    /// A node belongs to another cluster.
+    /// A node cannot join because it belongs to a different cluster.
     OtherCluster {
-        /// Its name.
+        /// Name of the node that cannot join.
         name: String,
-        /// Its cluster.
+        /// ID of the cluster that the other node belongs to.
         theirs: String,
-        /// The cluster of this node.
+        /// ID of the local cluster.
         ours: String,
     },
-    /// Several nodes claim to be the same.
+    /// Several live nodes claim the same node ID.
     SameIdentity(Vec<String>),
 }
 
@@ -107,7 +109,7 @@ impl fmt::Display for BlockedChange {
             ),
             Self::NoAnswer(names) => write!(
                 f,
-                "not changing the voters: no answer from {}, and the others are fewer than a majority",
+                "not changing the voters: no answer from {}, and the remaining voters are not a majority",
                 names.join(", ")
             ),
             Self::TooFewWithout(names) => write!(
@@ -117,12 +119,12 @@ impl fmt::Display for BlockedChange {
             ),
             Self::NameTaken(name) => write!(
                 f,
-                "a node called {name} can't join: a member of that name is up. Each node needs a name of its own"
+                "a node called {name} can't join: a running member already has that name. Give each node a unique name"
             ),
             Self::OtherCluster { name, theirs, ours } => write!(
                 f,
-                "{name} belongs to cluster {theirs}, this is cluster {ours}: clusters never merge. Give one of them other \
-                 addresses to join, or move the data directory of {name} away and start it again"
+                "{name} belongs to cluster {theirs}, this is cluster {ours}: clusters never merge. Give them separate \
+                 join addresses, or move the data directory of {name} away and restart it"
             ),
             Self::SameIdentity(names) => write!(
                 f,
@@ -134,24 +136,24 @@ impl fmt::Display for BlockedChange {
     }
 }
 
-/// What is to be done.
+/// The result of one autopilot planning step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The next change.
+    /// The next membership change to apply, if any.
     pub change: Option<Change>,
-    /// What can't be done.
+    /// Changes that are needed but currently blocked.
     pub waiting: BTreeSet<BlockedChange>,
 }
 
-/// What gossip has shown of the members since this node started.
+/// Tracks which members have appeared in gossip since this node started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LastSeen {
-    /// Members that it has shown, and since when it shows them no more.
+    /// Maps each member seen in gossip to the time it disappeared, or to `None` if it is still listed.
     members: BTreeMap<NodeId, Option<Instant>>,
 }
 
 impl LastSeen {
-    /// Takes note of what gossip shows now.
+    /// Records which members are currently listed in gossip and which have disappeared.
     pub fn update(&mut self, members: &Members, peers: &Peers, now: Instant) {
         let shown: BTreeSet<NodeId> = peers.values().filter_map(|peer| Some(peer.tags.as_ref()?.node_id)).collect();
         self.members.retain(|id, _| members.get(*id).is_some());
@@ -172,7 +174,7 @@ impl LastSeen {
     }
 }
 
-/// Decides what is to be done next. The caller leads, and has peers that include itself.
+/// Plans the next membership change. Must be called on the leader, and `view.peers` must include the leader.
 pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
     let mut plan = Plan::default();
     let Some(peers) = view.peers else {
@@ -184,9 +186,9 @@ pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
     plan.change = match view.members.state {
         MembersState::Uncommitted => None,
         MembersState::Joint { .. } => finish(view, |id| cluster.stays(id)),
-        // Without a majority nothing would be committed.
+        // Plan nothing without a quorum, because no change could be committed.
         MembersState::Settled if !cluster.can_commit() => {
-            cluster.say_who_is_to_go(&mut plan.waiting);
+            cluster.report_blocked_removals(&mut plan.waiting);
             None
         }
         MembersState::Settled => cluster
@@ -199,8 +201,10 @@ pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
     plan
 }
 
-/// The other half of a change that its leader did not live to finish. Who interrupted it is not known; a voter that gossip
-/// would keep is kept, and can still be removed.
+/// Returns the change that completes an interrupted joint consensus change, if there is one.
+///
+/// The original intent is unknown, so outgoing voters are kept as learners if `stays` is true for any of them. They can
+/// still be removed later.
 fn finish(view: &View<'_>, stays: impl Fn(NodeId) -> bool) -> Option<Change> {
     match &view.members.state {
         MembersState::Joint { leaving } => {
@@ -210,10 +214,10 @@ fn finish(view: &View<'_>, stays: impl Fn(NodeId) -> bool) -> Option<Change> {
     }
 }
 
-/// How a member is doing, as gossip sees it.
+/// A member's status according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
-    /// Gossip has never shown it.
+    /// The member has never appeared in gossip.
     Unknown,
     Alive {
         since: Instant,
@@ -222,30 +226,30 @@ enum Presence {
     Left {
         since: Instant,
     },
-    /// It failed, or gossip shows it no more.
+    /// The member has failed or is no longer listed in gossip.
     Gone {
         since: Instant,
     },
 }
 
-/// Why a member is to go.
+/// Reason for removing a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reason {
     Left,
-    /// This node has come in its place. It votes as soon as it can; until then its predecessor keeps its vote.
+    /// The node with this ID replaces the member. The old member keeps its vote until the replacement can be promoted.
     Replaced(NodeId),
     Failed,
 }
 
-/// A member, and what there is to know of it.
+/// A member together with its health status.
 struct Standing<'a> {
     member: &'a Member,
     presence: Presence,
-    /// Whether the leader heard of it lately.
+    /// Whether the member has recently responded to the leader.
     is_reachable: bool,
-    /// Whether it can be relied on.
+    /// Whether the member is reachable and not reported by gossip as failed or leaving.
     is_healthy: bool,
-    /// Whether it may get a vote.
+    /// Whether the member is a learner that is ready for promotion.
     is_ready: bool,
     going: Option<Reason>,
 }
@@ -301,7 +305,8 @@ impl<'a> Cluster<'a> {
         if matches!(of.presence, Presence::Left { .. }) {
             return Some(Reason::Left);
         }
-        // While the leader hears of a member it is not gone, whatever gossip says.
+        // Both checks below also require that the leader has lost contact with the member, because gossip alone can be
+        // wrong.
         if let Some(successor) = self.successor(of) {
             return Some(Reason::Replaced(successor));
         }
@@ -313,7 +318,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The live node that has taken the name of a dead member, or the address of a member that was never started.
+    /// Returns the live node that replaces this member, if any. A dead member is matched by name, and a member that
+    /// never started is matched by address.
     fn successor(&self, of: &Standing<'_>) -> Option<NodeId> {
         let is_heard = of.member.was_heard_within(self.view.heard_within);
         if is_heard || matches!(of.presence, Presence::Alive { .. }) {
@@ -327,7 +333,7 @@ impl<'a> Cluster<'a> {
         self.candidate(namesake).map(|tags| tags.node_id).filter(|id| *id != of.id())
     }
 
-    /// What a peer says of itself, if it is alive and may be a member of this cluster.
+    /// Returns the peer's tags if the peer is alive and does not belong to a different cluster.
     fn candidate(&self, peer: &'a Peer) -> Option<&'a PeerTags> {
         let tags = peer.tags.as_ref().filter(|_| peer.state == PeerState::Alive)?;
         tags.cluster_id.as_ref().is_none_or(|theirs| theirs == self.view.cluster_id).then_some(tags)
@@ -352,19 +358,19 @@ impl<'a> Cluster<'a> {
         self.standings.values().filter(|of| !of.member.is_voter)
     }
 
-    /// Whether a member of which nobody knows why it is about to lose its vote had better stay.
+    /// Returns whether an outgoing voter should be kept as a learner when an interrupted change is completed.
     fn stays(&self, node_id: NodeId) -> bool {
         let of = self.standings.get(&node_id);
         of.is_some_and(|of| of.going.is_none() && matches!(of.presence, Presence::Alive { .. } | Presence::Gone { .. }))
     }
 
-    /// Whether a majority of the voters can be reached.
+    /// Returns whether the leader is a voter and can reach a majority of the voters.
     fn can_commit(&self) -> bool {
         self.standings.get(&self.view.node_id).is_some_and(|leader| leader.member.is_voter)
             && Quorum::of(self.voters().map(|of| of.is_reachable)).can_commit()
     }
 
-    fn say_who_is_to_go(&self, waiting: &mut BTreeSet<BlockedChange>) {
+    fn report_blocked_removals(&self, waiting: &mut BTreeSet<BlockedChange>) {
         let going = self.standings.values().filter(|of| of.going.is_some() && of.id() != self.view.node_id);
         let names: Vec<String> = going.map(Standing::name).collect();
         if !names.is_empty() {
@@ -413,7 +419,7 @@ impl<'a> Cluster<'a> {
     fn change_voters(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<Change> {
         let is_ready = |id: &NodeId| self.standings.get(id).is_some_and(|of| of.is_ready);
         let goes = |of: &Standing<'_>| match of.going {
-            // It hands over first.
+            // Never remove the leader. It must transfer leadership first.
             _ if of.id() == self.view.node_id => false,
             Some(Reason::Replaced(successor)) => is_ready(&successor),
             Some(Reason::Left | Reason::Failed) => true,
@@ -444,13 +450,13 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// The voters that there should be when those `going` are gone.
+    /// Returns the desired set of voters after removing the members in `going`.
     fn voters_without(&self, going: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let fixed = |of: &Standing<'_>| of.id() == self.view.node_id || of.presence == Presence::Unknown;
         let mut stay: Vec<&Standing<'_>> = self.voters().filter(|of| !going.contains(&of.id())).collect();
         stay.sort_by_key(|of| (!fixed(of), !of.is_healthy, of.name(), of.id()));
         let mut ready: Vec<&Standing<'_>> = self.learners().filter(|of| of.is_ready).collect();
-        // A successor has the first claim to the place that becomes free.
+        // Promote a learner that replaces an outgoing voter before any other learner.
         let succeeds = |id: NodeId| self.voters().any(|of| of.going == Some(Reason::Replaced(id)));
         ready.sort_by_key(|of| (!succeeds(of.id()), of.name(), of.id()));
         let fixed = stay.iter().filter(|of| fixed(of)).count();
@@ -491,7 +497,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Nodes that are up and belong to other clusters, by cluster.
+/// Returns the names of live nodes that belong to other clusters, grouped by cluster ID.
 pub fn foreign_clusters(peers: &Peers, ours: &str) -> BTreeMap<String, Vec<String>> {
     let mut clusters = BTreeMap::<String, Vec<String>>::new();
     for peer in peers.values().filter(|peer| peer.state == PeerState::Alive) {
@@ -503,8 +509,8 @@ pub fn foreign_clusters(peers: &Peers, ours: &str) -> BTreeMap<String, Vec<Strin
     clusters
 }
 
-/// How a node is doing. Of several that claim its identity, the one that is best off: a node that was started under
-/// another name leaves the old one behind as failed.
+/// Returns a node's status in gossip. If several peers have its ID, the healthiest one is used, because a renamed node
+/// leaves a failed entry under its old name.
 fn presence(view: &View<'_>, peers: &Peers, node_id: NodeId) -> Presence {
     let claims = peers.values().filter(|peer| {
         peer.tags.as_ref().is_some_and(|tags| {
@@ -529,7 +535,8 @@ fn presence(view: &View<'_>, peers: &Peers, node_id: NodeId) -> Presence {
     }
 }
 
-/// Whether the leader heard of a member lately, and since gossip said that it is gone.
+/// Returns whether the member has recently responded to the leader. If gossip reports the member as gone, only a
+/// response after that report counts.
 fn is_heard(member: &Member, presence: Presence, within: Duration, now: Instant) -> bool {
     let Some(ago) = member.last_heard.filter(|ago| *ago < within) else { return false };
     match presence {

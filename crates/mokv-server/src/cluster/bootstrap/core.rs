@@ -1,17 +1,19 @@
-//! The rules of bootstrap, as functions of what is on this node's disk and of what the others say. They have no state of
-//! their own: a node that forgot everything but its identity goes on where it was.
+//! The bootstrap protocol, as pure functions of the node's persisted identity and its peers' responses. There is no
+//! other state, so a restarted node resumes where it left off.
 //!
-//! # Why there is one cluster
+//! # Why only one cluster forms
 //!
-//! A proposal names its initial members, each with its turn. An initial member promises itself to it in that turn or, once the turn is
-//! over, never; both are on its disk before anybody hears of them. Whoever knows that all have promised may *form* the
-//! cluster: it writes the cluster's id into its identity, and is a member for good. So two clusters that were formed have no
-//! initial member in common, unless one of them promised twice; and it does so only when the first proposal can't be formed any
-//! more: an initial member has refused, so not all will ever have promised.
+//! Each node has a *turn*, a counter that increases whenever the node accepts or rejects a proposal. A proposal lists
+//! the initial members and their current turns. A node can only accept ("promise") a proposal in the listed turn, and
+//! persists its decision before responding.
 //!
-//! None of this depends on time: the others wait until a missing initial member is back. If an initial member has lost its disk, they can't know
-//! what it had promised, and the disk may turn up again. So they don't form a cluster without it, and report who is missing. An
-//! operator can empty their data directories, which have no data yet, and start them again.
+//! Once a node knows that all initial members have promised, it *forms* the cluster by storing the cluster ID in its
+//! identity. A node withdraws a promise only if another initial member has rejected the proposal, which means that the
+//! proposal can never succeed. Two formed clusters therefore never share an initial member.
+//!
+//! The protocol does not depend on timeouts. Nodes wait indefinitely for a missing initial member, even one that lost
+//! its disk, because the disk could reappear with a promise on it. The waiting nodes report which member is missing.
+//! They hold no data yet, so an operator can clear their data directories and restart them.
 
 use std::collections::BTreeMap;
 
@@ -19,20 +21,20 @@ use crate::identity::promise::{InitialMember, Proposal};
 use crate::identity::{Identity, Origin};
 use crate::types::{NodeAddress, NodeId};
 
-/// How a node that is in no cluster comes into one.
+/// Determines how a new node forms or joins a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// A cluster takes it in.
+    /// Wait to be added to an existing cluster.
     #[default]
     Join,
-    /// It forms one of itself alone if it sees none.
+    /// Form a single-node cluster if no existing cluster is found.
     Alone,
-    /// It forms one together with others: this many in all.
+    /// Form a cluster once this many nodes are available, including this one.
     Expect(usize),
 }
 
 impl Mode {
-    /// The nodes of the cluster that this node was started to form: 0 if none.
+    /// Returns the number of nodes needed to form a cluster, or 0 if this node only joins existing clusters.
     pub fn expects(self) -> usize {
         match self {
             Self::Join => 0,
@@ -42,76 +44,77 @@ impl Mode {
     }
 }
 
-/// What one node asks of another.
+/// A request sent between nodes during bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapRequest {
-    /// Only where it stands.
+    /// Queries the node's bootstrap state without changing it.
     Ask,
-    /// To promise itself.
+    /// Requests the node's promise to join the proposed cluster.
     Promise(Proposal),
-    /// To follow into the cluster.
+    /// Notifies the node that the cluster it promised to join has formed.
     Formed {
-        /// The cluster.
+        /// ID of the newly formed cluster.
         cluster_id: String,
-        /// Who is in it.
+        /// ID of the sender, which is already a member of the cluster.
         by: NodeId,
     },
 }
 
-/// Where a node stands. What it says of promises is on its disk.
+/// A node's bootstrap state, as reported to its peers. A promise is always persisted before it is reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BootstrapState {
-    /// The node.
+    /// The node's ID, name and address.
     pub node: NodeAddress,
-    /// The cluster that it is in.
+    /// ID of the cluster that the node belongs to, if any.
     pub cluster_id: Option<String>,
-    /// What was proposed for an earlier turn, it has refused, or made and given up.
+    /// Number of proposals that the node has accepted or rejected. The node ignores proposals that name an earlier
+    /// turn.
     pub turn: u64,
-    /// The cluster to which it has promised itself.
+    /// ID of the proposed cluster that the node has promised to join, if any.
     pub promised: Option<String>,
-    /// See [`Mode::expects`].
+    /// Number of nodes that this node needs to form a cluster. See [`Mode::expects`].
     pub expects: usize,
-    /// Members of the cluster that it is in.
+    /// Number of members in the node's cluster.
     pub members: usize,
-    /// Whether that cluster has taken a user's write.
+    /// Whether a client has ever written to the node's cluster.
     pub is_taken: bool,
-    /// Those members, where the question was for them.
+    /// Addresses of the members of the node's cluster.
     pub addresses: Vec<NodeAddress>,
-    /// Where the data of that cluster came from, if this node is the first member of a restored or recovered one.
+    /// The source of the cluster's data. Only set on the first member of a restored or recovered cluster.
     pub origin: Option<Origin>,
 }
 
 impl BootstrapState {
-    /// Whether its cluster was restored or recovered, and never had another member.
+    /// Returns whether the node's cluster was restored or recovered and has never had a second member.
     pub fn is_restored_alone(&self) -> bool {
         self.members == 1 && self.origin.as_ref().is_some_and(|origin| !origin.has_grown)
     }
 }
 
-/// A node that this one knows of without having asked it.
+/// A node discovered through gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscoveredNode {
-    /// The node.
+    /// The node's ID, name and address.
     pub node: NodeAddress,
-    /// The cluster that it is in.
+    /// ID of the cluster that the node belongs to, if any.
     pub cluster_id: Option<String>,
-    /// Whether it answers; one that doesn't may still tell that there is a cluster.
+    /// Whether gossip reports the node as alive. Even a dead node proves that its cluster exists.
     pub is_alive: bool,
 }
 
-/// This node.
+/// The local node's bootstrap configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalNode {
-    /// Its name.
+    /// Name of this node.
     pub name: String,
-    /// Where it answers.
+    /// The address at which other nodes reach this node.
     pub rpc_addr: String,
-    /// What it was started for.
+    /// Whether this node should form a new cluster or join an existing one.
     pub mode: Mode,
 }
 
 impl LocalNode {
-    /// Where this node stands, as far as its identity says.
+    /// Builds this node's bootstrap state from its persisted identity.
     pub fn standing(&self, identity: &Identity) -> BootstrapState {
         let promise = identity.pledge.promise.as_ref();
         BootstrapState {
@@ -126,7 +129,8 @@ impl LocalNode {
     }
 }
 
-/// Does what another node asks, if it can be done. `sees_cluster`: this node knows of a cluster that it could join.
+/// Applies a peer's bootstrap request to `identity`. If `sees_cluster` is true, this node has discovered an existing
+/// cluster and rejects all proposals.
 pub fn take(me: &LocalNode, identity: &mut Identity, question: BootstrapRequest, sees_cluster: bool) {
     if identity.cluster_id.is_some() {
         return;
@@ -143,7 +147,8 @@ pub fn take(me: &LocalNode, identity: &mut Identity, question: BootstrapRequest,
     }
 }
 
-/// Answers a proposal that is for the present turn, for ever: in both cases those who asked can go on.
+/// Accepts or rejects a proposal, and advances the turn counter to make the decision final. Ignores proposals that are
+/// invalid or name a different turn.
 fn promise_or_refuse(identity: &mut Identity, proposal: Proposal, is_wanted: bool) {
     let pledge = &mut identity.pledge;
     let is_for_now =
@@ -155,30 +160,30 @@ fn promise_or_refuse(identity: &mut Identity, proposal: Proposal, is_wanted: boo
     pledge.promise = is_wanted.then_some(proposal);
 }
 
-/// What to do next.
+/// The next action in the bootstrap protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing, for this reason.
+    /// Do nothing for now. The string explains the reason to the operator.
     Wait(String),
-    /// Promise itself to a proposal of its own, and ask the others to.
+    /// Propose a new cluster and promise to join it.
     Propose(Proposal),
-    /// Make itself a member of the cluster to which it has promised itself, though no other is: all have promised.
+    /// Become the first member of the proposed cluster, because all initial members have promised to join.
     Form,
-    /// Follow an initial member that is a member.
+    /// Join the proposed cluster, because the given node has already joined it.
     Follow(NodeId),
-    /// Give the promise up: it can't be formed any more.
+    /// Withdraw this node's promise, because the proposed cluster can no longer form.
     Release,
 }
 
 impl Step {
-    /// Carries it out, if the identity is still the one that it was decided for.
+    /// Applies this step to `identity`. Does nothing if the identity has changed since the step was chosen.
     pub fn carry_out(self, decided_for: &Identity, identity: &mut Identity) {
         if identity != decided_for {
             return;
         }
         match (self, &mut identity.pledge.promise) {
             (Self::Propose(proposal), none) => {
-                // A promise of one is kept at once.
+                // A single-node cluster needs no other promises, so it forms immediately.
                 identity.cluster_id = (proposal.initial_members.len() == 1).then(|| proposal.cluster_id.clone());
                 *none = Some(proposal);
                 identity.pledge.turn += 1;
@@ -192,23 +197,24 @@ impl Step {
     }
 }
 
-/// What a node that is in no cluster knows, at one moment.
+/// The inputs that a node without a cluster uses to choose its next bootstrap step.
 #[derive(Debug)]
 pub struct View<'a> {
-    /// This node.
+    /// The local node's bootstrap configuration.
     pub me: &'a LocalNode,
-    /// What is on its disk.
+    /// The local node's persisted identity.
     pub identity: &'a Identity,
-    /// The others that it sees.
+    /// The other nodes discovered through gossip.
     pub discovered: &'a [DiscoveredNode],
-    /// Whether it has found those that it was told to join through, or was told none: what they know is among the discovered.
+    /// Whether gossip has reached a configured join address and learned its peers. Also true if no join addresses are
+    /// configured.
     pub has_looked: bool,
-    /// Whether it has waited long enough for those, and for answers.
+    /// Whether the timeout for discovering an existing cluster has expired.
     pub is_impatient: bool,
 }
 
 impl View<'_> {
-    /// Whom to ask what, by address, before anything is decided.
+    /// Returns the requests to send before choosing the next step, keyed by peer address.
     pub fn questions(&self) -> BTreeMap<String, BootstrapRequest> {
         let addresses: Vec<(&str, BootstrapRequest)> = match &self.identity.pledge.promise {
             Some(promise) => {
@@ -222,7 +228,8 @@ impl View<'_> {
         others.map(|(address, question)| (address.to_owned(), question)).collect()
     }
 
-    /// The addresses of the initial members, and of discovered nodes that have the id or the name of one.
+    /// Returns the addresses of the proposal's initial members, and of live peers that share an ID or name with one of
+    /// them.
     fn addresses_of<'b>(&'b self, proposal: &'b Proposal) -> impl Iterator<Item = &'b str> {
         let is_initial_member = |peer: &&DiscoveredNode| {
             let is_same = |member: &InitialMember| member.node.id == peer.node.id || member.node.name == peer.node.name;
@@ -233,7 +240,7 @@ impl View<'_> {
         named.chain(seen.map(|peer| peer.node.rpc_addr.as_str()))
     }
 
-    /// A cluster that this node could join. One whose nodes don't answer is a cluster, too.
+    /// Returns a discovered node that already belongs to a cluster, even if that node is down.
     pub fn cluster_seen(&self) -> Option<&DiscoveredNode> {
         self.discovered.iter().find(|peer| peer.cluster_id.is_some() && peer.node.id != self.identity.node_id)
     }
@@ -243,7 +250,8 @@ impl View<'_> {
         self.discovered.iter().filter(move |peer| peer.is_alive && peer.cluster_id.is_none() && peer.node.id != id)
     }
 
-    /// Decides, on the answers to [`View::questions`]. `fresh_id` is the cluster's, should one be proposed.
+    /// Chooses the next step from the responses to [`View::questions`]. `fresh_id` is the cluster ID to use for a new
+    /// proposal.
     pub fn decide(&self, answers: &[BootstrapState], fresh_id: String) -> Step {
         match &self.identity.pledge.promise {
             Some(promise) => self.decide_promised(promise, answers),
@@ -263,7 +271,9 @@ impl View<'_> {
             return Step::Wait(format!("{} is about to form cluster {promised}", other.node.name));
         }
         match self.me.mode {
-            Mode::Join => Step::Wait("it was not told to form a cluster, and sees none: let it join one".into()),
+            Mode::Join => {
+                Step::Wait("no cluster was found, and this node is not configured to form one: set --retry-join".into())
+            }
             Mode::Alone => self.decide_alone(answers, fresh_id),
             Mode::Expect(nodes) => self.decide_together(nodes, answers, fresh_id),
         }
@@ -271,20 +281,23 @@ impl View<'_> {
 
     fn wait_for(&self, name: &str, cluster_id: &str) -> Step {
         Step::Wait(format!(
-            "waiting for cluster {cluster_id} of {name} to take this node in. It can only do so while most of its voters are up; \
-             if they are lost for good, see `mokv recover --help`"
+            "waiting for cluster {cluster_id} of {name} to add this node, which requires a majority of its voters to be up. \
+             If they are permanently lost, see `mokv recover --help`"
         ))
     }
 
     fn decide_alone(&self, answers: &[BootstrapState], fresh_id: String) -> Step {
         let lower = answers.iter().find(|other| other.expects == 1 && other.node.name < self.me.name);
         if let Some(lower) = lower {
-            return Step::Wait(format!("{} forms a cluster, too, and goes first", lower.node.name));
+            return Step::Wait(format!(
+                "waiting for {}, which is also forming a cluster and has priority",
+                lower.node.name
+            ));
         }
         let has_answered = |peer: &DiscoveredNode| answers.iter().any(|answer| answer.node.id == peer.node.id);
         let knows_all = self.has_looked && self.empty_ones().all(has_answered);
         if !knows_all && !self.is_impatient {
-            return Step::Wait("looking for a cluster to join before it forms one".into());
+            return Step::Wait("looking for an existing cluster before forming a new one".into());
         }
         Step::Propose(Proposal {
             cluster_id: fresh_id,
@@ -294,7 +307,10 @@ impl View<'_> {
 
     fn decide_together(&self, nodes: usize, answers: &[BootstrapState], fresh_id: String) -> Step {
         if let Some(alone) = answers.iter().find(|other| other.expects == 1) {
-            return Step::Wait(format!("{} was told to form a cluster by itself", alone.node.name));
+            return Step::Wait(format!(
+                "waiting for {}, which is configured to form a cluster by itself",
+                alone.node.name
+            ));
         }
         let me = self.me.standing(self.identity);
         let mut candidates: BTreeMap<&str, &BootstrapState> = BTreeMap::from([(me.node.name.as_str(), &me)]);
@@ -336,7 +352,7 @@ impl View<'_> {
         }
     }
 
-    /// Whom a promise waits for, and what can be done about it.
+    /// Returns a message for the operator that names the missing initial members and explains how to proceed.
     fn missing(&self, proposal: &Proposal, answers: &[BootstrapState]) -> String {
         let silent = proposal.initial_members.iter().filter(|initial_member| {
             initial_member.node.id != self.identity.node_id
@@ -394,7 +410,7 @@ mod tests {
         BootstrapState { turn: 1, promised: Some(P.into()), ..standing(node_id) }
     }
 
-    /// Of the nodes 1, 2 and 3, each in its turn 0.
+    /// Returns a proposal for nodes 1, 2 and 3, all at turn 0.
     fn proposal() -> Proposal {
         Proposal { cluster_id: P.into(), initial_members: [1, 2, 3].map(|id| initial_member_of(&standing(id))).into() }
     }
@@ -421,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_waits_for_all_and_is_given_up_for_a_refusal_alone() {
+    fn promise_is_released_only_after_a_rejection() {
         let step = |answers: &[BootstrapState]| decide(Mode::Expect(3), &promising(), &[], answers);
         assert_eq!(step(&[promised(2), promised(3)]), Step::Form);
         assert!(waits(&step(&[])));
@@ -436,17 +452,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_goes_on_without_an_initial_member_that_lost_its_disk() {
+    fn bootstrap_waits_for_initial_member_that_lost_its_disk() {
         let successor = BootstrapState { node: node(9, name(3)), ..standing(9) };
         let step = |answers: &[BootstrapState]| decide(Mode::Expect(3), &promising(), &[], answers);
-        let Step::Wait(why) = step(&[promised(2), successor]) else { panic!("it does not wait") };
+        let Step::Wait(why) = step(&[promised(2), successor]) else { panic!("expected Step::Wait") };
         assert!(why.starts_with("node-3 lost its data") && why.contains("move its data directory away"), "{why}");
-        let Step::Wait(why) = step(&[promised(2)]) else { panic!("it does not wait") };
+        let Step::Wait(why) = step(&[promised(2)]) else { panic!("expected Step::Wait") };
         assert!(why.contains("node-3 at node-3:1") && why.contains("start them"), "{why}");
     }
 
     #[test]
-    fn a_promise_is_made_once_in_its_turn_and_refused_for_ever() {
+    fn decision_on_a_proposal_is_final() {
         let take = |mode, identity: &Identity, question, sees_cluster| {
             let mut identity = identity.clone();
             take(&me(mode), &mut identity, question, sees_cluster);
@@ -456,7 +472,7 @@ mod tests {
         assert_eq!(take(Mode::Expect(3), &empty(), ask(), false), promising());
         let refused = Identity { pledge: Pledge { turn: 1, promise: None }, ..empty() };
         assert_eq!(take(Mode::Expect(3), &empty(), ask(), true), refused, "it sees a cluster");
-        assert_eq!(take(Mode::Expect(5), &empty(), ask(), false), refused, "it was told another number");
+        assert_eq!(take(Mode::Expect(5), &empty(), ask(), false), refused, "the node expects a different cluster size");
         assert_eq!(take(Mode::Join, &empty(), ask(), false), refused);
         assert_eq!(take(Mode::Expect(3), &refused, ask(), false), refused, "its turn is over");
         let member = Identity { cluster_id: Some("c".into()), ..empty() };
@@ -469,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_name_of_enough_proposes_and_nobody_where_a_cluster_is() {
+    fn lowest_name_proposes_unless_a_cluster_exists() {
         let step = |discovered: &[DiscoveredNode], answers: &[BootstrapState]| {
             decide(Mode::Expect(3), &empty(), discovered, answers)
         };
@@ -487,11 +503,11 @@ mod tests {
         assert!(waits(&step(&[], &[standing(2), standing(3), BootstrapState { expects: 1, ..standing(4) }])));
         assert!(waits(&step(&[discovered_node(4, Some("c"))], &[standing(2), standing(3)])));
         let gone = DiscoveredNode { is_alive: false, ..discovered_node(4, Some("c")) };
-        assert!(waits(&step(&[gone], &[standing(2), standing(3)])), "a cluster that is down is a cluster");
+        assert!(waits(&step(&[gone], &[standing(2), standing(3)])), "an offline cluster also prevents a proposal");
     }
 
     #[test]
-    fn who_forms_a_cluster_alone_looks_for_one_first_but_not_for_ever() {
+    fn single_node_searches_for_a_cluster_until_timeout() {
         let identity = empty();
         let step = |discovered: &[DiscoveredNode], answers: &[BootstrapState], has_looked, is_impatient| {
             let view = View { me: &me(Mode::Alone), identity: &identity, discovered, has_looked, is_impatient };
@@ -499,7 +515,7 @@ mod tests {
         };
         let proposes = |step: Step| matches!(step, Step::Propose(proposal) if proposal.initial_members.len() == 1);
         assert!(proposes(step(&[], &[], true, false)));
-        assert!(waits(&step(&[], &[], false, false)), "those that it was told to join through may be slow");
+        assert!(waits(&step(&[], &[], false, false)), "the join addresses may be slow to respond");
         assert!(proposes(step(&[], &[], false, true)));
         assert!(waits(&step(&[discovered_node(2, Some("c"))], &[], true, true)));
         assert!(waits(&step(&[discovered_node(2, None)], &[], true, false)), "it may be in a cluster by now");
@@ -525,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_of_one_is_kept_at_once() {
+    fn single_node_proposal_forms_immediately() {
         let view =
             View { me: &me(Mode::Alone), identity: &empty(), discovered: &[], has_looked: true, is_impatient: false };
         let mut identity = empty();

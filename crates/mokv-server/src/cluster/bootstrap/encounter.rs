@@ -1,28 +1,32 @@
-//! What becomes of a cluster whose nodes meet those of another one in gossip.
+//! Decides what happens when two clusters discover each other through gossip.
 //!
-//! Clusters never merge, and usually both go on. But clients would get answers from both if one of them began with a node that had lost
-//! its disk, or if both were restored from the same cluster. Then the one that should not be there stops serving. Of two restored
-//! nodes that are both alone, only an operator can tell which one that is, so both stop.
+//! Clusters never merge, and usually both keep running. Clients could see a split brain, however, if a member lost its
+//! disk and started a new cluster, or if both clusters were restored from the same source. In those cases, the
+//! accidental cluster stops serving. If both are single restored nodes, both stop until an operator chooses one.
 
 use super::core::BootstrapState;
 use crate::types::NodeAddress;
 
-/// What becomes of a cluster that meets another one.
+/// The action that a cluster takes when it discovers another cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fate {
-    /// It goes on.
+    /// The cluster keeps running normally.
     Stays,
-    /// It has one node and was never written to: the node leaves it, and joins the other one.
+    /// The cluster has one node and was never written to, so the node abandons it and joins the other cluster.
     Dissolves,
-    /// It keeps its data, but clients get no answers: this node of it was a member of the other cluster, and lost its disk.
+    /// The cluster keeps its data but stops serving clients, because the named node belonged to the other cluster
+    /// before losing its disk.
     StopsServing(String),
-    /// It keeps its data, but clients get no answers: its only node was restored, and so was the other cluster, from the same source.
+    /// The single-node cluster keeps its data but stops serving clients, because another cluster was restored from the
+    /// same source.
     StopsAsCopy,
 }
 
 impl Fate {
-    /// What becomes of the cluster of `here`, as its node knows it, when that meets `there`. The members of `here` are those that run.
-    /// Never do both dissolve, and both stop serving only if each is a restored node alone.
+    /// Decides what the local cluster (`here`) does after discovering another cluster (`there`). `here.addresses` must
+    /// list only running members.
+    ///
+    /// At most one of the two clusters dissolves. Both stop serving only if each is a single restored node.
     pub fn of(here: &BootstrapState, there: &BootstrapState) -> Self {
         let (Some(ours), Some(theirs)) = (&here.cluster_id, &there.cluster_id) else { return Self::Stays };
         if ours == theirs {
@@ -36,7 +40,7 @@ impl Fate {
             return Self::StopsAsCopy;
         }
         match here.addresses.iter().find(|member| there.addresses.iter().any(|known| replaces(member, known))) {
-            // The other one dissolves, and its node is as good as empty.
+            // Keep serving, because the other cluster is empty and will dissolve itself.
             Some(_) if is_young(there) => Self::Stays,
             Some(member) => Self::StopsServing(member.name.clone()),
             None => Self::Stays,
@@ -44,14 +48,15 @@ impl Fate {
     }
 }
 
-/// Whether `here` is a restored node that never had other members, and `there` was restored from the same source. Recovered clusters
-/// count as restored.
+/// Returns whether `here` has only ever had one member and was restored or recovered from the same source cluster as
+/// `there`.
 fn is_lone_copy(here: &BootstrapState, there: &BootstrapState) -> bool {
     let (Some(ours), Some(theirs)) = (&here.origin, &there.origin) else { return false };
     here.is_restored_alone() && ours.source_cluster_id == theirs.source_cluster_id
 }
 
-/// Whether this is the other node with another disk.
+/// Returns whether two nodes have the same name and address but different IDs, which indicates that the disk was
+/// replaced.
 fn replaces(node: &NodeAddress, other: &NodeAddress) -> bool {
     (&node.name, &node.rpc_addr) == (&other.name, &other.rpc_addr) && node.id != other.id
 }
@@ -61,7 +66,7 @@ mod tests {
     use super::*;
     use crate::identity::Origin;
 
-    /// A cluster with these nodes, as `1` at address `a`.
+    /// Builds the state of a cluster from a list of `(node ID, name)` pairs.
     fn cluster(id: &str, nodes: &[(u64, &str)], is_taken: bool) -> BootstrapState {
         let addresses = nodes.iter().map(|(id, name)| NodeAddress {
             id: *id,
@@ -82,7 +87,7 @@ mod tests {
         let fate = |here: &BootstrapState, there: &BootstrapState| (Fate::of(here, there), Fate::of(there, here));
         let (young, younger) = (cluster("a", &[(1, "a")], false), cluster("b", &[(2, "b")], false));
         let (taken, large) = (cluster("c", &[(3, "c")], true), cluster("d", &[(4, "d"), (5, "e")], false));
-        assert_eq!(fate(&young, &younger), (Fate::Stays, Fate::Dissolves), "of two that could, one");
+        assert_eq!(fate(&young, &younger), (Fate::Stays, Fate::Dissolves), "only one of two empty clusters dissolves");
         for other in [&taken, &large] {
             assert_eq!(fate(&young, other), (Fate::Dissolves, Fate::Stays));
         }
@@ -92,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn who_began_anew_after_losing_a_disk_stops_serving() {
+    fn cluster_formed_after_disk_loss_stops_serving() {
         let whole = cluster("old", &[(1, "a"), (2, "b"), (3, "c")], true);
-        // Of the old cluster, a does not run any more.
+        // Node "a" lost its disk, so only "b" and "c" are still running in the old cluster.
         let rest = cluster("old", &[(2, "b"), (3, "c")], true);
         let new = cluster("new", &[(9, "a")], true);
         assert_eq!(Fate::of(&new, &whole), Fate::StopsServing("a".into()));
         assert_eq!(Fate::of(&rest, &new), Fate::Stays);
-        // A stray cluster beside production, whatever its size.
+        // Two unrelated clusters both keep running.
         let stray = cluster("stray", &[(7, "x"), (8, "y")], true);
         assert_eq!((Fate::of(&stray, &whole), Fate::of(&whole, &stray)), (Fate::Stays, Fate::Stays));
     }
@@ -113,9 +118,9 @@ mod tests {
         let (one, other) = (restored("a", &[(1, "a")], "old", false), restored("b", &[(2, "b")], "old", false));
         assert_eq!(fate(&one, &other), (Fate::StopsAsCopy, Fate::StopsAsCopy));
         let three = restored("d", &[(4, "d"), (5, "e"), (6, "f")], "old", true);
-        assert_eq!(fate(&one, &three), (Fate::StopsAsCopy, Fate::Stays), "a cluster goes on");
+        assert_eq!(fate(&one, &three), (Fate::StopsAsCopy, Fate::Stays), "a multi-node cluster keeps serving");
         let shrunk = restored("g", &[(7, "g")], "old", true);
-        assert_eq!(fate(&one, &shrunk), (Fate::StopsAsCopy, Fate::Stays), "it was one");
+        assert_eq!(fate(&one, &shrunk), (Fate::StopsAsCopy, Fate::Stays), "a cluster that has shrunk keeps serving");
         for stranger in [restored("h", &[(8, "h")], "another", false), cluster("old", &[(9, "i")], true)] {
             assert_eq!(fate(&one, &stranger), (Fate::Stays, Fate::Stays));
         }

@@ -1,11 +1,11 @@
-//! How a cluster comes to be, exactly once, out of nodes that are in none; and what becomes of one that should not be.
+//! Forms exactly one cluster from a set of new nodes, and detects clusters that were formed by accident.
 //!
-//! [`core`] has the rules. This is the loop around them: it asks the others, writes down what was decided before anybody
-//! hears of it, and starts consensus on the first membership. Every initial member starts it with the same one, before any other
-//! node can reach its consensus: then each of them knows the members, whichever of them is lost next.
+//! [`core`] defines the protocol. This module queries the peers, persists each decision before announcing it, and
+//! initializes Raft. Every initial member installs the same membership before accepting Raft traffic, so the membership
+//! survives the loss of any node.
 //!
-//! A node that forms a cluster alone may have lost its disk, and with it that it was in one. [`encounter`] says what becomes of the
-//! two when they meet.
+//! A node that loses its disk may start a new cluster while its old one still exists. [`encounter`] resolves that
+//! conflict.
 
 pub mod core;
 pub mod encounter;
@@ -37,53 +37,53 @@ use crate::raft::{Member, Parts, Raft};
 use crate::types::NodeAddress;
 use crate::types::backoff::Backoff;
 
-/// How often a node that is in no cluster looks around: that often while there is news, up to the second where nothing
-/// happens.
+/// Initial interval between bootstrap attempts. The interval grows while no progress is made.
 const TICK_MIN: Duration = Duration::from_millis(100);
-/// See [`TICK_MIN`].
+/// Maximum interval between bootstrap attempts.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// How often a node that is in a cluster looks for nodes of others.
-const LOOK_OUT: Duration = Duration::from_secs(2);
+/// Interval at which a member checks gossip for nodes of other clusters.
+const CONFLICT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Another node with this one's name is heard of twice a minute; without that it is gone, or has another name by now.
+/// A node name conflict is considered resolved if it has not been reported for this long. Gossip reports an ongoing
+/// conflict about twice a minute.
 const NAMESAKE_HEARD_WITHIN: Duration = Duration::from_secs(90);
 
-/// A node that is up answers in far less, its disk's syncs included.
+/// Timeout for a bootstrap request. A healthy node responds much faster, even when it has to sync its disk.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node that is to form a cluster alone looks for those that it was told to join through. Nodes that start at the
-/// same time, and names that are resolved late, are there by then.
+/// Time to search for an existing cluster before forming a single-node cluster. This allows for slow DNS and for peers
+/// that are still starting.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What a node sees of the others.
+/// Channels through which a node observes the gossip state.
 #[derive(Debug, Clone)]
 pub struct GossipView {
-    /// Gossip's members.
+    /// All nodes in the gossip pool.
     pub peers: watch::Receiver<Arc<Peers>>,
-    /// Whether gossip has reached one of the nodes that it was told to join through. True, too, if it was told none but
-    /// itself.
+    /// Whether gossip has reached at least one configured join address. Also true if there are no other nodes to join.
     pub has_joined: watch::Receiver<bool>,
-    /// Another node that has this one's name, if there is or was one.
+    /// The most recently seen node whose name conflicts with this node's name, if any.
     pub namesake: watch::Receiver<Option<Namesake>>,
 }
 
-/// How a node stands with clusters, for people and for the server.
+/// A node's bootstrap progress, and any conflicts with other nodes or clusters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BootstrapStatus {
-    /// Why the node is in no cluster.
+    /// The reason why the node has not joined a cluster yet.
     pub waits_for: Option<String>,
-    /// What an operator has to know: another cluster in the same gossip.
+    /// A warning for the operator, for example that another cluster shares the gossip pool.
     pub warning: Option<String>,
-    /// Whether the node's cluster has to go; see [`crate::node::Node::dissolve`].
+    /// Whether the node must abandon its empty cluster to join another one. See [`crate::node::Node::dissolve`].
     pub must_dissolve: bool,
-    /// Why the node keeps its data and answers no more: its cluster should not be.
+    /// The reason why the node has stopped serving clients after a conflict with another cluster. The node keeps its
+    /// data.
     pub halted: Option<String>,
-    /// Whether the node is in no cluster, and another one has its name.
+    /// Whether the node cannot join a cluster because another node is using its name.
     pub needs_name: bool,
 }
 
-/// The bootstrap of one node. Cheap to clone.
+/// Handle to a node's bootstrap process. Cheap to clone.
 #[derive(Clone)]
 pub struct Bootstrap {
     inner: Arc<Inner>,
@@ -97,12 +97,14 @@ struct Inner {
 }
 
 impl Bootstrap {
-    /// The bootstrap of a node with this name and address. Before anybody can reach it: completes what an earlier process
-    /// had begun. Without `gossip`, a node that is to form a cluster alone does so now.
+    /// Starts the bootstrap process, first completing any cluster formation that a restart interrupted. Must be called
+    /// before the node accepts requests.
+    ///
+    /// If `gossip` is `None` and the mode is `Alone`, a single-node cluster is formed immediately.
     ///
     /// # Errors
     ///
-    /// The disk failed, or consensus did.
+    /// Returns an error if a disk write or Raft initialization fails.
     pub async fn start(me: LocalNode, parts: Parts, gossip: Option<GossipView>) -> Result<Self, String> {
         let bootstrap = Self { inner: Arc::new(Inner { me, parts, gossip, outlook: watch::Sender::default() }) };
         bootstrap.finish_founding().await?;
@@ -116,23 +118,24 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// How the node stands with clusters; changes are seen as they come.
+    /// Returns a channel that tracks the node's bootstrap status.
     pub fn outlook(&self) -> watch::Receiver<BootstrapStatus> {
         self.inner.outlook.subscribe()
     }
 
-    /// Why the node must not answer clients, if it must not.
+    /// Returns the reason why this node must not serve clients, or `None` if it may serve them.
     pub fn halted(&self) -> Option<String> {
         self.inner.outlook.borrow().halted.clone()
     }
 
-    /// Does what another node asks, if it can be done, and says where this one stands then.
+    /// Handles a bootstrap request from a peer and returns this node's resulting state.
     ///
     /// # Errors
     ///
-    /// The disk failed. What was asked for may be found done after a restart.
+    /// Returns an error if a disk write fails. The change may still have been persisted.
     pub async fn answer(&self, request: FormRequest) -> Result<FormResponse, Status> {
-        let question = question_from_proto(request).ok_or_else(|| Status::invalid_argument("no question"))?;
+        let question =
+            question_from_proto(request).ok_or_else(|| Status::invalid_argument("the bootstrap request is empty"))?;
         let Inner { me, parts, .. } = &*self.inner;
         let discovered = self.discovered();
         let sees_cluster = discovered.iter().any(|peer| peer.cluster_id.is_some());
@@ -157,7 +160,8 @@ impl Bootstrap {
         })
     }
 
-    /// The members that run, as far as gossip knows: a node that lost its disk is another one now.
+    /// Returns this node and the members that gossip reports as alive. A member that lost its disk is excluded, because
+    /// it has a new node ID.
     fn running_members(&self) -> Vec<NodeAddress> {
         let me = self.inner.parts.caller.node_id;
         let seen: BTreeSet<NodeId> =
@@ -165,14 +169,16 @@ impl Bootstrap {
         self.member_addresses().filter(|member| member.id == me || seen.contains(&member.id)).collect()
     }
 
-    /// Changes the identity. Not half of it, though the caller may give up waiting.
+    /// Applies `rule` to the persisted identity. The update runs in its own task, so it completes even if the caller is
+    /// cancelled.
     async fn change(&self, rule: impl FnOnce(&mut Identity) + Send + 'static) -> Result<(), String> {
         let this = self.clone();
         let changing = self.inner.parts.tasks.spawn(async move { this.change_now(rule).await });
         changing.await.unwrap_or_else(|_| Err("the node is stopping".into()))
     }
 
-    /// An initial member that becomes a member starts consensus before others can reach it.
+    /// Applies `rule` to the persisted identity. If the node thereby joins a new cluster, Raft is initialized before
+    /// peers can reach it.
     async fn change_now(&self, rule: impl FnOnce(&mut Identity)) -> Result<(), String> {
         let Parts { data_dir, raft, .. } = &self.inner.parts;
         let initialize = |identity: &Identity| {
@@ -189,7 +195,8 @@ impl Bootstrap {
         self.finish_founding().await
     }
 
-    /// An initial member that is a member, and whose consensus has the membership, has kept its promise.
+    /// Completes cluster formation by initializing Raft and then clearing the stored promise. Does nothing unless this
+    /// node has just joined as an initial member.
     async fn finish_founding(&self) -> Result<(), String> {
         let Parts { data_dir, raft, .. } = &self.inner.parts;
         let Some(members) = founding(&data_dir.identity()) else { return Ok(()) };
@@ -218,7 +225,7 @@ impl Bootstrap {
         fresh_cluster_id(&self.inner.parts.tasks)
     }
 
-    /// The others, as gossip sees them.
+    /// Returns the other mökv nodes in gossip, except those that have left.
     fn discovered(&self) -> Vec<DiscoveredNode> {
         let Inner { parts: Parts { caller, .. }, gossip, .. } = &*self.inner;
         let Some(gossip) = gossip else { return Vec::new() };
@@ -235,7 +242,7 @@ impl Bootstrap {
         ours.collect()
     }
 
-    /// Who else has this node's name.
+    /// Returns the node whose name conflicts with this node's name, if one was seen recently.
     fn namesake(&self) -> Option<Namesake> {
         let namesake = self.inner.gossip.as_ref()?.namesake.borrow().clone();
         namesake.filter(|namesake| namesake.heard.elapsed() < NAMESAKE_HEARD_WITHIN)
@@ -252,14 +259,14 @@ impl Bootstrap {
             gossip.namesake.borrow_and_update();
             let has_joined = *gossip.has_joined.borrow_and_update();
             let pause = if is_in {
-                self.look_out().await;
-                LOOK_OUT
+                self.check_other_clusters().await;
+                CONFLICT_CHECK_INTERVAL
             } else {
                 let has_news = self.round(has_joined, began.elapsed() >= PATIENCE).await;
                 if has_news {
                     backoff = first;
                 }
-                // Two that do the same at the same time should not go on doing so.
+                // Add jitter so that competing nodes don't keep retrying in lockstep.
                 backoff.pause().mul_f64(rng.random_range(0.75..1.25))
             };
             tokio::select! {
@@ -273,10 +280,10 @@ impl Bootstrap {
         }
     }
 
-    /// Asks, decides, carries out. Whether something was done.
+    /// Runs one bootstrap round: queries the peers, chooses a step, and applies it. Returns `true` if it made progress.
     async fn round(&self, has_looked: bool, is_impatient: bool) -> bool {
         let Inner { me, parts, .. } = &*self.inner;
-        // The others don't see this node: for them its name is that of the other one.
+        // Wait while another node is using this node's name, because the conflict hides this node from its peers.
         if let Some(namesake) = self.namesake() {
             let reason = format!("{}. Give this node another name with --node-name", named_like(&me.name, &namesake));
             self.tell(|outlook| (outlook.waits_for, outlook.needs_name) = (Some(reason), true));
@@ -292,9 +299,9 @@ impl Bootstrap {
             self.tell(|outlook| outlook.waits_for = Some(reason));
             return false;
         }
-        // One that was taken in is empty, and has to stay so: see `start_anew`.
+        // A node that was reset to join another cluster must not form its own cluster again. See `DataDir::start_anew`.
         if me.mode == Mode::Alone && identity.generation > 1 && matches!(step, Step::Propose(_)) {
-            let reason = "this node left a cluster of its own for another one: it waits for that to take it in";
+            let reason = "this node dissolved its own cluster and is waiting to be added to another one";
             self.tell(|outlook| outlook.waits_for = Some(reason.into()));
             return false;
         }
@@ -302,19 +309,19 @@ impl Bootstrap {
         let forms = matches!(step, Step::Form);
         let promise = identity.pledge.promise.clone();
         if let Err(error) = self.change(move |now| step.carry_out(&identity, now)).await {
-            tracing::error!(error, "the identity could not be written");
+            tracing::error!(error, "failed to write the identity file");
             self.tell(|outlook| outlook.waits_for = Some(error));
             return false;
         }
         if forms && parts.data_dir.identity().cluster_id.is_some() {
-            self.lead_the_way(promise).await;
+            self.announce_formation(promise).await;
         }
         true
     }
 
-    /// Tells the other initial members, and stands for election as soon as they know. Otherwise, the first election would
-    /// begin a second or two later.
-    async fn lead_the_way(&self, promise: Option<Proposal>) {
+    /// Notifies the other initial members that the cluster has formed, then starts an election. This avoids waiting a
+    /// second or two for the first election timeout.
+    async fn announce_formation(&self, promise: Option<Proposal>) {
         let Parts { caller, raft, .. } = &self.inner.parts;
         let Some(Proposal { cluster_id, initial_members }) = promise else { return };
         let others = initial_members.into_iter().filter(|member| member.node.id != caller.node_id);
@@ -332,15 +339,15 @@ impl Bootstrap {
         match timeout(ASK_TIMEOUT, peer.form(question_to_proto(question))).await {
             Ok(Ok(response)) => Some(standing_from_proto(response)),
             Ok(Err(status)) => {
-                tracing::debug!(address, %status, "no answer");
+                tracing::debug!(address, %status, "bootstrap request failed");
                 None
             }
             Err(_) => None,
         }
     }
 
-    /// Looks for nodes of other clusters, and decides what becomes of this one.
-    async fn look_out(&self) {
+    /// Checks gossip for other clusters, and decides whether this cluster should keep running, halt or dissolve.
+    async fn check_other_clusters(&self) {
         let Inner { me, parts, .. } = &*self.inner;
         let Some(ours) = parts.data_dir.identity().cluster_id else { return };
         self.note_growth().await;
@@ -352,7 +359,8 @@ impl Bootstrap {
             origin: parts.data_dir.identity().origin,
             ..BootstrapState::default()
         };
-        // Any node of a cluster can answer for it, but only its first member knows of a restore.
+        // Querying one node per cluster is normally enough. A restored node queries all of them, because only a
+        // cluster's first member knows its restore source.
         let asks_all = here.is_restored_alone();
         let foreign = self.discovered().into_iter().filter_map(|peer| {
             let theirs = peer.cluster_id.clone().filter(|theirs| *theirs != ours)?;
@@ -368,7 +376,7 @@ impl Bootstrap {
                 peer.node.name, peer.node.rpc_addr
             )),
             None => self.namesake().map(|namesake| {
-                format!("{}. Start that one with another --node-name", named_like(&me.name, &namesake))
+                format!("{}. Restart that node with a different --node-name", named_like(&me.name, &namesake))
             }),
         });
         let asked = alive.into_values().map(|peer| self.ask(peer.node.rpc_addr, BootstrapRequest::Ask));
@@ -382,13 +390,14 @@ impl Bootstrap {
             Fate::StopsAsCopy => Some(why_copy(&me.name, parts.data_dir.path(), there)),
             Fate::Stays | Fate::Dissolves => None,
         });
-        // A node that does not answer may be the one for which this cluster stopped.
+        // Resume serving only if every node responded, because an unresponsive node may be the one that caused the
+        // halt.
         if halted.is_some() || answers.len() == known.len() {
             self.halt(halted);
         }
     }
 
-    /// Notes, durably, that a restored cluster has got other members.
+    /// Records on disk that a restored cluster has grown beyond its first member.
     async fn note_growth(&self) {
         let Parts { data_dir, raft, .. } = &self.inner.parts;
         let is_news = data_dir.identity().origin.is_some_and(|origin| !origin.has_grown) && raft.members().len() > 1;
@@ -401,7 +410,7 @@ impl Bootstrap {
             }
         };
         if let Err(error) = data_dir.amend(rule).await {
-            tracing::error!(%error, "the identity could not be written");
+            tracing::error!(%error, "failed to write the identity file");
         }
     }
 
@@ -413,17 +422,17 @@ impl Bootstrap {
         }
     }
 
-    /// Stops answering clients for this reason, or answers them again.
+    /// Stops serving clients for the given reason, or resumes serving if `why` is `None`.
     fn halt(&self, why: Option<String>) {
         if self.tell(|outlook| outlook.halted.clone_from(&why)) {
             match why {
                 Some(why) => tracing::error!("{why}"),
-                None => tracing::info!("this node answers clients again"),
+                None => tracing::info!("this node is serving clients again"),
             }
         }
     }
 
-    /// The node serves; what an operator has to know all the same is logged once.
+    /// Sets or clears the operator warning in the bootstrap status. Each new warning is logged once.
     fn warn(&self, warning: Option<String>) {
         let is_news = self.tell(|outlook| {
             let halted = outlook.halted.take();
@@ -434,12 +443,12 @@ impl Bootstrap {
         }
     }
 
-    /// Changes the outlook, and says whether that is news.
+    /// Updates the bootstrap status and returns whether it changed.
     fn tell(&self, change: impl FnOnce(&mut BootstrapStatus)) -> bool {
         self.inner.outlook.send_if_modified(|outlook| {
             let mut now = outlook.clone();
             change(&mut now);
-            // What has been decided once stays so.
+            // Never clear `must_dissolve`, because the decision to dissolve the cluster is final.
             now.must_dissolve |= outlook.must_dissolve;
             let is_news = now != *outlook;
             *outlook = now;
@@ -450,14 +459,15 @@ impl Bootstrap {
 
 fn why_halted(lost: &str, theirs: &str) -> String {
     format!(
-        "{lost} lost its disk and began a cluster of its own, though it is a member of cluster {theirs}, which is back. This cluster \
-         keeps its data and answers no more. Stop {lost}, move its data directory away and start it again: it joins {theirs}. If you \
-         need what was written here, first save it with `mokv snapshot save`. To keep this cluster instead, remove {lost} from the \
+        "{lost} lost its disk and formed a new cluster, but its original cluster {theirs} is reachable again. This cluster \
+         keeps its data but has stopped serving. To rejoin {theirs}, stop {lost}, move its data directory away and restart it. If you \
+         need the data written here, first save it with `mokv snapshot save`. To keep this cluster instead, remove {lost} from the \
          other one (`mokv member remove {lost}`)"
     )
 }
 
-/// Says why a restored node refuses clients, and how to choose which data to keep.
+/// Builds the error message for a node that was restored from the same source as another cluster. It explains how to
+/// choose which data to keep.
 fn why_copy(name: &str, data_dir: &Path, other: &BootstrapState) -> String {
     let (dir, NodeAddress { name: other, rpc_addr, .. }) = (data_dir.display(), &other.node);
     format!(
@@ -469,10 +479,10 @@ fn why_copy(name: &str, data_dir: &Path, other: &BootstrapState) -> String {
 }
 
 fn named_like(name: &str, namesake: &Namesake) -> String {
-    format!("another node is called {name}, too: the one whose gossip is at {}", namesake.gossip_addr)
+    format!("the name {name} is already used by the node with gossip address {}", namesake.gossip_addr)
 }
 
-/// The first membership, while consensus may not have it yet.
+/// Returns the initial membership if this node has joined a new cluster but may not have initialized Raft yet.
 fn founding(identity: &Identity) -> Option<BTreeMap<NodeId, MemberInfo>> {
     identity.cluster_id.as_ref()?;
     let initial_members = &identity.pledge.promise.as_ref()?.initial_members;
@@ -482,7 +492,7 @@ fn founding(identity: &Identity) -> Option<BTreeMap<NodeId, MemberInfo>> {
     Some(initial_members.iter().map(member).collect())
 }
 
-/// Gives consensus its first membership, unless it has one.
+/// Initializes Raft with `members`, unless it is already initialized.
 async fn initialize(raft: &Raft, members: BTreeMap<NodeId, MemberInfo>) -> Result<(), IdentityError> {
     if raft.is_initialized().await {
         return Ok(());
@@ -500,9 +510,12 @@ fn log_step(step: &Step, identity: &Identity) {
         }
         Step::Form => tracing::info!(cluster_id = promised, "all initial members have promised: the cluster is formed"),
         Step::Follow(node_id) => {
-            tracing::info!(cluster_id = promised, node_id, "following an initial member into the cluster")
+            tracing::info!(cluster_id = promised, node_id, "joining the cluster formed by another initial member")
         }
-        Step::Release => tracing::info!(cluster_id = promised, "the proposal can't be formed any more: giving it up"),
+        Step::Release => tracing::info!(
+            cluster_id = promised,
+            "abandoning the proposed cluster because an initial member rejected it"
+        ),
     }
 }
 

@@ -1,10 +1,12 @@
-//! The rules of bootstrap under faults, from a seed: nodes that start late, crash, lose their disks, are cut off; messages
-//! that are lost, late, out of order; gossip that is out of date.
+//! Seeded simulation of the bootstrap protocol. It injects late starts, crashes, disk loss, partitions, stale gossip,
+//! and lost, delayed or reordered messages.
 //!
-//! At every moment: of clusters with an initial member in common at most one ever had a majority, or is on a disk; and of fewer than
-//! two times as many disks as a cluster needs, one cluster came. In the end, when the faults are over: one cluster, with all its initial members in it, and no promise is left.
+//! Checked properties:
+//! - If two clusters share an initial member, at most one ever reaches a majority or is stored on an active disk.
+//! - At most one cluster forms, unless enough disks were used for two disjoint clusters.
+//! - After the faults stop, a cluster exists with all of its initial members, and no promises remain.
 
-// What came of the runs is for people, and the seed of one that failed.
+// The test prints summary statistics and the seed of any failing run.
 #![allow(clippy::print_stderr, clippy::print_stdout)]
 
 use std::cmp::Reverse;
@@ -19,30 +21,30 @@ use crate::identity::Identity;
 use crate::identity::promise::{InitialMember, Proposal};
 use crate::types::{NodeAddress, NodeId};
 
-/// Milliseconds.
+/// Simulated time in milliseconds.
 type Time = u64;
 
-/// Between two rounds, and as long as one takes if somebody does not answer.
+/// `TICK` is the maximum delay between bootstrap rounds, and `ROUND` is the timeout for one round.
 const TICK: Time = 250;
 const ROUND: Time = 1000;
 
-/// Faults end here.
+/// No faults are injected after this simulated time.
 const FAULTS_UNTIL: Time = 20_000;
 
-/// By then there is a cluster.
+/// End of the simulation. A cluster must have formed by this time.
 const END: Time = 60_000;
 
 struct Plan {
     nodes: usize,
     expect: usize,
-    /// Chances: of a message to be lost, of a node to do something bad within a second, and that it loses its disk then.
+    /// Fault probabilities: `loss` per message, `crash` per node per second, and `wipe` (disk loss) per crash.
     loss: f64,
     crash: f64,
     wipe: f64,
-    /// Whether disks that were lost may come back.
+    /// Whether a lost disk can reappear later.
     returns: bool,
     delay_max: Time,
-    /// The last nodes start only so late.
+    /// Number of nodes that don't start until `late_start`.
     late: usize,
     late_start: Time,
 }
@@ -87,9 +89,9 @@ enum Event {
         standing: BootstrapState,
     },
     RoundEnds(usize, u64, u64),
-    /// Consensus has the membership.
+    /// The node has initialized Raft with the initial membership.
     Initialized(usize, u64),
-    /// A cluster takes in a node.
+    /// An existing cluster adds the node as a member.
     Adopted {
         node: usize,
         life: u64,
@@ -101,7 +103,7 @@ enum Event {
 struct Node {
     me: LocalNode,
     disk: Identity,
-    /// Number of its run; the old one's messages go nowhere.
+    /// Incremented on each restart. Events addressed to an earlier run of the node are dropped.
     life: u64,
     is_running: bool,
     round: u64,
@@ -119,17 +121,17 @@ struct World {
     due: BTreeMap<u64, Event>,
     numbers: u64,
     nodes: Vec<Node>,
-    /// (from, to): nothing gets through.
+    /// Network links that drop all messages, as `(from, to)` pairs.
     cut: BTreeSet<(usize, usize)>,
-    /// What was formed, ever; and who was in it, ever.
+    /// Every cluster formed so far, with its proposal and all nodes that ever joined it.
     formed: BTreeMap<String, (Proposal, BTreeSet<NodeId>)>,
     disks: usize,
-    /// With the node that each was that of.
+    /// Lost disks, each with the index of the node that it belonged to.
     lost: Vec<(usize, Identity)>,
     rescued: usize,
 }
 
-/// What came of a run.
+/// Statistics from a simulation run.
 #[derive(Debug, Default)]
 struct Tally {
     formed: usize,
@@ -265,7 +267,7 @@ impl World {
         }
     }
 
-    /// Gossip: what others are now, or were a while ago.
+    /// Simulates gossip by updating a node's view of its peers. Some entries are randomly left stale.
     fn look(&mut self, index: usize) {
         for other in 0..self.nodes.len() {
             let is_reachable = self.nodes[other].is_running
@@ -326,11 +328,11 @@ impl World {
     }
 
     fn end_round(&mut self, index: usize) {
-        // Answers that come later are to no question.
+        // Advance the round number so that late responses are ignored.
         self.nodes[index].round += 1;
         let fresh_id = format!("{:032x}", self.rng.random::<u128>());
         let step = self.with_view(index, |view| view.decide(&self.nodes[index].answers, fresh_id));
-        // The process may end while the disk writes, and the disk may have it all the same.
+        // Simulate a crash during the disk write, which may or may not be persisted.
         let dies =
             self.now < FAULTS_UNTIL && !matches!(step, Step::Wait(_)) && self.rng.random_bool(self.plan.crash / 3.0);
         if !(dies && self.rng.random_bool(0.5)) {
@@ -353,7 +355,7 @@ impl World {
 
     fn tell(&mut self, index: usize) {
         let Identity { node_id, cluster_id, pledge, .. } = self.nodes[index].disk.clone();
-        // It may have followed another one meanwhile.
+        // The promise may already be cleared if another node formed the cluster first.
         let (Some(cluster_id), Some(promise)) = (cluster_id, pledge.promise) else { return };
         let initial_members = promise.initial_members;
         let (life, round) = (self.nodes[index].life, self.nodes[index].round);
@@ -411,7 +413,7 @@ impl World {
         self.take_in();
     }
 
-    /// The leader of a cluster with a majority takes in a node.
+    /// Simulates a leader adding a random node, if any cluster has a quorum.
     fn take_in(&mut self) {
         let is_up = |id: &NodeId| self.nodes.iter().any(|node| node.is_running && node.disk.node_id == *id);
         let led = self.formed.iter().find(|(_, (proposal, members))| {
@@ -435,7 +437,8 @@ impl World {
         }
     }
 
-    /// What the operator is told to do where an initial member lost its disk, and the cluster never served.
+    /// Simulates the documented manual fix for a stuck bootstrap: wipes the nodes that are waiting for an initial
+    /// member whose disk was lost.
     fn rescue(&mut self) {
         for index in 0..self.nodes.len() {
             let Identity { cluster_id: None, pledge, .. } = &self.nodes[index].disk else { continue };
@@ -453,7 +456,7 @@ impl World {
         }
     }
 
-    /// Remembers what was formed.
+    /// Records the node's membership in a newly formed cluster, for later invariant checks.
     fn note(&mut self, index: usize) {
         let disk = &self.nodes[index].disk;
         let (Some(cluster_id), Some(promise)) = (&disk.cluster_id, &disk.pledge.promise) else { return };
@@ -476,13 +479,13 @@ impl World {
                 }
                 assert!(
                     !is_real(one) || !is_real(other),
-                    "two that could commit share initial members: {one:#?} {other:#?}"
+                    "two clusters with a quorum share initial members: {one:#?} {other:#?}"
                 );
                 let both = on_disks.contains(id) && on_disks.contains(other_id);
-                assert!(!both || self.plan.returns, "two that share initial members are on disks: {one:#?} {other:#?}");
+                assert!(!both || self.plan.returns, "two stored clusters share initial members: {one:#?} {other:#?}");
             }
         }
-        // One that only lost disks knew of is none.
+        // Don't count a cluster that never reached a majority and exists only on lost disks.
         let is_there = |id: &String| on_disks.contains(id) && !self.plan.returns;
         let real = self.formed.iter().filter(|(id, formed)| is_real(formed) || is_there(id)).count();
         assert!(
@@ -513,9 +516,9 @@ impl World {
     }
 }
 
-/// `MOKV_FORMATION_SEED=n` runs that one alone, `MOKV_FORMATION_SEEDS=n` more of them.
+/// Set `MOKV_FORMATION_SEED=n` to run a single seed, or `MOKV_FORMATION_SEEDS=n` to run the first `n` seeds.
 #[test]
-fn whatever_fails_in_between_one_cluster_comes() {
+fn one_cluster_forms_despite_faults() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds = match number("MOKV_FORMATION_SEED") {
         Some(seed) => seed..seed + 1,

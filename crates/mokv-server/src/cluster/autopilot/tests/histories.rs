@@ -1,4 +1,5 @@
-//! Random histories: whatever happens, no plan costs the quorum, and in the end all is as it should be.
+//! Property tests with random event sequences. Autopilot must never lose quorum and must converge to the correct
+//! membership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,31 +11,31 @@ use crate::cluster::autopilot::Change;
 use crate::cluster::discovery::PeerState;
 use crate::raft::types::NodeId;
 
-/// Machines; as many as make the cap and even numbers matter.
+/// Number of simulated machines. Large enough to exercise the voter limit and even cluster sizes.
 const MACHINES: u64 = 9;
 
 const GRACE: Duration = Duration::from_secs(600);
 
-/// By then a leader does not count on a voter any more of which it has heard nothing.
+/// Time after which the leader considers an unresponsive voter unreachable.
 const NOTICED: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// A machine's node is started, with the disk that it had.
+    /// The machine's node starts with its existing disk.
     Start(u64),
-    /// It dies.
+    /// The machine's node crashes.
     Crash(u64),
-    /// It dies, and starts again on an empty disk.
+    /// The machine's node crashes and restarts with an empty disk.
     Wipe(u64),
-    /// It leaves for good.
+    /// The machine's node leaves the cluster permanently.
     Leave(u64),
-    /// Gossip forgets who is not up.
+    /// Gossip drops all peers that are not alive.
     Reap,
-    /// It gets another address.
+    /// The machine's node moves to a new address.
     Move(u64),
-    /// Those that lack data get it.
+    /// All lagging nodes catch up with the leader.
     CatchUp,
-    /// Another healthy voter leads.
+    /// Leadership moves to the machine's node, if it is a healthy voter.
     Transfer(u64),
     Pass(Duration),
 }
@@ -56,7 +57,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 struct History {
     world: World,
-    /// Which node each machine has.
+    /// The current node ID of each machine.
     nodes: Vec<NodeId>,
     next_id: NodeId,
 }
@@ -64,7 +65,6 @@ struct History {
 impl History {
     fn new() -> Self {
         let mut world = World::new(&[1]);
-        // The name is the machine's: that of its first node.
         world.policy.max_voters = 5;
         Self { world, nodes: (1..=MACHINES).collect(), next_id: 100 }
     }
@@ -125,7 +125,7 @@ impl History {
         self.elect();
     }
 
-    /// A leader that is gone is replaced by whoever can lead.
+    /// Elects a healthy voter as leader if the current leader is down or no longer a voter.
     fn elect(&mut self) {
         let voters = self.world.voters();
         if !(self.is_up(self.world.leader) && voters.contains(&self.world.leader))
@@ -140,7 +140,7 @@ impl History {
         self.is_up(self.world.leader) && voters.iter().filter(|id| self.is_up(**id)).count() > voters.len() / 2
     }
 
-    /// What follows from what happened, step by step.
+    /// Applies planned changes until none remain, checking the invariants after each one.
     fn follow(&mut self) {
         let mut seen = vec![self.world.members.clone()];
         loop {
@@ -148,16 +148,16 @@ impl History {
                 return;
             }
             if !self.has_quorum() {
-                // Until the leader has noticed it may ask for what nobody can commit.
+                // Give the leader time to notice the lost quorum. Until then, it may still plan a change.
                 self.world.pass(NOTICED);
-                return assert_eq!(self.world.change(), None, "nobody could commit it");
+                return assert_eq!(self.world.change(), None, "no change may be planned without a quorum");
             }
             let Some(change) = self.world.change() else { return };
             self.check(&change);
             self.world.apply(&change);
             assert!(self.has_quorum(), "{change:?} cost the quorum");
             assert!(self.world.voters().len() <= self.world.policy.max_voters);
-            assert!(!seen.contains(&self.world.members), "in a circle, with {change:?}");
+            assert!(!seen.contains(&self.world.members), "planning entered a cycle with {change:?}");
             seen.push(self.world.members.clone());
         }
     }
@@ -179,7 +179,8 @@ impl History {
         }
     }
 
-    /// Nobody is removed who is up, or who failed a short time ago, unless it has left or came back as another.
+    /// Asserts that a removed member is down and has either left, been replaced, or been unresponsive for the whole
+    /// grace period.
     fn check_removal(&self, id: NodeId) {
         assert!(!self.is_up(id), "{id} is up");
         let world = &self.world;
@@ -187,7 +188,7 @@ impl History {
         let peer = world.peers.get(&world.members[&id].info.name);
         let is_replaced = peer.is_some_and(|peer| peer.tags.as_ref().is_none_or(|tags| tags.node_id != id));
         let has_left = peer.is_some_and(|peer| peer.state == PeerState::Left);
-        assert!(is_replaced || has_left || silent_for >= GRACE, "{id} is silent for {silent_for:?} only");
+        assert!(is_replaced || has_left || silent_for >= GRACE, "{id} was removed after only {silent_for:?}");
     }
 }
 
@@ -195,14 +196,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_plan_costs_the_quorum_and_all_is_well_in_the_end(events in proptest::collection::vec(event(), 1..120)) {
+    fn plans_preserve_quorum_and_converge(events in proptest::collection::vec(event(), 1..120)) {
         let mut history = History::new();
         history.follow();
         for event in &events {
             history.happen(event);
             history.follow();
         }
-        // From here on all machines are up, and have been for a while.
+        // Start all machines and give the membership time to converge.
         for machine in 0..MACHINES {
             history.happen(&Event::Start(machine));
         }
@@ -215,7 +216,7 @@ proptest! {
         if history.has_quorum() {
             let members: BTreeSet<NodeId> = history.world.members.keys().copied().collect();
             let nodes: BTreeSet<NodeId> = history.nodes.iter().copied().collect();
-            prop_assert_eq!(members, nodes, "everybody who is up is a member, and nobody else");
+            prop_assert_eq!(members, nodes, "the members must be exactly the running nodes");
             prop_assert_eq!(history.world.voters().len(), history.world.policy.max_voters);
         }
     }

@@ -1,4 +1,4 @@
-//! What is planned, on a model of the nodes, their gossip and their membership.
+//! Tests the autopilot planner against an in-memory model of a cluster.
 
 mod histories;
 mod model;

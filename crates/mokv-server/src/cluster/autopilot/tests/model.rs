@@ -1,4 +1,4 @@
-//! Nodes that come and go, what gossip says of them, and a membership that plans change.
+//! An in-memory model of nodes, gossip and membership for testing the autopilot planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,35 +13,36 @@ use crate::raft::{Member, Members, MembersState};
 
 pub(super) const OURS: &str = "ours";
 
-/// As with the default timeouts.
+/// The reachability timeout that results from the default election timeouts.
 const HEARD_WITHIN: Duration = Duration::from_millis(2800);
 
-/// A member.
+/// One member in the simulated membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) info: MemberInfo,
     pub(super) is_voter: bool,
 }
 
-/// Everything that there is to see. The test moves the clock.
+/// A simulated cluster whose clock is advanced manually by the test.
 pub(super) struct World {
     pub(super) now: Instant,
     pub(super) leader: NodeId,
     pub(super) members: BTreeMap<NodeId, Record>,
     pub(super) state: MembersState,
     pub(super) peers: Peers,
-    /// Since when the leader has not heard of these.
+    /// The time at which each unresponsive node last responded to the leader.
     pub(super) silent: BTreeMap<NodeId, Instant>,
-    /// Nodes that lack data.
+    /// Nodes that have not caught up with the leader's log.
     pub(super) behind: BTreeSet<NodeId>,
     pub(super) deferred: BTreeSet<NodeId>,
-    /// What each node that is up has seen.
+    /// Each node's record of the members that it has seen in gossip.
     pub(super) last_seen: BTreeMap<NodeId, LastSeen>,
     pub(super) policy: Policy,
 }
 
 impl World {
-    /// A cluster of these voters, all of which have been up for long. Node n is called `n<n>`.
+    /// Creates a cluster whose voters have all been up for an hour. Nodes are named after their IDs: `n1`, `n2`, and so
+    /// on.
     pub(super) fn new(voters: &[NodeId]) -> Self {
         let mut world = Self {
             now: Instant::now(),
@@ -63,18 +64,18 @@ impl World {
         world
     }
 
-    /// A member, whatever gossip says.
+    /// Adds a node to the membership without adding it to gossip.
     pub(super) fn member(&mut self, id: NodeId, is_voter: bool) {
         let info = MemberInfo::new(name(id), addr(id));
         self.members.insert(id, Record { info, is_voter });
     }
 
-    /// A node that is up, in gossip.
+    /// Marks a node as alive in gossip under its default name.
     pub(super) fn up(&mut self, id: NodeId) {
         self.up_as(id, &name(id));
     }
 
-    /// A node that is up under the name of another.
+    /// Marks a node as alive in gossip under `name`, replacing any peer with that name.
     pub(super) fn up_as(&mut self, id: NodeId, name: &str) {
         self.silent.remove(&id);
         let tags = PeerTags {
@@ -94,7 +95,7 @@ impl World {
         self.peers.insert(name.to_owned(), peer);
     }
 
-    /// Gossip has another opinion of a node. Whoever does not answer is silent from now on.
+    /// Sets a node's gossip state. In any state other than `Alive`, the node also stops responding to the leader.
     pub(super) fn set_state(&mut self, id: NodeId, state: PeerState) {
         let now = self.now;
         if state == PeerState::Alive {
@@ -117,7 +118,7 @@ impl World {
         self.now += time;
     }
 
-    /// Everybody who is up looks at gossip.
+    /// Updates each running member's `LastSeen` from the current gossip state.
     fn look(&mut self) {
         let members = self.membership();
         let looking: Vec<NodeId> = self.members.keys().copied().filter(|id| !self.silent.contains_key(id)).collect();
@@ -160,23 +161,23 @@ impl World {
         self.plan().change
     }
 
-    /// Does what is planned until nothing is, and returns what was done.
+    /// Applies planned changes until none remain, and returns the applied changes.
     pub(super) fn settle(&mut self) -> Vec<Change> {
         let mut done = Vec::new();
         let mut seen = vec![self.members.clone()];
         while let Some(change) = self.change() {
             self.apply(&change);
             done.push(change);
-            assert!(!seen.contains(&self.members), "in a circle: {done:#?}");
+            assert!(!seen.contains(&self.members), "planning entered a cycle: {done:#?}");
             seen.push(self.members.clone());
         }
         done
     }
 
-    /// The membership after a change. Nodes that are added get the data at once, unless they are said to be behind.
+    /// Applies a change to the membership. Added nodes catch up instantly unless they are listed in `behind`.
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
-            Change::FinishJoint { .. } | Change::HandOver => panic!("not by these tests: {change:?}"),
+            Change::FinishJoint { .. } | Change::HandOver => panic!("change not supported by the model: {change:?}"),
             Change::UpdateInfo(id, info) => self.members.get_mut(id).expect("a member").info = info.clone(),
             Change::RemoveLearner(id) => {
                 let removed = self.members.remove(id).expect("a member");
@@ -184,7 +185,7 @@ impl World {
             }
             Change::AddLearner(id, info) => {
                 let replaced = self.members.insert(*id, Record { info: info.clone(), is_voter: false });
-                assert_eq!(replaced, None, "no member before");
+                assert_eq!(replaced, None, "the node was already a member");
                 self.tags(*id).cluster_id = Some(OURS.into());
             }
             Change::Voters { promote, demote, remove } => {
@@ -214,7 +215,7 @@ impl World {
         self.members.iter().filter(|(_, record)| !record.is_voter).map(|(id, _)| *id).collect()
     }
 
-    /// Whether a node answers, and gossip knows.
+    /// Returns whether a node responds to the leader and is alive in gossip.
     pub(super) fn is_healthy(&self, id: NodeId) -> bool {
         let says = |peer: &Peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == id);
         let peer = self.peers.values().find(|peer| says(peer));

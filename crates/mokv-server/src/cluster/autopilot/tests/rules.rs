@@ -1,4 +1,4 @@
-//! Each rule by itself.
+//! Unit tests for the individual autopilot rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,24 +35,24 @@ fn a_cluster_grows_by_odd_numbers_of_voters_up_to_the_cap() {
 }
 
 #[test]
-fn a_node_votes_when_it_has_the_data_and_is_stable_and_those_that_come_together_get_votes_together() {
+fn stable_caught_up_learners_are_promoted_together() {
     let mut world = World::new(&[1]);
     (2..=3).for_each(|node| world.up(node));
     assert_eq!(world.change(), Some(Change::AddLearner(2, MemberInfo::new(name(2), addr(2)))));
     world.settle();
-    assert_eq!(world.learners(), [2, 3], "they came just now");
+    assert_eq!(world.learners(), [2, 3], "new nodes are not stable yet");
     world.pass(SECOND);
     world.behind.insert(3);
     assert_eq!(world.change(), None, "one more would be an even number");
     world.behind.clear();
     world.silent.insert(3, world.now - MINUTE);
-    assert_eq!(world.change(), None, "the leader does not hear of it");
+    assert_eq!(world.change(), None, "node 3 is unreachable");
     world.silent.clear();
     assert_eq!(world.change(), voters(&[2, 3], &[], &[]));
 }
 
 #[test]
-fn who_has_left_is_removed_at_once_unless_the_rest_has_no_quorum() {
+fn departed_member_is_removed_unless_quorum_would_be_lost() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.set_state(5, PeerState::Leaving);
     assert_eq!(world.change(), None, "it is a member until it has left");
@@ -61,13 +61,13 @@ fn who_has_left_is_removed_at_once_unless_the_rest_has_no_quorum() {
     world.settle();
     assert_eq!((world.voters(), world.learners()), (vec![1, 2, 3], vec![4]));
 
-    // The learner is there to take the place of the next.
+    // When another voter leaves, the learner is promoted to replace it.
     world.set_state(3, PeerState::Left);
     assert_eq!(world.change(), voters(&[4], &[], &[3]));
     world.settle();
     world.set_state(2, PeerState::Failed);
     world.set_state(4, PeerState::Left);
-    // It is still there to agree, but the rest would have no quorum.
+    // Node 4 can still help commit its own removal, but the remaining voters would have no quorum.
     world.silent.remove(&4);
     world.pass(3 * SECOND);
     let plan = world.plan();
@@ -76,17 +76,17 @@ fn who_has_left_is_removed_at_once_unless_the_rest_has_no_quorum() {
 }
 
 #[test]
-fn who_is_about_to_leave_or_has_just_gone_counts_for_nothing() {
+fn leaving_and_departed_members_do_not_count_towards_quorum() {
     let mut world = World::new(&[1, 2, 3]);
     world.set_state(2, PeerState::Leaving);
     world.set_state(3, PeerState::Left);
-    // Both still answer.
+    // Nodes 2 and 3 still respond to the leader.
     world.silent.clear();
     world.pass(SECOND);
     let plan = world.plan();
     assert_eq!((plan.change, plan.waiting), (None, BTreeSet::from([BlockedChange::NoQuorumWithout(vec![name(3)])])));
 
-    // The leader heard of all of them a moment ago, but not since gossip said that they are gone.
+    // A recent response does not make a node reachable if gossip has since reported the node as gone.
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.set_state(3, PeerState::Failed);
     [4, 5].iter().for_each(|node| world.set_state(*node, PeerState::Left));
@@ -94,14 +94,14 @@ fn who_is_about_to_leave_or_has_just_gone_counts_for_nothing() {
 }
 
 #[test]
-fn of_an_even_number_the_one_that_is_not_healthy_loses_its_vote() {
+fn unhealthy_voter_is_demoted_first() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.set_state(2, PeerState::Failed);
     assert_eq!(world.change(), voters(&[], &[2], &[]));
 }
 
 #[test]
-fn a_node_that_could_not_be_taken_in_does_not_hold_up_others() {
+fn deferred_node_does_not_block_other_joins() {
     let mut world = World::new(&[1]);
     (2..=3).for_each(|node| world.up(node));
     world.deferred.insert(2);
@@ -117,7 +117,7 @@ fn two_nodes_are_one_voter_and_one_learner() {
 }
 
 #[test]
-fn who_has_failed_keeps_its_place_for_a_while_and_longer_if_too_few_would_be_left() {
+fn failed_voter_is_removed_after_grace_period_if_enough_remain() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.set_state(5, PeerState::Failed);
     world.pass(GRACE - SECOND);
@@ -130,7 +130,7 @@ fn who_has_failed_keeps_its_place_for_a_while_and_longer_if_too_few_would_be_lef
     never.pass(1000 * GRACE);
     assert_eq!(never.change(), None);
 
-    // The leader hears of it: it is gossip that does not get through.
+    // Node 5 is kept while it responds to the leader, even though gossip reports it as failed.
     world.silent.remove(&5);
     assert_eq!(world.change(), None);
 
@@ -139,7 +139,7 @@ fn who_has_failed_keeps_its_place_for_a_while_and_longer_if_too_few_would_be_lef
     three.pass(2 * GRACE);
     let plan = three.plan();
     assert_eq!((plan.change, plan.waiting), (None, BTreeSet::from([BlockedChange::TooFewWithout(vec![name(3)])])));
-    // Until another one can take its place.
+    // The failed voter is removed once a new node can replace it.
     three.up(4);
     three.pass(SECOND);
     let added = three.change().expect("a learner");
@@ -148,41 +148,41 @@ fn who_has_failed_keeps_its_place_for_a_while_and_longer_if_too_few_would_be_lef
 }
 
 #[test]
-fn a_member_that_gossip_has_forgotten_has_failed_since_it_was_missed() {
+fn grace_period_restarts_when_member_disappears_from_gossip() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.set_state(5, PeerState::Failed);
     world.pass(GRACE - SECOND);
     world.peers.remove(&name(5));
     world.pass(2 * SECOND);
-    assert_eq!(world.change(), None, "it is missed only now");
+    assert_eq!(world.change(), None, "node 5 has only just disappeared");
     world.pass(GRACE);
     assert_eq!(world.change(), voters(&[], &[4], &[5]));
 }
 
 #[test]
-fn what_gossip_has_never_shown_is_left_alone() {
+fn members_never_seen_in_gossip_are_not_changed() {
     let mut world = World::new(&[1, 2, 3, 4]);
     for node in [3, 4] {
         world.peers.remove(&name(node));
     }
     world.last_seen.clear();
-    assert_eq!(world.change(), voters(&[], &[2], &[]), "of those that gossip knows one becomes a learner");
+    assert_eq!(world.change(), voters(&[], &[2], &[]), "only a voter known to gossip is demoted");
     world.settle();
     world.silent.insert(4, world.now);
     world.pass(10 * GRACE);
     assert_eq!(world.change(), None);
-    // Without gossip nothing is done at all.
+    // Autopilot makes no changes when gossip is disabled.
     let mut without = World::new(&[1, 2]);
     assert_eq!(without.plan_with(false).change, None);
 }
 
 #[test]
-fn a_member_that_was_added_before_its_node_ran_makes_room_for_the_node() {
+fn placeholder_is_replaced_when_its_node_starts() {
     let mut world = World::new(&[1, 2, 3]);
     world.member(50, false);
     world.members.get_mut(&50).expect("a member").info = MemberInfo::new(String::new(), addr(4));
     world.silent.insert(50, world.now - MINUTE);
-    assert_eq!(world.change(), None, "it waits");
+    assert_eq!(world.change(), None, "the placeholder stays until its node starts");
     world.up(4);
     assert_eq!(world.change(), Some(Change::RemoveLearner(50)));
     world.settle();
@@ -205,7 +205,7 @@ fn a_node_that_lost_its_disk_replaces_its_former_self_in_one_step() {
     world.settle();
     assert_eq!((world.voters(), world.learners()), (vec![1, 2, 30], vec![]));
 
-    // With a learner that waits for a vote, too: the place is its successor's.
+    // A voter's replacement is promoted ahead of a learner that was already waiting.
     world.up(10);
     world.pass(SECOND);
     world.settle();
@@ -220,7 +220,7 @@ fn a_node_that_lost_its_disk_replaces_its_former_self_in_one_step() {
     world.set_state(10, PeerState::Left);
     world.settle();
 
-    // A former learner just goes.
+    // A replaced learner is removed immediately.
     world.up(4);
     world.settle();
     world.silent.insert(4, world.now - MINUTE);
@@ -231,7 +231,7 @@ fn a_node_that_lost_its_disk_replaces_its_former_self_in_one_step() {
 }
 
 #[test]
-fn a_second_node_of_a_name_does_not_push_out_one_that_is_up() {
+fn duplicate_name_does_not_replace_live_member() {
     let mut world = World::new(&[1, 2, 3]);
     world.up_as(30, &name(3));
     world.pass(MINUTE);
@@ -240,22 +240,22 @@ fn a_second_node_of_a_name_does_not_push_out_one_that_is_up() {
 }
 
 #[test]
-fn an_address_follows_its_node() {
+fn member_address_is_updated_from_gossip() {
     let mut world = World::new(&[1, 2, 3]);
     world.tags(2).rpc_addr = "elsewhere:8400".into();
     let info = MemberInfo::new(name(2), "elsewhere:8400".into());
     assert_eq!(world.change(), Some(Change::UpdateInfo(2, info)));
     world.deferred.insert(2);
-    assert_eq!(world.change(), None, "it did not answer there");
+    assert_eq!(world.change(), None, "node 2 did not respond at its new address");
     world.deferred.clear();
-    // A copy of its directory: which one is it?
+    // Simulate a copied data directory, so that two live peers have the same node ID.
     let mut copy = world.peers[&name(2)].clone();
     copy.name = "copy".into();
     world.peers.insert("copy".into(), copy);
     let plan = world.plan();
     assert_eq!(plan.waiting, BTreeSet::from([BlockedChange::SameIdentity(vec!["copy".into(), name(2)])]));
     assert_eq!(plan.change, None);
-    // It was started under another name.
+    // Once the original peer has failed, the copy is treated as a renamed node.
     world.peers.get_mut(&name(2)).expect("peer").state = PeerState::Failed;
     let info = MemberInfo::new("copy".into(), "elsewhere:8400".into());
     assert_eq!(world.change(), Some(Change::UpdateInfo(2, info)));
@@ -264,7 +264,7 @@ fn an_address_follows_its_node() {
 }
 
 #[test]
-fn strangers_are_never_members() {
+fn ineligible_peers_are_not_added() {
     let mut world = World::new(&[1, 2, 3]);
     (4..=6).for_each(|node| world.up(node));
     world.tags(4).cluster_id = Some("theirs".into());
@@ -279,7 +279,7 @@ fn strangers_are_never_members() {
 }
 
 #[test]
-fn a_member_that_was_away_for_long_is_welcome_back() {
+fn member_removed_after_failure_can_rejoin() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.set_state(5, PeerState::Failed);
     world.pass(GRACE);
@@ -297,12 +297,12 @@ fn an_interrupted_change_is_finished_first() {
     world.up(4);
     world.state = MembersState::Joint { leaving: ids(&[3]) };
     let finish = |keep_removed| Some(Change::FinishJoint { keep_removed });
-    assert_eq!(world.change(), finish(true), "it is up: it can still be removed");
-    assert_eq!(world.plan_with(false).change, finish(false), "an operator began it");
+    assert_eq!(world.change(), finish(true), "a live node is kept as a learner");
+    assert_eq!(world.plan_with(false).change, finish(false), "without gossip, the removal was manual");
     world.set_state(3, PeerState::Left);
     assert_eq!(world.change(), finish(false));
     world.state = MembersState::Uncommitted;
-    assert_eq!(world.change(), None, "it may yet be undone");
+    assert_eq!(world.change(), None, "an uncommitted change may be rolled back");
 }
 
 #[test]
@@ -327,7 +327,8 @@ fn nothing_is_planned_without_a_majority() {
     assert_eq!(plan.waiting, BTreeSet::from([BlockedChange::NoQuorumWithout(vec![name(2), name(3)])]));
 }
 
-/// Scenario 29.
+/// Scenario 29: two of five voters fail while a third one flaps. The failed voters are removed after the grace period,
+/// and only when there is a quorum.
 #[test]
 fn s29_two_of_five_fail_and_one_flaps() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
