@@ -1,4 +1,6 @@
-//! `mokv.auth.v1.Auth`: users, roles and permissions. Translates; the rules and their changes are the node's.
+//! The `mokv.auth.v1.Auth` service, which manages users, roles and permissions.
+//!
+//! This module only converts requests and responses. The node stores the access rules and applies changes to them.
 
 use mokv_proto::auth::auth_server::Auth;
 use mokv_proto::auth::change_request::Change;
@@ -21,13 +23,13 @@ use crate::store::access::{Asker, Role, Rules, RulesError};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
-/// Bytes of a user's name, however it is written.
+/// Maximum length in bytes of the user name in a login request.
 pub(super) const NAME_BYTES_MAX: usize = 512;
 
-/// Bytes of a password. It is hashed, whatever its length, on a node that has other things to do.
+/// Maximum password length in bytes. Limits the CPU time that the node spends hashing a password.
 pub(super) const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// The service.
+/// Implementation of the `Auth` gRPC service.
 pub(super) struct AuthService {
     node: Node,
 }
@@ -41,7 +43,7 @@ impl AuthService {
         deadline::of_call(metadata, self.node.limits().request_timeout)
     }
 
-    /// What is kept of a new password; nothing if it is empty.
+    /// Hashes a new password for storage. Returns `None` if the password is empty.
     async fn hash(&self, password: &str, deadline: Instant) -> Result<Option<String>, Status> {
         convert::check_size("password", password.len(), PASSWORD_BYTES_MAX)?;
         match password.is_empty() {
@@ -64,7 +66,7 @@ impl AuthService {
 impl Auth for AuthService {
     async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
         if asker_of(request.extensions()) == Asker::Plain {
-            let reason = "passwords are taken over TLS alone: this connection has none";
+            let reason = "logging in with a password requires a TLS connection";
             return Err(failed(RequestError::Refused(reason.into())));
         }
         convert::check_size("user", request.get_ref().user.len(), NAME_BYTES_MAX)?;
@@ -116,7 +118,8 @@ impl Auth for AuthService {
         let asker = asker_of(request.extensions());
         let client = Client::new(asker.clone(), request.extensions().get());
         let change = request.into_inner().change;
-        let change = change.ok_or_else(|| status::invalid("change", "it says nothing that this node knows"))?;
+        let change =
+            change.ok_or_else(|| status::invalid("change", "missing, or not supported by this server version"))?;
         let detail = in_words(&change);
         match change {
             Change::SetMode(mode) => {
@@ -160,14 +163,14 @@ impl AuthService {
         RolePermission { role, permission }: &RolePermission,
         is_granted: bool,
     ) -> Result<(), Status> {
-        let permission = permission.as_ref().ok_or_else(|| status::invalid("permission", "it is missing"))?;
+        let permission = permission.as_ref().ok_or_else(|| status::invalid("permission", "this field is required"))?;
         let (range, what) =
             (KeyRange::of_bounds(&permission.start, &permission.end), (permission.read, permission.write));
         self.edit(asker, deadline, |rules| rules.set_permission(role, &range, what, is_granted)).await
     }
 }
 
-/// A change as the audit log has it: without passwords.
+/// Describes a change to the access rules for the audit log. Passwords are omitted.
 pub(super) fn in_words(change: &Change) -> String {
     let permission = |change: &RolePermission| {
         let Permission { start, end, read, write } = change.permission.clone().unwrap_or_default();
@@ -215,6 +218,6 @@ fn mode_from_proto(mode: i32) -> Result<Mode, Status> {
         Ok(proto::Mode::Off) => Ok(Mode::Off),
         Ok(proto::Mode::ReportOnly) => Ok(Mode::ReportOnly),
         Ok(proto::Mode::On) => Ok(Mode::On),
-        Err(_) => Err(status::invalid("set_mode", format!("{mode} is no mode that this node knows"))),
+        Err(_) => Err(status::invalid("set_mode", format!("unknown permission mode {mode}"))),
     }
 }

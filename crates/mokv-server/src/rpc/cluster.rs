@@ -1,7 +1,7 @@
-//! `mokv.cluster.v1.Cluster`: who is in the cluster, who joins and leaves, who leads.
+//! The `mokv.cluster.v1.Cluster` service: node status, membership changes, leadership transfer and snapshots.
 //!
-//! Checks and translates; the node decides. Which member a name means is looked up where the change is made, on the
-//! leader.
+//! This module validates requests and passes them to the node. Member names are resolved on the leader, which makes the
+//! membership change.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -32,25 +32,26 @@ use crate::node::{Node, Readiness};
 use crate::raft::snapshot::{SnapshotError, SnapshotStream};
 use crate::types::error::RequestError;
 
-/// A new member first copies the data, which takes longer than any other request. It is as long as its caller says,
-/// within this.
+/// Maximum timeout that a client can set for a membership change. The limit is high because a new member must first
+/// copy all data.
 const CHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// Snapshots that are saved at once. Each costs the store memory for every key that changes meanwhile.
+/// Maximum number of concurrent snapshot downloads. Each download uses extra memory, because the store keeps the old
+/// value of every key that changes during the download.
 const SAVES_MAX: usize = 2;
 
-/// Bytes of a member's name or address: those of a host name, and a port.
+/// Maximum length in bytes of a member's name or address. Large enough for any host name plus a port.
 const NAME_BYTES_MAX: usize = 260;
 
-/// A member that was not heard for longer counts as gone.
+/// A member is considered unreachable if it has not responded for this many milliseconds.
 const HEARD_WITHIN_MS: u64 = 5_000;
 
-/// The service.
+/// Implementation of the `Cluster` gRPC service.
 pub(super) struct ClusterService {
     node: Node,
-    /// The node's certificate, if it has one.
+    /// The node's TLS configuration. Unset if TLS is disabled.
     tls: Arc<OnceLock<Tls>>,
-    /// One permit for each snapshot that may be saved.
+    /// Limits the number of concurrent snapshot downloads.
     saves: Arc<Semaphore>,
 }
 
@@ -59,7 +60,7 @@ impl ClusterService {
         Self { node, tls, saves: Arc::new(Semaphore::new(SAVES_MAX)) }
     }
 
-    /// What an operator has to know of the certificate.
+    /// Returns a warning about the node's TLS certificate, for example if it expires soon.
     fn certificate_warning(&self) -> Option<String> {
         self.tls.get()?.server().warning(WallClock::System.now().as_secs())
     }
@@ -155,8 +156,9 @@ impl Cluster for ClusterService {
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let unavailable = |reason: &str| failed(RequestError::Unavailable { reason: reason.into() });
         let permit = self.saves.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| unavailable("two snapshots are being saved already: ask another node"))?;
-        // The caller's deadline, if there is one, is that of the whole stream.
+        let permit = permit.map_err(|_| unavailable("two snapshots are already being saved; try another node"))?;
+        // The client's deadline covers the whole download and can be very long. Limit the initial wait for an
+        // up-to-date state to the normal request timeout.
         let limit = Instant::now() + self.node.limits().request_timeout;
         let deadline = deadline::of_caller(request.metadata()).map_or(limit, |deadline| deadline.min(limit));
         self.node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
@@ -171,7 +173,10 @@ impl Cluster for ClusterService {
     }
 }
 
-/// A node that lost its majority still takes itself for the leader, and remembers how far the others were that are gone.
+/// Removes outdated information from a member's status. Clears the leader flag if there is no quorum, and clears the
+/// replication lag if the member is unreachable.
+///
+/// A leader that has lost its quorum would otherwise keep reporting the last values it knew.
 fn say_what_is_known(member: &mut proto::Member, has_majority: bool) {
     member.is_leader &= has_majority;
     if member.last_heard_ms.is_none_or(|since| since > HEARD_WITHIN_MS) {
@@ -193,23 +198,23 @@ fn failed(error: RequestError) -> Status {
 
 fn check_member(member: &str) -> Result<(), Status> {
     match member.len() {
-        0 => Err(status::invalid("member", "it needs a member's name or node id")),
+        0 => Err(status::invalid("member", "a member name or node ID is required")),
         1..=NAME_BYTES_MAX => Ok(()),
         _ => Err(status::invalid("member", format!("no member is called {}", status::shown(member)))),
     }
 }
 
-/// `host:port`, with IPv6 addresses in brackets.
+/// Checks that the address has the form `host:port`. IPv6 addresses must be in brackets.
 pub(super) fn check_address(rpc_addr: &str) -> Result<(), Status> {
     let bad = |why: &str| {
-        let description = format!("{} {why}; it has to be host:port, as in node-1:8400", status::shown(rpc_addr));
+        let description = format!("{} {why}; expected host:port, for example node-1:8400", status::shown(rpc_addr));
         Err(status::invalid("rpc_addr", description))
     };
     let Some((host, port)) = rpc_addr.rsplit_once(':') else { return bad("has no port") };
     let in_brackets = host.starts_with('[') && host.ends_with(']');
     let host_is_odd = |c: char| c.is_whitespace() || c.is_control() || "/@?#".contains(c) || (c == ':' && !in_brackets);
     if host.is_empty() || host.chars().any(host_is_odd) || rpc_addr.len() > NAME_BYTES_MAX {
-        return bad("names no host");
+        return bad("has no valid host");
     }
     match port.parse::<u16>() {
         Ok(1..) if port.bytes().all(|digit| digit.is_ascii_digit()) => Ok(()),
@@ -272,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_said_of_members_that_are_gone() {
+    fn stale_member_status_is_cleared() {
         let heard = |since| proto::Member { is_leader: true, lag: Some(0), last_heard_ms: since, ..Default::default() };
         let (mut alive, mut gone) = (heard(Some(0)), heard(Some(60_000)));
         say_what_is_known(&mut alive, true);

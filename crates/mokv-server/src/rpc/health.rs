@@ -1,11 +1,11 @@
-//! `grpc.health.v1.Health`: whether the process is up, and whether the node is fit to serve.
+//! The `grpc.health.v1.Health` service, which reports liveness and readiness.
 //!
 //! | service | `SERVING` while |
 //! |---|---|
-//! | `""`, `liveness` | the process is up; never depends on the cluster, so that nobody restarts a node for want of a quorum |
+//! | `""`, `liveness` | the process is running, even without a quorum, which a restart would not fix |
 //! | `readiness` | the node knows a leader and has caught up |
 //!
-//! All of them are `NOT_SERVING` from the moment that the server begins to stop, and streams of `Watch` end then.
+//! When shutdown begins, all services report `NOT_SERVING` and all `Watch` streams end.
 
 use std::pin::Pin;
 
@@ -17,7 +17,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_server};
 
 use crate::node::Readiness;
 
-/// The health of one server. Cheap to clone; clones are the same server's.
+/// A server's health status. Clones are cheap and share the same state.
 #[derive(Debug, Clone)]
 pub struct Health {
     readiness: watch::Receiver<Readiness>,
@@ -35,13 +35,13 @@ impl Health {
         Self { readiness, stopping: watch::Sender::new(false) }
     }
 
-    /// Reports from now on that nothing is served. The first step of stopping: who balances load by health needs time
-    /// to see it while requests are still answered.
+    /// Marks all services as `NOT_SERVING`. This is the first step of a shutdown, so that load balancers can redirect
+    /// traffic while the server still handles requests.
     pub fn stop(&self) {
         self.stopping.send_replace(true);
     }
 
-    /// Whether the server has begun to stop; changes are seen as they come.
+    /// Returns a receiver whose value becomes `true` when the server starts to shut down.
     pub(super) fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
     }
@@ -55,7 +55,7 @@ impl Health {
         if serving { ServingStatus::Serving } else { ServingStatus::NotServing }
     }
 
-    /// The status now, and then each time that it has changed.
+    /// Returns a stream that yields the current health status and then every change to it.
     fn watch(&self, aspect: Option<Aspect>) -> impl Stream<Item = ServingStatus> + use<> {
         let watching = (self.clone(), self.stopping.subscribe(), None);
         stream::unfold(watching, move |(mut health, mut stopping, last)| async move {
@@ -96,7 +96,7 @@ impl health_server::Health for Health {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         match aspect(&request.get_ref().service) {
             Some(aspect) => Ok(Response::new(response(self.status(aspect)))),
-            None => Err(Status::not_found("unknown service: there are liveness and readiness")),
+            None => Err(Status::not_found("unknown service: expected liveness or readiness")),
         }
     }
 

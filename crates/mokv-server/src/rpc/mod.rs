@@ -1,7 +1,8 @@
-//! The edge: the one place that knows public messages and gRPC.
+//! The network API layer, which serves the gRPC port and the metrics port.
 //!
-//! Owns the gRPC port and the metrics port. Promises that what is malformed, too large or too much is refused here with a
-//! precise status, before it costs more than its own connection. Leaves every decision about data to the node.
+//! This is the only layer that handles gRPC and the public message types. It rejects malformed, oversized and excess
+//! requests with a specific status before they can affect other connections. All decisions about the data are made by
+//! the node.
 
 mod auth;
 mod call;
@@ -58,34 +59,37 @@ use crate::node::Node;
 use crate::node::watches::Watches;
 use crate::rpc::metrics::GrpcMetrics;
 
-// Connections have no maximum age: closing one in use, however gracefully, makes common clients (tonic's among them)
-// report requests that were about to be sent as cancelled, and those of a write can't tell that it had no effect.
+// There is deliberately no maximum connection age. When a busy connection is closed, even gracefully, common clients
+// such as tonic report their unsent requests as cancelled. The application then cannot tell whether a write was
+// applied.
 
-/// How often a silent connection is asked whether anybody is there, and how long it may take to say so. Together they
-/// bound how long a machine that vanished holds a connection.
+/// Interval and timeout for HTTP/2 keep-alive pings. Together they limit how long a connection to a dead host stays
+/// open.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Calls at one time on one connection, watches included, which stay. More wait at the client.
+/// Maximum number of concurrent calls per connection, including long-lived watches. The client queues any further
+/// calls.
 const STREAMS_MAX: u32 = 16 << 10;
 
-/// What a peer may send before it has to wait: per call, enough for a few large values on their way; and per
-/// connection, which bounds what a connection can make us hold.
+/// HTTP/2 flow control windows. The stream window allows a few large values to be in flight. The connection window
+/// limits how much data the server buffers per connection.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Calls of one connection that were cancelled before they were looked at. Of more, the connection ends with all its other calls;
-/// the library's 20 are soon there when a program gives up many calls at once.
+/// Maximum number of streams that a client may reset before the server has accepted them. Exceeding the limit closes
+/// the whole connection. The `h2` default of 20 is too low for clients that cancel many calls at once.
 const CANCELLED_MAX: usize = 4 << 10;
 
-/// A generated service that takes compressed messages, and answers in kind: see [`edge`].
+/// Enables gzip for a generated gRPC service. A response is compressed only if the request was compressed (see
+/// [`edge`]).
 macro_rules! compressible {
     ($service:expr) => {
         $service.accept_compressed(CompressionEncoding::Gzip).send_compressed(CompressionEncoding::Gzip)
     };
 }
 
-/// A gRPC service.
+/// A gRPC service that can be added to the server.
 pub trait Service:
     tonic::codegen::Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
     + NamedService
@@ -123,10 +127,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// The public services over `node`: `api.KV`, `mokv.cluster.v1.Cluster`, `mokv.auth.v1.Auth`, those of etcd, health and reflection.
+    /// Creates a server with the public services: `api.KV`, `mokv.cluster.v1.Cluster`, `mokv.auth.v1.Auth`, the etcd
+    /// API, health and reflection.
     ///
-    /// A message larger than [`Limits::request_bytes_max`](crate::node::Limits::request_bytes_max) is refused before it is
-    /// read, with `RESOURCE_EXHAUSTED`.
+    /// Messages larger than [`Limits::request_bytes_max`](crate::node::Limits::request_bytes_max) are rejected with
+    /// `RESOURCE_EXHAUSTED` before they are read.
     pub fn new(node: Node) -> Self {
         let request_bytes_max = node.limits().request_bytes_max;
         let (health, watches) = (Health::new(node.readiness()), node.watches().clone());
@@ -170,56 +175,57 @@ impl Server {
         }
     }
 
-    /// Serves another service on the same port.
+    /// Adds a gRPC service to the server.
     #[must_use]
     pub fn with(mut self, service: impl Service) -> Self {
         self.routes = self.routes.add_service(service);
         self
     }
 
-    /// Lets this number of clients be connected at one time.
+    /// Sets the maximum number of concurrent client connections.
     #[must_use]
     pub fn with_connections_max(mut self, connections_max: usize) -> Self {
         self.connections_max = connections_max;
         self
     }
 
-    /// Speaks TLS with clients that begin with it, and asks whose their certificates are.
+    /// Enables TLS and client certificate authentication if `tls` is `Some`.
     #[must_use]
     pub fn with_tls(self, tls: Option<Tls>) -> Self {
-        // It is said once.
+        // Ignore the error: if TLS is already configured, the first configuration is kept.
         tls.into_iter().for_each(|tls| drop(self.tls.set(tls)));
         self
     }
 
-    /// Shows a backup, and reads the past from it.
+    /// Attaches the continuous backup, so that the server can report its status and read historical values from it.
     #[must_use]
     pub fn with_backup(self, backup: Option<Backup>) -> Self {
         if let Some(backup) = backup {
             self.metrics.show_backup(backup.clone());
-            // It is said once.
+            // Ignore the error: if a backup is already attached, the first one is kept.
             drop(self.backup.set(backup));
         }
         self
     }
 
-    /// Counts the calls.
+    /// Returns the server's gRPC call metrics.
     pub fn metrics(&self) -> Arc<GrpcMetrics> {
         self.metrics.clone()
     }
 
-    /// What the health service reports.
+    /// Returns a handle to the server's health status.
     pub fn health(&self) -> Health {
         self.health.clone()
     }
 
-    /// Completes when the port is closed and no client is connected any more. Other nodes may be: see [`Server::serve`].
+    /// Completes when the listener is closed and all clients have disconnected. Other nodes may still be connected (see
+    /// [`Server::serve`]).
     pub fn clients_gone(&self) -> impl Future<Output = ()> + Send + 'static {
         let connections = self.connections.clone();
         async move { connections.closed().await }
     }
 
-    /// The services without a port, for callers in the same process: what comes in has passed no connection.
+    /// Converts the server into a service that can be called in-process, without a network connection.
     pub fn into_service(
         self,
     ) -> impl tonic::codegen::Service<
@@ -234,13 +240,15 @@ impl Server {
         edge::Edge::new(self.node, self.routes, self.direct, self.metrics, self.cluster)
     }
 
-    /// Answers calls until `shutdown` completes; then takes no connections and no calls any more, ends the watches, and
-    /// returns when the last call that was under way has ended. Those of a leader that sends its log end with consensus, so
-    /// wait for [`Server::clients_gone`], then end the node. How long that may take is for the caller to bound.
+    /// Serves requests until `shutdown` completes, then shuts down gracefully.
+    ///
+    /// During shutdown, the server stops accepting connections and calls, closes all watches, and waits for in-flight
+    /// calls to finish. Replication streams from the leader stay open until Raft stops, so the caller should wait for
+    /// [`Server::clients_gone`] and then stop the node. The caller is responsible for any timeout.
     ///
     /// # Errors
     ///
-    /// None that a client or the network could bring about.
+    /// Returns an error if the transport fails internally. Client and network failures never cause an error.
     pub async fn serve(
         self,
         listener: impl Listener,
@@ -252,7 +260,7 @@ impl Server {
         let stopping = async move {
             shutdown.await;
             health.stop();
-            // They would never end by themselves.
+            // Close all watches, because they never finish on their own and would block the shutdown.
             watches.close();
         };
         let places = Places::new(connections_max);
@@ -281,7 +289,7 @@ impl Server {
     }
 }
 
-/// Reflection in both versions: newer tools ask for the first, older ones know only the second.
+/// Adds both versions of the gRPC reflection service. Newer tools use `v1`, while older tools only support `v1alpha`.
 fn add_reflection(routes: Routes) -> Routes {
     let builder = || {
         tonic_reflection::server::Builder::configure()
@@ -289,7 +297,7 @@ fn add_reflection(routes: Routes) -> Routes {
             .register_encoded_file_descriptor_set(ETCD_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let v1 = builder().build_v1().expect("descriptors are generated");
-    let v1alpha = builder().build_v1alpha().expect("descriptors are generated");
+    let v1 = builder().build_v1().expect("generated descriptors should be valid");
+    let v1alpha = builder().build_v1alpha().expect("generated descriptors should be valid");
     routes.add_service(compressible!(v1)).add_service(compressible!(v1alpha))
 }

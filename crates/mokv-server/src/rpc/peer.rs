@@ -1,9 +1,11 @@
-//! [`Peer`] over gRPC: both sides, and nothing but conversions.
+//! The gRPC client and server for [`Peer`] calls between nodes.
 //!
-//! Each call carries its [`Envelope`] as metadata, which the receiving side checks before a message is decoded; the answer
-//! carries which start of the other node it is from. A stream carries both once: it lives in one connection, between one
-//! start of the one node and one of the other. What is learned of a later start meanwhile stops the next call, of which
-//! there is one with every heartbeat.
+//! Each request carries an [`Envelope`] in its metadata, which the receiver checks before decoding the message. Each
+//! response carries the responder's incarnation, which changes every time that node restarts.
+//!
+//! A stream is checked only when it opens, because its connection cannot survive a restart of either node. If a node
+//! later learns that the peer's incarnation is outdated, the next call fails. That happens no later than the next
+//! heartbeat.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -42,47 +44,52 @@ use crate::raft::types::NodeId;
 const CLUSTER: &str = "mokv-cluster";
 const FROM: &str = "mokv-from";
 const TO: &str = "mokv-to";
-/// A [`IncarnationHistory`]: the incarnation, then the numbers in hexadecimal.
+/// Metadata key for the sender's [`IncarnationHistory`]. The value is the incarnation in decimal, followed by the
+/// history's numbers in hexadecimal.
 const START: &str = "mokv-start";
-/// A [`Start`], in the same form.
+/// Metadata key for the receiver's latest incarnation ([`Start`]), as known to the sender. The value has the same
+/// format as `mokv-start`.
 const KNOWN: &str = "mokv-known";
 
-/// A node that is up answers a connection attempt in far less.
+/// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection on which nothing comes back for this long after a ping is broken. Together with the interval it bounds
-/// how long a call waits for a machine that vanished.
+/// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
+/// host can hang.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often an idle or silent connection is pinged.
+/// Interval between keep-alive pings on a connection that receives no data.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Messages between nodes are bounded by what the sending side puts into one; this is a guard against nonsense.
+/// Maximum size of a message between nodes. This is only a sanity check, because senders already limit their message
+/// sizes.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Flow control window, large enough for a few appends of the largest size to be under way.
+/// HTTP/2 flow control window. Large enough for several maximum-size append requests to be in flight.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// Reaches other nodes over gRPC. Connections are shared by class and address, opened when needed and reopened when they
-/// break; names are resolved each time.
+/// Connects to other nodes over gRPC.
+///
+/// There is one shared connection per address and connection class. Connections are opened on first use and reopened
+/// after a failure. The host name is resolved again on every connection attempt.
 pub struct GrpcNetwork {
     connect: Box<Connect>,
     channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
 }
 
-/// Turns the settings of a connection into one that is made when it is first used. Nothing but the sockets under it are
-/// its choice: production takes the operating system's, a simulator its own.
+/// A function that creates a lazily connected channel for an endpoint. It lets the simulator replace real sockets with
+/// simulated ones.
 pub type Connect = dyn Fn(&Endpoint) -> Channel + Send + Sync;
 
 impl Default for GrpcNetwork {
-    /// Over TCP.
+    /// Creates a network that uses real TCP sockets.
     fn default() -> Self {
         Self::new(Endpoint::connect_lazy)
     }
 }
 
 impl GrpcNetwork {
-    /// A network over the sockets that `connect` opens.
+    /// Creates a network that uses `connect` to open its connections.
     pub fn new(connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static) -> Self {
         Self { connect: Box::new(connect), channels: Mutex::default() }
     }
@@ -94,7 +101,7 @@ impl GrpcNetwork {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{rpc_addr}"))
-            .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is no address: {error}")))?;
+            .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is not a valid address: {error}")))?;
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
@@ -124,15 +131,15 @@ impl PeerNetwork for GrpcNetwork {
     }
 }
 
-/// One node over one connection.
+/// A gRPC client for one remote node, using a single connection.
 struct GrpcPeer {
     caller: Caller,
-    /// The caller's own start, which never changes.
+    /// The local node's incarnation history, encoded once for use in request metadata.
     start: String,
     to: Option<u64>,
-    /// The address of the other node, for the log.
+    /// The remote node's address, used in log messages.
     rpc_addr: String,
-    /// The error stands for an address that is none.
+    /// The channel to the remote node, or an error if its address is invalid.
     channel: Result<Channel, Status>,
 }
 
@@ -147,7 +154,7 @@ impl GrpcPeer {
     }
 
     fn to(&self) -> Result<NodeId, Status> {
-        self.to.ok_or_else(|| Status::internal("a call to a node without its identity"))
+        self.to.ok_or_else(|| Status::internal("cannot call a peer whose node ID is unknown"))
     }
 
     fn request<T>(&self, message: T) -> Result<Request<T>, Status> {
@@ -156,11 +163,14 @@ impl GrpcPeer {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         let cluster_id = MetadataValue::try_from(envelope.cluster_id)
-            .map_err(|_| Status::internal("the cluster id can't be sent"))?;
+            .map_err(|_| Status::internal("the cluster ID is not a valid header value"))?;
         metadata.insert(CLUSTER, cluster_id);
         metadata.insert(FROM, envelope.from.into());
         metadata.insert(TO, envelope.to.into());
-        let text = |text: &str| MetadataValue::try_from(text).map_err(|_| Status::internal("a start can't be sent"));
+        let text = |text: &str| {
+            MetadataValue::try_from(text)
+                .map_err(|_| Status::internal("the node incarnation is not a valid header value"))
+        };
         metadata.insert(START, text(&self.start)?);
         if let Some(known) = envelope.known {
             metadata.insert(KNOWN, text(&start_text(known.incarnation, &[known.number]))?);
@@ -168,20 +178,21 @@ impl GrpcPeer {
         Ok(request)
     }
 
-    /// What came back, if it is from a node that is to be listened to.
+    /// Extracts the message from a peer's response. Fails if the response comes from an outdated incarnation of the
+    /// peer.
     fn answer<T>(&self, answered: Result<Response<T>, Status>) -> Result<T, Status> {
         let response = answered.inspect_err(|status| {
             log_failed_call(&self.rpc_addr, status);
             self.caller.note_refusal(status);
         })?;
-        let start =
-            answering_start(response.metadata()).ok_or_else(|| Status::internal("an answer without a start"))?;
+        let start = answering_start(response.metadata())
+            .ok_or_else(|| Status::internal("the peer's response has no valid mokv-start header"))?;
         self.caller.admit_answer(self.to()?, &start)?;
         Ok(response.into_inner())
     }
 }
 
-/// A stream of requests as a type with a name: the compiler can't see through a boxed one in generated code.
+/// Wraps a request stream in a named type. Passing a boxed stream directly to the generated client does not compile.
 struct Outgoing<T>(MessageStream<T>);
 
 impl<T> Stream for Outgoing<T> {
@@ -211,7 +222,7 @@ impl Peer for GrpcPeer {
     }
 }
 
-/// Both sides of the questions.
+/// Generates the gRPC client and server methods for the calls between nodes.
 macro_rules! over_grpc {
     (
         members { $($(#[$doc:meta])* $ask:ident: $Kind:ident($Request:ident) -> $Response:ident,)* }
@@ -284,11 +295,11 @@ macro_rules! over_grpc {
 
 questions!(over_grpc);
 
-/// The answering side.
+/// The gRPC handler for calls from other nodes.
 pub struct Answering(PeerService);
 
-/// The service between members of a cluster. A call that is not for this node is refused before its messages are
-/// decoded.
+/// Creates the service that cluster members use to call each other. Calls addressed to a different node are rejected
+/// before their messages are decoded.
 pub fn peer_service(node: Node) -> Checked {
     let inner = PeerServer::new(Answering(PeerService::new(node.clone())))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -297,11 +308,11 @@ pub fn peer_service(node: Node) -> Checked {
     Checked { node, start, inner }
 }
 
-/// The service between members, with the check in front of it.
+/// Wraps the peer service and verifies the cluster, sender and recipient of every call.
 #[derive(Clone)]
 pub struct Checked {
     node: Node,
-    /// Which start of this node answers.
+    /// This node's encoded incarnation history, sent with every response.
     start: String,
     inner: PeerServer<Answering>,
 }
@@ -323,7 +334,8 @@ impl Service<http::Request<Body>> for Checked {
         let envelope = envelope(request.headers());
         let admitted = envelope.and_then(|envelope| {
             self.node.admit(&envelope)?;
-            http::HeaderValue::from_str(&self.start).map_err(|_| Status::internal("a start can't be sent"))
+            http::HeaderValue::from_str(&self.start)
+                .map_err(|_| Status::internal("the node incarnation is not a valid header value"))
         });
         let start = match admitted {
             Ok(start) => start,
@@ -338,7 +350,7 @@ impl Service<http::Request<Body>> for Checked {
     }
 }
 
-/// The service through which a node comes into a cluster.
+/// Creates the service that new nodes use to join the cluster.
 pub fn join_service(node: Node) -> JoinServer<Answering> {
     JoinServer::new(Answering(PeerService::new(node)))
 }
@@ -357,7 +369,7 @@ fn envelope(headers: &http::HeaderMap) -> Result<Envelope, Status> {
     }
 }
 
-/// Which start of a node its answer is from.
+/// Parses the responding node's incarnation history from the response metadata.
 fn answering_start(metadata: &MetadataMap) -> Option<IncarnationHistory> {
     incarnations_from_text(metadata.get(START)?.to_str().ok()?)
 }
@@ -382,7 +394,7 @@ fn start_from_text(text: &str) -> Option<(u64, Vec<u64>)> {
     Some((incarnation, numbers.ok()?))
 }
 
-/// The messages of a stream, which ends when the connection breaks.
+/// Converts a gRPC stream to a plain message stream that ends at the first error.
 fn messages<T: Send + 'static>(stream: Streaming<T>) -> MessageStream<T> {
     unbroken(stream).boxed()
 }
@@ -393,7 +405,8 @@ fn unbroken<T>(stream: impl Stream<Item = Result<T, Status>>) -> impl Stream<Ite
         .filter_map(|message| std::future::ready(message.ok()))
 }
 
-/// A leader keeps these streams open until this node's consensus has ended.
+/// Excludes the request's connection from the ones that graceful shutdown waits for. The leader keeps its replication
+/// streams open until Raft stops on this node, which is the last step of the shutdown.
 fn do_not_wait_for<T>(request: &Request<T>) {
     if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
         connection.do_not_wait();
@@ -405,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starts_come_back_as_they_were() {
+    fn incarnation_history_round_trips() {
         for numbers in [&[][..], &[7], &[u64::MAX, 0]] {
             let incarnations =
                 numbers.iter().fold(IncarnationHistory::default(), |incarnations, number| incarnations.next(*number));

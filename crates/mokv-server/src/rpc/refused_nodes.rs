@@ -1,6 +1,7 @@
-//! Logs why nodes refuse each other, which is mostly because of a certificate. `mokv status` only says that nodes are missing.
+//! Logs rejected calls between nodes, which are usually caused by a certificate problem. `mokv status` shows only that
+//! a node is unreachable, so the log is where operators find the reason.
 //!
-//! Nodes repeat their calls several times a second, so each refusal is logged once a minute.
+//! Nodes retry several times per second, so each rejection is logged at most once per minute.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -15,24 +16,24 @@ use tonic::{Code, Status};
 
 use super::port::open_connections::ConnectionInfo;
 
-/// Minimum interval between two log lines for the same refusal.
+/// Minimum interval between two log messages about the same rejection.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of remembered refusals. At this limit, new ones are not logged.
+/// Maximum number of rejections tracked for rate limiting. Further rejections are not logged.
 const REFUSALS_MAX: usize = 1_000;
 
-/// Refusals that this process has logged.
+/// Recently logged rejections, used to suppress duplicate log messages.
 static LOGGED: Logged = Logged(Mutex::new(BTreeMap::new()));
 
-/// Time of the last log line for each refusal. The key is the address of the other node, and the reason.
+/// Records when each rejection was last logged, keyed by peer address and reason.
 struct Logged(Mutex<BTreeMap<(String, String), Instant>>);
 
 impl Logged {
-    /// Returns whether a refusal has to be logged now, and if so, counts it as logged.
+    /// Returns `true` if the rejection has not been logged recently, and marks it as logged.
     fn is_due(&self, peer: &str, reason: &str, now: Instant) -> bool {
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         logged.retain(|_, at| now.saturating_duration_since(*at) < REPEAT_INTERVAL);
-        // Numbers change while the reason stays the same, as in "expired 20 seconds ago".
+        // Strip digits so that "expired 20 seconds ago" and "expired 21 seconds ago" count as the same reason.
         let refusal = (peer.to_owned(), reason.replace(|c: char| c.is_ascii_digit(), ""));
         let is_due = logged.len() < REFUSALS_MAX && !logged.contains_key(&refusal);
         if is_due {
@@ -42,20 +43,20 @@ impl Logged {
     }
 }
 
-/// Logs the refusal of a call if it is from another node, and returns the refusal.
+/// Logs a rejected request if it came from another node. Returns a copy of the error status.
 pub(super) fn logged(request: &Request<Body>, refusal: &Status) -> Status {
     if request.uri().path().starts_with("/mokv.internal.") {
         let address = request.extensions().get().and_then(ConnectionInfo::address);
         let peer = address.map_or_else(|| "an unknown address".into(), |address| address.ip().to_string());
         let reason = refusal.message();
         if LOGGED.is_due(&peer, reason, Instant::now()) {
-            tracing::warn!("refused a node that called from {peer}, with this answer: {reason}");
+            tracing::warn!("refused a node that called from {peer}: {reason}");
         }
     }
     refusal.clone()
 }
 
-/// Logs a failed call to another node if one of the two nodes has refused the other.
+/// Logs a failed call to another node if the cause is a TLS, authentication or permission error.
 pub(super) fn log_failed_call(rpc_addr: &str, failure: &Status) {
     let mut causes = iter::successors(std::error::Error::source(failure), |&cause| cause.source());
     let (what, reason) = match causes.find_map(|cause| cause.downcast_ref::<TlsError>()) {

@@ -1,6 +1,7 @@
-//! Who logged in, who was refused, who changed members, users or roles, who took a snapshot. Never values, never passwords.
+//! The audit log. It records logins, denied requests, snapshot downloads, and changes to members, users and roles. It
+//! never contains values or passwords.
 //!
-//! The lines go to `tracing` with the target [`TARGET`]; the process decides where they end.
+//! Entries are `tracing` events with the target [`TARGET`]. The process's subscriber decides where they are written.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +13,7 @@ use crate::rpc::port::open_connections::ConnectionInfo;
 pub use crate::store::access::AUDIT as TARGET;
 use crate::store::access::Asker;
 
-/// Who called, and from where.
+/// A client's identity and address, as recorded in the audit log.
 #[derive(Debug, Clone, Default)]
 pub(in crate::rpc) struct Client {
     pub(in crate::rpc) asker: Asker,
@@ -24,24 +25,25 @@ impl Client {
         Self { asker, address: connection.and_then(ConnectionInfo::address) }
     }
 
-    /// Creates the client of a log-in as `name`. Quotes a name with blanks: otherwise, a caller could log in as "(a node)" and look like a node.
+    /// Creates the audit identity for a login attempt. Names containing whitespace are quoted, so that a client cannot
+    /// pose as a node in the log by using the name "(a node)".
     pub(in crate::rpc) fn of_login(name: &str, connection: Option<&ConnectionInfo>) -> Self {
         let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
         Self::new(Asker::User { name, password: 0 }, connection)
     }
 
-    /// Returns the IP address, without the port.
+    /// Returns the client's IP address.
     pub(in crate::rpc) fn ip(&self) -> Option<IpAddr> {
         self.address.map(|address| address.ip())
     }
 
-    /// Notes what came of something.
+    /// Writes the result of a call to the audit log.
     pub(in crate::rpc) fn note(&self, call: &str, result: &str, detail: impl Display) {
         let address = self.address.map(|address| address.to_string()).unwrap_or_default();
         tracing::info!(target: TARGET, user = %self.asker, address, call, result, %detail);
     }
 
-    /// Notes a refusal, if this is one.
+    /// Writes an audit log entry if `status` is an authentication or permission error.
     pub(in crate::rpc) fn note_refusal(&self, call: &str, status: &Status) {
         if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) {
             self.note(call, "refused", status.message());
@@ -49,17 +51,18 @@ impl Client {
     }
 }
 
-/// A call whose end may have to be recorded in the audit log.
+/// A call whose result may need to be written to the audit log.
 #[derive(Debug)]
 pub(in crate::rpc) struct Audited {
     pub(in crate::rpc) client: Client,
     pub(in crate::rpc) uri: Uri,
-    /// Also if it succeeds.
+    /// Whether this is an administrative call, which is logged even if it succeeds.
     pub(in crate::rpc) is_of_operators: bool,
 }
 
 impl Audited {
-    /// Logs the result of a call, if it belongs into the audit log. `status` is missing if the call succeeded or if a stream has begun.
+    /// Writes an audit log entry if the call was denied or was a successful administrative call. `status` is `None` if
+    /// the call succeeded or started a response stream.
     pub(in crate::rpc) fn ended(&self, status: Option<&Status>) {
         match status {
             Some(status) if status.code() != Code::Ok => self.refused(status),
@@ -68,7 +71,7 @@ impl Audited {
         }
     }
 
-    /// Logs the status if the call was refused.
+    /// Writes an audit log entry if the call failed with an authentication or permission error.
     pub(in crate::rpc) fn refused(&self, status: &Status) {
         self.client.note_refusal(self.call(), status);
     }

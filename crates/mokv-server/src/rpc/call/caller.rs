@@ -1,7 +1,7 @@
-//! Who calls, and which calls are open to them at all. What they may do with which keys is asked where an operation is carried out:
-//! see [`Needs`].
+//! Authenticates callers and checks which gRPC methods they may call. Permissions on individual keys are checked later,
+//! when the operation runs (see [`Needs`]).
 //!
-//! Where there is no TLS a connection tells nothing, and everybody may call everything, unless permissions are on.
+//! Without TLS, callers cannot be identified. All methods are then open to all clients, unless permissions are enabled.
 
 use mokv_tls::Identity;
 use tonic::Status;
@@ -14,35 +14,36 @@ use crate::node::Node;
 use crate::rpc::port::open_connections::{ConnectionInfo, Speaker};
 use crate::store::access::{Asker, BACKUP, Needs, ROOT};
 
-/// Where etcd's clients have their token.
+/// The metadata key in which etcd clients send their auth token.
 const ETCD_TOKEN: &str = "token";
 
-/// Maximum size of a request from an unknown caller. Such callers can only log in and check the health.
+/// Maximum size of a request from an unauthenticated client. Such clients can only log in and run health checks.
 pub(in crate::rpc) const STRANGER_REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// What is said to a client that speaks without TLS, where it has to.
+/// Error message for a plaintext client on a node that requires TLS.
 pub(in crate::rpc) const PLAIN_REFUSED: &str =
-    "this node takes only TLS connections: set --tls-dir, or tls-mode prefer on the node while clients change over";
+    "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
 
-/// The callers that may make a call. The server checks the caller by the connection and the headers, before it reads the request message.
-/// Only calls for [`For::Everybody`] and [`For::Strangers`] read a message from an unknown caller, of at most
-/// [`STRANGER_REQUEST_BYTES_MAX`] bytes.
+/// Specifies who may call a gRPC method.
+///
+/// The server checks this before reading the request body. Unauthenticated clients can only call [`For::Everybody`] and
+/// [`For::Strangers`] methods, with requests of at most [`STRANGER_REQUEST_BYTES_MAX`] bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum For {
-    /// Whoever reaches the port.
+    /// Any client that can connect to the port.
     Everybody,
-    /// Whoever comes with TLS: it says who somebody is.
+    /// Any TLS client, even if it is not authenticated. Used for the login methods.
     Strangers,
-    /// Users and nodes that are known.
+    /// Any authenticated user or node.
     Known,
-    /// Those who have this role, while permissions are on.
+    /// Users with the given role. Enforced only while permissions are enabled.
     Role(&'static str),
-    /// The nodes of the cluster.
+    /// Only the nodes of the cluster.
     Nodes,
 }
 
 impl For {
-    /// Returns who may make a call. This is the only list of calls: a call that is not in it needs the role `ROOT`, which may do everything.
+    /// Returns who may call the gRPC method at `path`. Methods that are not listed here require the `ROOT` role.
     fn call(path: &str) -> Self {
         let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.split_once('/')) else {
             return Self::Role(ROOT);
@@ -50,9 +51,10 @@ impl For {
         match (service, method) {
             ("grpc.health.v1.Health", _) => Self::Everybody,
             ("mokv.auth.v1.Auth", "LogIn") | ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => Self::Strangers,
-            // Between nodes.
+            // Internal services are restricted to cluster nodes.
             (service, _) if service.starts_with("mokv.internal.") => Self::Nodes,
-            // Operations say which keys, leases and sessions they touch.
+            // Any authenticated caller may use these methods. Access to keys, leases and sessions is checked per
+            // operation.
             (
                 "api.KV",
                 "Get" | "Set" | "Delete" | "List" | "DeleteRange" | "Increment" | "Txn" | "Count" | "Watch"
@@ -66,7 +68,7 @@ impl For {
             | ("etcdserverpb.Lease", "LeaseGrant" | "LeaseRevoke" | "LeaseKeepAlive" | "LeaseTimeToLive" | "LeaseLeases")
             | ("etcdserverpb.Cluster", "MemberList")
             | ("etcdserverpb.Maintenance", "Status" | "Alarm" | "HashKV")
-            // Users and roles are shown to those who have them.
+            // Users may look up their own account and roles.
             | ("etcdserverpb.Auth", "UserGet" | "RoleGet")
             | ("v3lockpb.Lock" | "v3electionpb.Election", _)
             | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => Self::Known,
@@ -76,39 +78,41 @@ impl For {
     }
 }
 
-/// Returns whether unknown callers may make this call.
+/// Returns whether unauthenticated clients may call the method at `path`.
 pub(in crate::rpc) fn is_open_to_strangers(path: &str) -> bool {
     matches!(For::call(path), For::Everybody | For::Strangers)
 }
 
-/// Whether a call is noted whenever it is made: it is of those who operate the cluster, and changes it or shows everything.
+/// Returns whether `path` is an administrative method. These methods change the cluster or expose all data, so they are
+/// always audited.
 pub(in crate::rpc) fn is_of_operators(path: &str) -> bool {
     matches!(For::call(path), For::Role(_))
 }
 
-/// What becomes of a request.
+/// The result of authorizing a request.
 #[derive(Debug)]
 pub(in crate::rpc) enum Admission {
-    /// It came in on this behalf, and is let in.
+    /// The caller is allowed to make the request.
     Admitted(Asker),
-    /// The rules that this node knows may be old ones: to be asked again when it has the newest.
+    /// This node's access rules may be stale. The request must be checked again with the latest rules.
     AfterNews(Asker),
     Refused(Asker, Status),
 }
 
 impl Admission {
-    /// Returns the caller.
+    /// Returns the caller's identity.
     pub(in crate::rpc) fn asker(&self) -> &Asker {
         let (Self::Admitted(asker) | Self::AfterNews(asker) | Self::Refused(asker, _)) = self;
         asker
     }
 }
 
-/// Whether a request is let in, by the rules that this node knows; `are_newest`: it has just asked for them.
+/// Authorizes a request using this node's copy of the access rules. `are_newest` is true if the node has just confirmed
+/// that its copy is up to date.
 pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bool) -> Admission {
     let speaker = request.extensions().get::<ConnectionInfo>().and_then(ConnectionInfo::speaker);
     let store = node.store();
-    // Nobody is asked anything: most clusters on a machine of one's own.
+    // Fast path: without TLS and permissions, every request is allowed. This is typical of local development clusters.
     if speaker.is_none() && !store.has_permissions() && !node.options().begins_with_permissions {
         return Admission::Admitted(Asker::Plain);
     }
@@ -131,12 +135,13 @@ pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bo
         }
         (For::Nodes, Asker::User { name, .. }) => {
             let status = status::permission_denied(&format!(
-                "user {name:?} is no node: calls between nodes need a certificate that has the name of nodes"
+                "user {name:?} is not a node: calls between nodes require a node certificate"
             ));
             return Admission::Refused(asker, status);
         }
         (For::Strangers | For::Known | For::Nodes, _) => Needs::nothing(),
-        // What changes the cluster, or shows everything, is never judged by rules that may be old.
+        // Always authorize administrative calls with the latest rules, because they change the cluster or expose all
+        // data.
         (For::Role(_), Asker::User { .. }) if !are_newest => return Admission::AfterNews(asker),
         (For::Role(role), _) => Needs::role(role),
     };
@@ -147,33 +152,36 @@ pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bo
     }
 }
 
-/// Who is at the other end of a connection with TLS, and whether newer rules may say something else. A token counts more than the
-/// certificate, and if it is none, nothing else does.
+/// Identifies the caller on a TLS connection. The returned flag is true if newer access rules could change the result.
+///
+/// A token takes precedence over the client certificate. If the token is invalid, the caller is unauthenticated even
+/// with a valid certificate.
 fn who(node: &Node, identity: &Identity, headers: &HeaderMap, call: For) -> (Asker, bool) {
     let unknown = |reason: &str| Asker::Unknown(reason.into());
     let token = headers.get(AUTHORIZATION).or_else(|| headers.get(ETCD_TOKEN));
     let asker = match (identity, token.filter(|_| call != For::Nodes)) {
         (_, Some(token)) => {
-            let user = token.to_str().map_err(|_| "the token is no text".to_owned()).and_then(|token| {
-                // As `Bearer` and the token, or the token alone.
-                let is_scheme = |scheme: &str| scheme.eq_ignore_ascii_case("bearer");
-                let bare =
-                    token.split_once(' ').filter(|(scheme, _)| is_scheme(scheme)).map_or(token, |(_, token)| token);
-                node.user_of(bare.trim())
-            });
+            let user =
+                token.to_str().map_err(|_| "the token contains invalid characters".to_owned()).and_then(|token| {
+                    // Accept the token with or without the `Bearer` prefix.
+                    let is_scheme = |scheme: &str| scheme.eq_ignore_ascii_case("bearer");
+                    let bare =
+                        token.split_once(' ').filter(|(scheme, _)| is_scheme(scheme)).map_or(token, |(_, token)| token);
+                    node.user_of(bare.trim())
+                });
             return user.map_or_else(|reason| (unknown(&reason), true), |user| (user, false));
         }
         (Identity::Anonymous(reason), None) => Asker::Unknown(reason.clone()),
         (Identity::User(name), None) => Asker::User { name: name.clone(), password: 0 },
         (Identity::Node { is_out_of_date: true }, None) if call != For::Nodes => {
-            unknown("your certificate has expired: nodes overlook that for a while, and only between themselves")
+            unknown("your certificate has expired: the grace period applies only to calls between nodes")
         }
         (Identity::Node { .. }, None) => Asker::Node,
     };
     (asker, false)
 }
 
-/// On whose behalf a request that was admitted came in.
+/// Returns the caller's identity, which the middleware stored in the request extensions.
 pub(in crate::rpc) fn asker_of(extensions: &Extensions) -> Asker {
     extensions.get().cloned().unwrap_or_default()
 }
@@ -188,9 +196,10 @@ mod tests {
 
     use super::*;
 
-    /// A new call is for root until somebody says here, and above, for whom it is.
+    /// New gRPC methods require the root role by default. This test fails until a new method is added either to
+    /// `For::call` or to the list of root-only methods below.
     #[test]
-    fn every_public_call_is_for_somebody() {
+    fn every_public_method_has_an_access_level() {
         let sets =
             [PUBLIC_DESCRIPTORS, ETCD_DESCRIPTORS].map(|set| FileDescriptorSet::decode(set).expect("descriptors"));
         let mut of_root = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Until when a call is worth working on.
+//! Computes server-side deadlines from client timeouts.
 
 use std::time::Duration;
 
@@ -7,26 +7,28 @@ use tonic::metadata::MetadataMap;
 
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 
-/// The part of its time that a call leaves for the way of the answer: one in so many. Without it the caller, who counts
-/// the same time, has hung up before it can be told why.
+/// The server reserves `1 / ANSWER_PART` of the client's timeout for sending the response. Without this margin, the
+/// client would time out before receiving the server's more specific error.
 const ANSWER_PART: u32 = 10;
 
-/// The way of the answer takes no longer than this, on a busy machine either.
+/// Maximum time reserved for sending the response. This is enough even on a busy machine.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// When to give up: what the caller says, and not later than `max` from now, which also holds for a caller that says
-/// nothing.
+/// Returns the deadline for a call, based on the client's timeout but at most `max` from now. Uses `max` if the client
+/// set no timeout.
 pub(in crate::rpc) fn of_call(metadata: &MetadataMap, max: Duration) -> Instant {
     Instant::now() + caller_timeout(metadata).map_or(max, |timeout| max.min(answer_before(timeout)))
 }
 
-/// Returns the deadline of a stream's operation whose caller waits for `timeout_ms`. 0 means that the caller gave no timeout.
+/// Returns the deadline for a pipelined operation, at most `max` from now. A `timeout_ms` of 0 means that the client
+/// set no timeout.
 pub(in crate::rpc) fn of_operation(timeout_ms: u32, max: Duration) -> Instant {
     let timeout = Duration::from_millis(timeout_ms.into());
     Instant::now() + if timeout.is_zero() { max } else { max.min(answer_before(timeout)) }
 }
 
-/// When the caller gives up, if it says so. For streams, which may last as long as the caller likes.
+/// Returns a deadline based on the client's timeout, if it set one. No upper limit is applied, because streams may run
+/// indefinitely.
 pub(in crate::rpc) fn of_caller(metadata: &MetadataMap) -> Option<Instant> {
     caller_timeout(metadata).map(|timeout| Instant::now() + answer_before(timeout))
 }
@@ -35,7 +37,8 @@ fn answer_before(timeout: Duration) -> Duration {
     timeout - ANSWER_TIME_MAX.min(timeout / ANSWER_PART)
 }
 
-/// The `grpc-timeout` of a call: at most 8 digits and a unit. One that is malformed is none, as for the gRPC library.
+/// Parses the `grpc-timeout` header, which consists of up to 8 digits and a unit. A malformed value is ignored, as in
+/// tonic.
 fn caller_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get(GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -85,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_ends_before_its_caller_gives_up() {
+    async fn server_deadline_precedes_client_deadline() {
         let now = Instant::now();
         let max = Duration::from_secs(10);
         assert_eq!(of_call(&MetadataMap::new(), max), now + max);

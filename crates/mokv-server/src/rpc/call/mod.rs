@@ -1,4 +1,4 @@
-//! What the services of all APIs share: who calls, until when, what the audit log gets, and how a refusal is worded.
+//! Request handling shared by all APIs: authentication, deadlines, audit logging and error statuses.
 
 pub mod audit;
 pub(super) mod caller;

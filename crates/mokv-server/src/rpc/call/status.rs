@@ -1,8 +1,8 @@
-//! What a caller is told when a request fails: a gRPC status with `google.rpc` details.
+//! Converts errors to gRPC statuses with `google.rpc` details.
 //!
-//! Every error has an `ErrorInfo` of the domain [`DOMAIN`] whose reason a program can act on; the message is for people.
-//! `RetryInfo` is there exactly where the request had no effect and may succeed when it is sent again. Values never
-//! appear in a message, and keys only in part where they are long.
+//! Every status contains a human-readable message and an `ErrorInfo` with the domain [`DOMAIN`] and a machine-readable
+//! reason. `RetryInfo` is present if and only if the request had no effect and a retry may succeed. Messages never
+//! contain values, and long keys are truncated.
 //!
 //! | reason | code | more details | effect |
 //! |---|---|---|---|
@@ -21,7 +21,7 @@
 //! | `SEQUENCE_FORGOTTEN` | `ABORTED` | | none now; perhaps earlier |
 //! | `INVALID` | `INVALID_ARGUMENT` | `BadRequest` naming the field | none |
 //! | `REFUSED` | `FAILED_PRECONDITION` | | none |
-//! | `OTHER_CLUSTER` | `FAILED_PRECONDITION` | metadata `cluster`: the one that this node is in | none |
+//! | `OTHER_CLUSTER` | `FAILED_PRECONDITION` | metadata `cluster`: this node's cluster ID | none |
 //! | `NOT_A_NUMBER` | `FAILED_PRECONDITION` | | none |
 //! | `UNAUTHENTICATED` | `UNAUTHENTICATED` | | none |
 //! | `PERMISSION_DENIED` | `PERMISSION_DENIED` | | none |
@@ -30,7 +30,7 @@
 //! | `LEASE_EXISTS` | `ALREADY_EXISTS` | | none |
 //! | `FUTURE_REVISION` | `OUT_OF_RANGE` | metadata `newest` | none |
 //! | `UNIMPLEMENTED` | `UNIMPLEMENTED` | | none |
-//! | `COMPACTED` | `OUT_OF_RANGE` | metadata `oldest`: the first revision that can be asked for | none |
+//! | `COMPACTED` | `OUT_OF_RANGE` | metadata `oldest`: the oldest available revision | none |
 //! | `TOO_MANY_WATCHES` | `RESOURCE_EXHAUSTED` | | none |
 //! | `LIST_TOO_SLOW` | `ABORTED` | | none |
 //! | `SAVE_TOO_SLOW` | `ABORTED` | | none |
@@ -47,22 +47,25 @@ use crate::store::command::Rejection;
 use crate::store::{Compacted, ViewError};
 use crate::types::error::RequestError;
 
-/// The domain of every `ErrorInfo`.
+/// The `domain` field of every `google.rpc.ErrorInfo` that the server returns.
 pub const DOMAIN: &str = "mokv";
 
-/// An election takes a second or two; most callers find its end with few retries.
+/// Suggested retry delay when there is no leader. An election takes one or two seconds, so clients need only a few
+/// retries.
 const RETRY_ELECTION: Duration = Duration::from_millis(250);
 
-/// Retry delay after an overloaded node or an unconfirmed read: both usually pass quickly.
+/// Suggested retry delay for errors that usually clear quickly, such as overload or a read timeout.
 const RETRY_SOON: Duration = Duration::from_millis(100);
 
-/// Room on a disk comes from a person or a snapshot, not within milliseconds.
+/// Suggested retry delay when the disk is full. The delay is long because freeing space requires a snapshot or operator
+/// action.
 const RETRY_DISK: Duration = Duration::from_secs(5);
 
-/// Characters of a key that a message shows. Messages travel in headers, which are bounded.
+/// Maximum number of characters of a key to include in an error message. gRPC sends error messages in headers, which
+/// have a size limit.
 const SHOWN_CHARS_MAX: usize = 128;
 
-/// The status for a request that failed. The one place that decides it.
+/// Converts a request error to the gRPC status that is returned to the client.
 pub(in crate::rpc) fn from_error(error: &RequestError) -> Status {
     let message = error.to_string();
     match error {
@@ -108,12 +111,12 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::SessionFull => plain(
             Code::ResourceExhausted,
             "SESSION_FULL",
-            "the session has too many answers outstanding: raise first_unanswered as they arrive",
+            "the session has too many unacknowledged responses: advance first_unanswered as responses arrive",
         ),
         Rejection::LeaseNotFound => plain(Code::NotFound, "LEASE_NOT_FOUND", "there is no such lease"),
-        Rejection::LeaseExists => plain(Code::AlreadyExists, "LEASE_EXISTS", "there is such a lease already"),
+        Rejection::LeaseExists => plain(Code::AlreadyExists, "LEASE_EXISTS", "a lease with this ID already exists"),
         Rejection::TooManyLeases => {
-            plain(Code::ResourceExhausted, "TOO_MANY_LEASES", "there are as many leases as there may be: revoke some")
+            plain(Code::ResourceExhausted, "TOO_MANY_LEASES", "the lease limit has been reached: revoke unused leases")
         }
         Rejection::NotANumber => plain(
             Code::FailedPrecondition,
@@ -123,17 +126,20 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::AnswerTooLarge => plain(
             Code::ResourceExhausted,
             "ANSWER_TOO_LARGE",
-            "the answers of the transaction would be too large: read less in it",
+            "the transaction's response would be too large: read fewer keys per transaction",
         ),
-        Rejection::KeyNotFound => plain(Code::NotFound, "NOT_FOUND", "the key has no value to keep"),
-        // The node looks at it again, and nobody gets to see this.
+        Rejection::KeyNotFound => {
+            plain(Code::NotFound, "NOT_FOUND", "cannot keep the current value because the key does not exist")
+        }
+        // Clients should never see these rejections. The node handles `AccessChanged` itself by checking permissions
+        // again.
         Rejection::AccessChanged | Rejection::Unspecified => {
             internal("the state machine refused the write without a reason")
         }
     }
 }
 
-/// A field of the request says something that can't be done.
+/// Returns an `INVALID_ARGUMENT` error that names the invalid request field.
 pub(in crate::rpc) fn invalid(field: impl Into<String>, description: impl Into<String>) -> Status {
     let (field, description) = (field.into(), description.into());
     let message = if field.is_empty() { description.clone() } else { format!("{field}: {description}") };
@@ -142,24 +148,24 @@ pub(in crate::rpc) fn invalid(field: impl Into<String>, description: impl Into<S
     Status::with_error_details(Code::InvalidArgument, message, details)
 }
 
-/// The key has no value, as of a revision.
+/// Returns the error for a key that does not exist at `revision`.
 pub(in crate::rpc) fn no_value(key: &str, revision: u64) -> Status {
     let details = details("NOT_FOUND", [("revision", revision.to_string())]);
     Status::with_error_details(Code::NotFound, format!("no value for key: {}", shown(key)), details)
 }
 
-/// The caller means another cluster than that of this node.
+/// Returns the error for a request that is addressed to a different cluster.
 pub(in crate::rpc) fn other_cluster(ours: &str, meant: &str) -> Status {
     let message = format!(
-        "this node is in cluster {ours}, and the call is for cluster {}: that one was wiped, restored or replaced here, or the \
-         address is another node's now",
+        "this node is in cluster {ours}, but the request is for cluster {}. Either the cluster was wiped, restored or replaced, or this \
+         address now belongs to a different node",
         shown(meant)
     );
     let details = details("OTHER_CLUSTER", [("cluster", ours.to_owned())]);
     Status::with_error_details(Code::FailedPrecondition, message, details)
 }
 
-/// The node can't show a revision.
+/// Returns the error for a read at a revision that has been compacted or does not exist yet.
 pub(in crate::rpc) fn no_view(error: &ViewError) -> Status {
     match error {
         ViewError::Compacted(Compacted { oldest }) => compacted(*oldest),
@@ -170,86 +176,92 @@ pub(in crate::rpc) fn no_view(error: &ViewError) -> Status {
     }
 }
 
-/// The node takes nothing more from a stream. What it took before was answered; the rest had no effect.
+/// Returns the error that ends a stream during shutdown. Operations on the stream that received no response had no
+/// effect.
 pub(in crate::rpc) fn stopping() -> Status {
     from_error(&RequestError::Unavailable { reason: "it is stopping".into() })
 }
 
-/// Returns the error for a call that is meant for a cluster while this node is in no cluster yet.
+/// Returns the error for a request that specifies a cluster ID before this node has joined a cluster.
 pub(in crate::rpc) fn no_cluster() -> Status {
-    from_error(&RequestError::Unavailable { reason: "it is in no cluster yet".into() })
+    from_error(&RequestError::Unavailable { reason: "it has not joined a cluster yet".into() })
 }
 
-/// Nobody that this node knows has called.
+/// Returns the error for a client that could not be authenticated.
 pub(super) fn unauthenticated(reason: &str) -> Status {
     plain(Code::Unauthenticated, "UNAUTHENTICATED", reason)
 }
 
-/// Somebody known has called, who may not do that.
+/// Returns the error for an authenticated client that lacks the required permission.
 pub(in crate::rpc) fn permission_denied(reason: &str) -> Status {
     plain(Code::PermissionDenied, "PERMISSION_DENIED", reason)
 }
 
-/// There is room for other nodes alone.
+/// Returns the error for a client that connected after the connection limit was reached.
 pub(in crate::rpc) fn too_many_connections() -> Status {
-    let reason = "it has as many connections as it may have: close some, or ask another node".into();
+    let reason = "the connection limit has been reached; close unused connections or try another node".into();
     from_error(&RequestError::Unavailable { reason })
 }
 
-/// The client wants another port of the node.
+/// Returns the error for a gRPC client that connected to the metrics port by mistake.
 pub(in crate::rpc) fn metrics_port() -> Status {
-    plain(Code::Unavailable, "WRONG_PORT", "this is the metrics port; clients use 8400, or what rpc-port says")
+    plain(Code::Unavailable, "WRONG_PORT", "this is the metrics port; clients use 8400 or the configured rpc-port")
 }
 
-/// An operation of a stream waited for earlier ones until its time was over.
+/// Returns the error for a pipelined operation that timed out while waiting for earlier operations on the same key.
 pub(in crate::rpc) fn turn_missed() -> Status {
-    let reason = "earlier operations of the stream on the same key took all of its time".into();
+    let reason = "the operation timed out waiting for earlier pipelined operations on the same key".into();
     from_error(&RequestError::Unavailable { reason })
 }
 
-/// An operation that a newer version may know.
+/// Returns the error for an operation that this server version does not support.
 pub(in crate::rpc) fn unknown_operation() -> Status {
-    plain(Code::Unimplemented, "UNIMPLEMENTED", "the operation is none that this node knows")
+    plain(Code::Unimplemented, "UNIMPLEMENTED", "the operation is not supported by this server version")
 }
 
-/// What was asked for is forgotten here. `oldest` is the first revision for which the same can be asked.
+/// Returns the error for a revision that has been compacted on this node. `oldest` is the oldest revision that is still
+/// available.
 pub(in crate::rpc) fn compacted(oldest: u64) -> Status {
-    let message = format!("this node no longer remembers that revision: the oldest one is {oldest}");
+    let message =
+        format!("the requested revision has been compacted on this node: the oldest available revision is {oldest}");
     Status::with_error_details(Code::OutOfRange, message, details("COMPACTED", [("oldest", oldest.to_string())]))
 }
 
-/// The node has as many watches as it takes.
+/// Returns the error for a watch that would exceed the node's watch limit.
 pub(in crate::rpc) fn too_many_watches(error: &TooManyWatchers) -> Status {
     plain(Code::ResourceExhausted, "TOO_MANY_WATCHES", error.to_string())
 }
 
-/// The reader of a list did not take what it asked for.
+/// Returns the error for a client that stopped reading a `List` response stream.
 pub(in crate::rpc) fn list_too_slow(stalled: Duration) -> Status {
-    let message = format!("nothing of the list was taken for {stalled:?}: list again, from the last key received on");
+    let message = format!(
+        "the list was aborted because the client read nothing for {stalled:?}: retry from the last key received"
+    );
     plain(Code::Aborted, "LIST_TOO_SLOW", message)
 }
 
-/// The reader of a snapshot did not take what it asked for.
+/// Returns the error for a client that stopped reading during a snapshot download.
 pub(in crate::rpc) fn save_too_slow(stalled: Duration) -> Status {
     let message =
-        format!("nothing of the snapshot was taken for {stalled:?}: begin again, to a place that takes it faster");
+        format!("the snapshot download stalled for {stalled:?} and was aborted: retry with a faster destination");
     plain(Code::Aborted, "SAVE_TOO_SLOW", message)
 }
 
-/// The caller's deadline has passed while an answer was on its way.
+/// Returns the error for a call whose deadline expired before the response was complete.
 pub(in crate::rpc) fn deadline_exceeded() -> Status {
-    plain(Code::DeadlineExceeded, "DEADLINE_EXCEEDED", "the deadline of the call has passed")
+    plain(Code::DeadlineExceeded, "DEADLINE_EXCEEDED", "the request deadline was exceeded")
 }
 
-/// A bug of ours.
+/// Returns an `INTERNAL` error, which indicates a bug in the server.
 pub(in crate::rpc) fn internal(message: impl Into<String>) -> Status {
     plain(Code::Internal, "INTERNAL", message)
 }
 
-/// What the gRPC library refused before a service saw it, as we would have said it; `None` for every other status.
+/// Converts an error generated by tonic to mökv's error format. Returns `None` for any other status.
 ///
-/// It answers a message over the size limit with `OUT_OF_RANGE`, or with `RESOURCE_EXHAUSTED` if that shows only when it is
-/// decompressed, and one that does not decode (a key that is not UTF-8, say) with `INTERNAL`. Ours always have details.
+/// tonic reports an oversized message as `OUT_OF_RANGE`, or as `RESOURCE_EXHAUSTED` if it is too large after
+/// decompression. It reports a decoding failure, such as a non-UTF-8 key, as `INTERNAL`. Unlike mökv's errors, tonic's
+/// errors have no details.
 pub(in crate::rpc) fn of_library(status: &Status) -> Option<Status> {
     if !status.details().is_empty() {
         return None;
@@ -266,7 +278,7 @@ pub(in crate::rpc) fn of_library(status: &Status) -> Option<Status> {
     }
 }
 
-/// A key as messages show it.
+/// Formats a key for an error message, truncating it if it is long.
 pub(in crate::rpc) fn shown(key: &str) -> String {
     match key.char_indices().nth(SHOWN_CHARS_MAX) {
         None => key.to_owned(),
@@ -292,7 +304,7 @@ fn details<const N: usize>(reason: &str, metadata: [(&str, String); N]) -> Error
 mod tests {
     use super::*;
 
-    /// Code, reason, whether a retry is invited; for each error there is.
+    /// Checks the status code, reason and retry hint of every error variant.
     #[test]
     fn every_error_has_its_status() {
         let waited = Duration::from_secs(1);
@@ -337,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_in_the_details() {
+    fn error_details_include_metadata() {
         let status = from_error(&RequestError::QuotaExceeded { used: 20, quota: 10 });
         let details = status.get_error_details();
         assert_eq!(details.error_info().expect("info").metadata["used"], "20");
@@ -359,14 +371,14 @@ mod tests {
     }
 
     #[test]
-    fn a_long_key_is_shown_in_part() {
+    fn long_key_is_truncated() {
         assert_eq!(no_value("k", 1).message(), "no value for key: k");
         let status = no_value(&"ö".repeat(2000), 1);
         assert_eq!(status.message(), format!("no value for key: {}... (4000 bytes)", "ö".repeat(128)));
     }
 
     #[test]
-    fn refusals_of_the_library_are_put_into_our_words() {
+    fn tonic_errors_are_converted() {
         let reason = |status: Status| {
             let status = of_library(&status)?;
             Some((status.code(), status.get_error_details().error_info()?.reason.clone()))

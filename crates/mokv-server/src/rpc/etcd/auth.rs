@@ -1,4 +1,4 @@
-//! `etcdserverpb.Auth`: etcd's words for mökv's own users and roles.
+//! Implements etcd's `etcdserverpb.Auth` service on top of mökv's users and roles.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -32,7 +32,7 @@ use crate::store::access::{Access, Needs, ROOT, Rules, RulesError};
 use crate::types::error::RequestError;
 
 impl Etcd {
-    /// Changes the rules, with etcd's error texts. The audit log describes the change as it does for mökv's own API.
+    /// Applies `edit` to the access rules and records `change` in the audit log. Errors use etcd's messages.
     async fn edit<T>(
         &self,
         request: &Request<T>,
@@ -87,7 +87,7 @@ fn refuse(text: &str) -> RulesError {
     RulesError::Invalid(text.to_owned())
 }
 
-/// A range as etcd's clients write it.
+/// Converts a key range to etcd's `(key, range_end)` form.
 fn to_bounds(range: &KeyRange) -> (Bytes, Bytes) {
     match (range.only_key(), range.end()) {
         (Some(key), _) => (key.clone(), Bytes::new()),
@@ -96,13 +96,15 @@ fn to_bounds(range: &KeyRange) -> (Bytes, Bytes) {
     }
 }
 
-/// Whether the rules have exactly this permission, whatever it is for.
+/// Returns whether the role has a read or write permission for exactly this range.
 fn has(rules: &Rules, role: &str, range: &KeyRange) -> bool {
     rules.roles().get(role).is_some_and(|role| role.permissions().iter().any(|(held, ..)| held == range))
 }
 
-/// Whether etcd's clients see the role root. In etcd, somebody has to add this role; here it always exists. Clients that look for the role before
-/// they add it must not find it until a user has it.
+/// Returns whether the `root` role is visible to etcd clients.
+///
+/// The role is built into mökv, but etcd clients expect to create it themselves. It is therefore hidden until it is
+/// granted to a user or authentication is enabled.
 fn shows_root(rules: &Rules) -> bool {
     rules.mode() != Mode::Off || rules.users().values().any(|user| user.roles.contains(ROOT))
 }
@@ -178,7 +180,7 @@ impl Auth for Etcd {
             return Err(error::invalid("user name is empty"));
         }
         if !hashed_password.is_empty() {
-            return Err(error::invalid("passwords are hashed here: send the password itself"));
+            return Err(error::invalid("pre-hashed passwords are not supported: send the plaintext password"));
         }
         let has_none = matches!(options, Some(UserAddOptions { no_password: true }));
         let hash = self.hash(if has_none { "" } else { password }, deadline).await?;
@@ -191,7 +193,7 @@ impl Auth for Etcd {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
         let access = self.newest_access(deadline).await?;
         let name = request.into_inner().name;
-        // Everybody may ask about themselves.
+        // Users may look up their own account. Looking up any other user requires the root role.
         if asker.user().is_none_or(|user| **user != *name) {
             self.let_in(&asker, || Needs::role(ROOT))?;
         }
@@ -327,11 +329,11 @@ impl Auth for Etcd {
         };
         let keys = range(&perm.key, &perm.range_end);
         let grant = |rules: &mut Rules| {
-            // This role has all permissions.
+            // Granting a permission to the root role is a no-op, because root already has all permissions.
             if name == ROOT {
                 return Ok(());
             }
-            // The same range again: as it is said last.
+            // A new grant replaces any existing permission for the same range, so revoke the old one first.
             if has(rules, name, &keys) {
                 rules.set_permission(name, &keys, (true, true), false)?;
             }

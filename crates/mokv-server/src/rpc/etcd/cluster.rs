@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`.
+//! Implements etcd's membership service, `etcdserverpb.Cluster`.
 
 use mokv_proto::cluster::{Member as OurMember, Role};
 use mokv_proto::etcd::etcdserverpb::cluster_server::Cluster;
@@ -20,21 +20,21 @@ impl Etcd {
     }
 
     fn member(&self, member: OurMember) -> Member {
-        // Clients take these in the place of the addresses that they have, so they have to be ones that clients reach.
+        // Advertise the correct scheme, because etcd clients replace their configured endpoints with these URLs.
         let scheme = if self.node.options().requires_tls { "https" } else { "http" };
         let url = |address: &str| format!("{scheme}://{address}");
         let will_move = !member.next_rpc_addr.is_empty();
         Member {
             id: member.node_id,
             is_learner: member.role() != Role::Voter,
-            // Clients connect to no member without an address for them.
+            // Omit the client URL of a member that has not started yet, so that clients do not try to connect to it.
             client_ur_ls: if member.name.is_empty() { Vec::new() } else { vec![url(&member.rpc_addr)] },
             name: member.name,
             peer_ur_ls: vec![url(if will_move { &member.next_rpc_addr } else { &member.rpc_addr })],
         }
     }
 
-    /// Of answers about members, which have no revision.
+    /// Returns the header for membership responses, in which the revision is always 0.
     fn member_header(&self) -> Option<ResponseHeader> {
         Some(self.header(0))
     }
@@ -44,7 +44,8 @@ fn invalid_urls() -> Status {
     error::invalid("given member URLs are invalid")
 }
 
-/// The host and the port of a URL, which has to have both, and nothing more.
+/// Extracts `host:port` from an HTTP or HTTPS URL. Returns `None` if the URL lacks a port or has other components, such
+/// as a path.
 fn address_of(url: &str) -> Option<&str> {
     let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"))?;
     let address = address.strip_suffix('/').unwrap_or(address);
@@ -71,7 +72,7 @@ impl Cluster for Etcd {
         let deadline = self.deadline(request.metadata());
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let url = peer_ur_ls.first().ok_or_else(invalid_urls)?;
-        // Commit `52e01bc` took addresses without a scheme, too.
+        // Also accept an address without a scheme, for compatibility with release `52e01bc`.
         let address = address_of(url).unwrap_or(url);
         let membership = self.node.membership();
         let is_taken = |members: Vec<OurMember>| members.iter().any(|member| member.rpc_addr == address);
@@ -80,14 +81,16 @@ impl Cluster for Etcd {
             return Err(taken());
         }
         let added = match membership.add_member(address.to_owned(), is_learner, deadline).await {
-            // No node answers there yet.
+            // The new node is not running yet. Register it as an expected member, unless its address is already
+            // registered.
             Err(RequestError::Unavailable { .. }) if is_taken(membership.members_and_expected()) => return Err(taken()),
             Err(RequestError::Unavailable { .. }) => {
                 membership.expect_member(address_of(url).ok_or_else(invalid_urls)?.to_owned(), deadline).await
             }
             added => added,
         };
-        // As it was asked for: until its node starts, every new member is a learner, and `etcdctl` would say that it stays one.
+        // Report the requested role rather than the current one. Every new member is a learner until its node starts,
+        // and `etcdctl` would wrongly print that it was added as a learner.
         let member = Some(Member { is_learner, ..self.member(added.map_err(failed)?) });
         Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members: self.members() }))
     }

@@ -1,4 +1,4 @@
-//! Puts and deletions as commands of the state machine, for calls of their own and within transactions.
+//! Converts etcd put and delete requests to state machine commands. Used for both standalone calls and transactions.
 
 use mokv_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use mokv_proto::internal;
@@ -36,7 +36,7 @@ pub(super) fn set(put: PutRequest, limits: &Limits) -> Result<internal::Set, Sta
     })
 }
 
-/// Of one key, or of a range.
+/// Converts an etcd delete request to a single-key delete or a range delete.
 pub(super) fn delete(delete: &DeleteRangeRequest) -> Result<Op, Status> {
     let DeleteRangeRequest { key, range_end, prev_kv: return_previous } = delete.clone();
     if key.is_empty() {

@@ -1,4 +1,5 @@
-//! What etcd's clients are told when something fails: they compare whole texts, so these are etcd's.
+//! Errors for the etcd API. The messages must match etcd's exactly, because clients identify errors by comparing
+//! strings.
 
 use tonic::{Code, Status};
 
@@ -6,10 +7,10 @@ use crate::store::command::Rejection;
 use crate::store::{Compacted, ViewError};
 use crate::types::error::RequestError;
 
-/// How every text begins.
+/// The prefix of etcd's error messages.
 const PREFIX: &str = "etcdserver: ";
 
-/// An error in etcd's words.
+/// Creates an error status with etcd's message prefix.
 pub(super) fn error(code: Code, text: &str) -> Status {
     Status::new(code, format!("{PREFIX}{text}"))
 }
@@ -49,11 +50,11 @@ pub(super) fn view(error: &ViewError) -> Status {
     }
 }
 
-/// The status of a request that failed in the node.
+/// Converts a request error to the equivalent etcd error.
 pub(super) fn status(failure: &RequestError) -> Status {
     match failure {
         RequestError::NoLeader { .. } => error(Code::Unavailable, "no leader"),
-        // Clients repeat no write after this.
+        // Report these errors as timeouts, because etcd clients do not automatically retry a write that timed out.
         RequestError::OutcomeUnknown { .. }
         | RequestError::ReadTimeout { .. }
         | RequestError::RevisionNotReached { .. } => timed_out(),
@@ -75,24 +76,24 @@ pub(super) fn status(failure: &RequestError) -> Status {
     }
 }
 
-/// Whether a call is one of etcd's.
+/// Returns whether a gRPC path belongs to the etcd API.
 pub(in crate::rpc) fn is_of_etcd(path: &str) -> bool {
     ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."].iter().any(|package| path.starts_with(package))
 }
 
-/// What was refused before a service of etcd's saw it, in its words.
+/// Converts an error from the middleware or from tonic to the equivalent etcd error.
 pub(in crate::rpc) fn translated(refusal: &Status) -> Status {
     match refusal.code() {
         _ if refusal.message().starts_with(PREFIX) => refusal.clone(),
-        // Locks and elections have texts of their own.
+        // Keep lock and election errors unchanged, because they have their own format.
         Code::Unknown => refusal.clone(),
         Code::PermissionDenied => error(Code::PermissionDenied, "permission denied"),
-        // To a client that sent no token, this says that it needs one.
+        // etcd reports a bad token as "invalid auth token" and a missing token as "user name is empty".
         Code::Unauthenticated if refusal.message().contains("token") => {
             error(Code::Unauthenticated, "invalid auth token")
         }
         Code::Unauthenticated => invalid("user name is empty"),
-        // From the gRPC library: a request over the limit.
+        // tonic returns these codes when a request exceeds the size limit.
         Code::OutOfRange | Code::ResourceExhausted => too_large(),
         code => error(code, refusal.message()),
     }
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_read_the_texts_that_they_know() {
+    fn error_messages_match_etcd() {
         let text = |failure| status(&failure).message().to_owned();
         assert_eq!(text(RequestError::Rejected(Rejection::LeaseNotFound)), "etcdserver: requested lease not found");
         assert_eq!(text(RequestError::DiskFull), "etcdserver: mvcc: database space exceeded");
@@ -111,7 +112,7 @@ mod tests {
         assert_eq!((unknown.code(), unknown.message()), (Code::Unavailable, "etcdserver: request timed out"));
         let large = translated(&Status::out_of_range("decoded message length too large"));
         assert_eq!((large.code(), large.message()), (Code::InvalidArgument, "etcdserver: request is too large"));
-        assert_eq!(translated(&compacted()).code(), Code::OutOfRange, "what is etcd's already stays as it is");
+        assert_eq!(translated(&compacted()).code(), Code::OutOfRange, "etcd errors should be unchanged");
         assert!(is_of_etcd("/etcdserverpb.KV/Put") && !is_of_etcd("/api.KV/Set"));
     }
 }

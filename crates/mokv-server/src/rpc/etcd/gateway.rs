@@ -1,7 +1,8 @@
-//! etcd's API as JSON over HTTP/1.1 and HTTP/2, on the port of gRPC: `/v3/...`, `/version`, `/health` and `/metrics`.
+//! etcd's JSON gateway. Serves `/v3/...`, `/version`, `/health` and `/metrics` on the gRPC port, over HTTP/1.1 and
+//! HTTP/2.
 //!
-//! Each JSON request is translated into a gRPC call to the same services, and the response back into JSON. The body of a request is read only
-//! after the caller was checked.
+//! Each JSON request is converted to an in-process gRPC call, and the response is converted back to JSON. The request
+//! body is read only after the caller has been authorized.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -32,7 +33,7 @@ use super::{Release, caller, error};
 use crate::node::{Limits, Node, Readiness};
 use crate::rpc::metrics::http::Pages;
 
-/// Where JSON is taken for which method.
+/// Maps each JSON gateway path under `/v3/` to the name of its gRPC method.
 const PATHS: &[(&str, &str)] = &[
     ("kv/range", "etcdserverpb.KV/Range"),
     ("kv/put", "etcdserverpb.KV/Put"),
@@ -87,23 +88,27 @@ const PATHS: &[(&str, &str)] = &[
     ("election/resign", "v3electionpb.Election/Resign"),
 ];
 
-/// What each path stands for.
+/// The gRPC method descriptor for each JSON gateway path.
 static METHODS: LazyLock<BTreeMap<&str, MethodDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(ETCD_DESCRIPTORS).expect("descriptors are generated");
+    let pool = DescriptorPool::decode(ETCD_DESCRIPTORS).expect("generated descriptors should be valid");
     let method = |name: &str| {
         let (service, method) = name.split_once('/')?;
         pool.get_service_by_name(service)?.methods().find(|found| found.name() == method)
     };
-    PATHS.iter().map(|(path, name)| (*path, method(name).expect("a method of etcd's"))).collect()
+    PATHS
+        .iter()
+        .map(|(path, name)| (*path, method(name).expect("every gateway path should map to an etcd method")))
+        .collect()
 });
 
-/// The call whose permission the metrics need.
+/// A client may read `/metrics` only if it is allowed to call this gRPC method.
 const STATUS: &str = "/mokv.cluster.v1.Cluster/Status";
 
-/// What stands before a message of gRPC: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a 1-byte compression flag and a 4-byte length.
 const PREFIX_BYTES: usize = 5;
 
-/// base64 takes a third more, and names take something.
+/// Factor by which a JSON request may exceed the gRPC request size limit. This allows for field names and base64
+/// encoding.
 const JSON_TIMES: usize = 2;
 
 pub(in crate::rpc) async fn answer<S>(mut grpc: S, node: &Node, pages: &Pages, request: Request<Body>) -> Response<Body>
@@ -111,7 +116,7 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
 {
     if is_foreign_page(&request, node) {
-        let refused = Status::permission_denied("pages of other sites may not use this store");
+        let refused = Status::permission_denied("cross-origin requests are not allowed");
         return failed(&refused);
     }
     let path = request.uri().path().to_owned();
@@ -149,7 +154,7 @@ where
         return match answers.next().await {
             Some(Ok(answer)) => page(StatusCode::OK, &answer),
             Some(Err(status)) => failed(&status),
-            None => failed(&Status::internal("no answer")),
+            None => failed(&Status::internal("the gRPC service returned no response")),
         };
     }
     let pieces = stream::unfold(Some(answers), |answers| async move {
@@ -158,14 +163,16 @@ where
             Ok(answer) => (json!({ "result": answer }), Some(answers)),
             Err(status) => (json!({ "error": in_stream(&status) }), None),
         };
-        // A chunk of its own: some clients take chunks for lines.
+        // Send each line as a separate HTTP chunk, because some clients expect one JSON message per chunk.
         Some((Ok::<_, Status>(Frame::data(Bytes::from(format!("{value}\n")))), rest))
     });
     respond(StatusCode::OK, Body::new(StreamBody::new(pieces.boxed())))
 }
 
-/// Whether a browser asks on behalf of a page that is not ours. Browsers say so with each request that could change something; but where
-/// names are made to lead here, both headers have that name.
+/// Returns whether the request comes from a web page on another site.
+///
+/// Browsers send an `Origin` header with every state-changing request, and it must match the `Host` header. To prevent
+/// DNS rebinding, the host must also be `localhost`, an IP address or a member's host name.
 fn is_foreign_page(request: &Request<Body>, node: &Node) -> bool {
     let Some(origin) = request.headers().get(ORIGIN) else { return false };
     let host_of = |authority: &str| authority.parse::<Authority>().ok().map(|authority| authority.host().to_owned());
@@ -174,7 +181,7 @@ fn is_foreign_page(request: &Request<Body>, node: &Node) -> bool {
         .ok()
         .and_then(|origin| Uri::try_from(origin).ok())
         .and_then(|uri| uri.host().map(str::to_owned));
-    // HTTP/2 has no header `host`: the host is part of the URI.
+    // Fall back to the URI's host, because HTTP/2 requests have no `Host` header.
     let in_headers = request.headers().get(HOST).and_then(|host| host.to_str().ok()).and_then(host_of);
     let host = in_headers.or_else(|| request.uri().host().map(str::to_owned));
     let is_ours = |host: &str| {
@@ -186,8 +193,8 @@ fn is_foreign_page(request: &Request<Body>, node: &Node) -> bool {
     origin.is_none() || origin != host || !host.is_some_and(|host| is_ours(&host))
 }
 
-/// Translates a JSON request into a gRPC request. The body is translated later, when the service reads it. If the body is invalid,
-/// `body_error` is set then.
+/// Converts a JSON request to a gRPC request. The body is converted lazily when the service reads it, and a conversion
+/// error is stored in `body_error`.
 fn call_of(
     method: &MethodDescriptor,
     request: Request<Body>,
@@ -214,7 +221,7 @@ fn call_of(
     grpc_call(&path, parts, body)
 }
 
-/// Returns a gRPC request on behalf of the caller of the original request (`parts`).
+/// Builds a gRPC request that carries the credentials of the original HTTP request (`parts`).
 fn grpc_call(path: &str, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
     let mut call = Request::new(body);
     (*call.uri_mut(), *call.method_mut()) =
@@ -224,12 +231,12 @@ fn grpc_call(path: &str, parts: Parts, body: Body) -> Result<Request<Body>, Stat
     if let Some(token) = parts.headers.get(AUTHORIZATION) {
         call.headers_mut().insert(AUTHORIZATION, token.clone());
     }
-    // Whose connection it is.
+    // Keep the extensions, which identify the connection and its client certificate.
     *call.extensions_mut() = parts.extensions;
     Ok(call)
 }
 
-/// The page of the metrics port, for callers who may see the status of the node.
+/// Serves the Prometheus metrics if the caller is allowed to read the node's status.
 async fn metrics<S>(mut grpc: S, pages: &Pages, request: Request<Body>) -> Response<Body>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
@@ -267,7 +274,7 @@ async fn only_message(
     Ok(message)
 }
 
-/// One message, as gRPC sends it.
+/// Parses one JSON value and encodes it as a length-prefixed gRPC message.
 fn read<'de, R: serde_json::de::Read<'de>>(
     values: &mut serde_json::Deserializer<R>,
     kind: MessageDescriptor,
@@ -282,7 +289,7 @@ fn read<'de, R: serde_json::de::Read<'de>>(
     Ok(framed.freeze())
 }
 
-/// The messages of a body that may go on, each as soon as it is whole.
+/// Converts a streaming JSON body to gRPC messages, yielding each message as soon as it has fully arrived.
 fn messages(body: Body, kind: MessageDescriptor, bytes_max: usize) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
     let reading = (Some(body), BytesMut::new(), kind);
     let messages = stream::unfold(reading, move |(mut body, mut text, kind)| async move {
@@ -317,7 +324,7 @@ fn messages(body: Body, kind: MessageDescriptor, bytes_max: usize) -> BoxStream<
     messages.boxed()
 }
 
-/// The messages of an answer, as JSON.
+/// Reads the messages of a gRPC response body and converts them to JSON.
 struct Answers {
     body: Body,
     read: BytesMut,
@@ -350,14 +357,15 @@ impl Answers {
     }
 }
 
-/// A message as etcd writes it: numbers of 64 bits are text, and what is zero, false or empty is left out.
+/// Serializes a message in etcd's JSON format: 64-bit integers become strings, and fields with default values are
+/// omitted.
 fn written(message: &DynamicMessage) -> Result<Value, Status> {
     let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(true);
     let value = message.serialize_with_options(serde_json::value::Serializer, &options.skip_default_fields(true));
     value.map_err(|error| Status::internal(error.to_string()))
 }
 
-/// As etcd's: a node that refuses writes for lack of room is not healthy, unless the query says `exclude=NOSPACE`.
+/// Serves `/health`. As in etcd, a node that is out of space is unhealthy unless the query contains `exclude=NOSPACE`.
 fn health(node: &Node, query: &str) -> Response<Body> {
     let counts_space = !query.split('&').any(|part| part.eq_ignore_ascii_case("exclude=NOSPACE"));
     match &*node.readiness().borrow() {
@@ -371,7 +379,8 @@ fn health(node: &Node, query: &str) -> Response<Body> {
     }
 }
 
-/// An error with the names that it had in all releases of etcd.
+/// Builds a JSON error response. It has both `error` and `message` fields, because etcd versions differ in which one
+/// they use.
 fn failed(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
     page(http_status(status.code()), &json!({ "error": message, "message": message, "code": code }))

@@ -1,4 +1,4 @@
-//! `etcdserverpb.KV`.
+//! Implements etcd's key-value service, `etcdserverpb.KV`.
 
 use futures_util::stream::BoxStream;
 use mokv_proto::etcd::etcdserverpb::kv_server::Kv;
@@ -22,7 +22,7 @@ use crate::types::error::RequestError;
 impl Kv for Etcd {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        // What this node has of a store without a revision needs no other node either.
+        // Skip the readiness check for serializable reads, because they must work without contacting other nodes.
         if !request.get_ref().serializable {
             self.ready(deadline).await?;
         }

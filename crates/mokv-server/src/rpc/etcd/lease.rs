@@ -1,4 +1,4 @@
-//! `etcdserverpb.Lease`.
+//! Implements etcd's lease service, `etcdserverpb.Lease`.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use crate::store::access::{Asker, Needs, ROOT};
 use crate::store::command::{self, OutcomeResult};
 use crate::types::error::RequestError;
 
-/// A shorter ttl is raised to this: within it there has to be time for an election.
+/// Minimum lease TTL in seconds. Shorter TTLs are raised to this value, so that a lease can survive a leader election.
 pub(super) const TTL_MIN: i64 = 2;
 
-/// A longer one is refused, as etcd does.
+/// Maximum lease TTL in seconds. Longer TTLs are rejected, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// Keep-alives of one stream under way at most.
+/// Maximum number of in-flight keep-alive requests per stream.
 const KEEP_ALIVES_MAX: usize = 256;
 
 impl Etcd {
@@ -42,7 +42,7 @@ impl Etcd {
     async fn keep_alive(&self, asker: &Asker, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let deadline = Instant::now() + self.node.limits().request_timeout;
         let kept = self.node.keep_alive(asker, id.cast_unsigned(), deadline).await;
-        // One that is not there any more has no time left, which is no error.
+        // A lease that no longer exists is reported with a TTL of 0 instead of an error.
         let ttl = kept.map_err(|error| match error {
             RequestError::ReadTimeout { .. } => error::error(Code::Unavailable, "no leader"),
             error => error::status(&error),

@@ -1,4 +1,5 @@
-//! `v3lockpb.Lock` and `v3electionpb.Election`: queues in which the server waits for its clients.
+//! Implements etcd's `v3lockpb.Lock` and `v3electionpb.Election` services. In both, the server queues the client and
+//! responds when the client reaches the front of the queue.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -54,7 +55,7 @@ fn not_leader() -> Status {
 }
 
 impl Etcd {
-    /// Does something in a leader's name, if it still leads. The revision of that.
+    /// Runs `op` only if `leader` is still the election's leader, and returns the resulting revision.
     async fn as_leader(
         &self,
         asker: &Asker,
@@ -71,7 +72,7 @@ impl Etcd {
         }
     }
 
-    /// Who leads, if anybody does.
+    /// Returns the current leader of the named election, if there is one.
     fn leader_of(&self, name: &Bytes) -> Option<LeaderResponse> {
         let first = self.first(&members(name))?;
         Some(LeaderResponse { header: self.present_header(), kv: Some(pair(first.key, first.record)) })
@@ -128,7 +129,7 @@ impl Election for Etcd {
         self.let_in(&asker, || Needs::read(members(&name)))?;
         let watch = self.node.watches().watch(members(&name), self.node.store().revision());
         let watch = watch.map_err(|_| error::error(Code::ResourceExhausted, "too many requests"))?;
-        // What was told last: a leader that says the same is not told again.
+        // Track the key and revision of the last leader sent to the client, so that duplicates are skipped.
         let observing = (self.clone(), asker, name, watch, None::<(Bytes, i64)>);
         let answers = stream::try_unfold(observing, |(etcd, asker, name, mut watch, mut told)| async move {
             loop {
@@ -153,7 +154,7 @@ impl Election for Etcd {
         self.ready(until).await?;
         let delete = |leader: LeaderKey| txn_op::Op::Delete(internal::Delete { key: leader.key, ..Default::default() });
         let resigned = self.as_leader(&asker, request.into_inner().leader, delete, until).await;
-        // Who leads no more has resigned already.
+        // Treat resigning as successful if the caller has already lost leadership.
         let revision = match resigned {
             Err(status) if status.message() == not_leader().message() => self.node.store().revision(),
             resigned => resigned?,

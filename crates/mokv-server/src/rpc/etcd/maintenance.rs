@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`.
+//! Implements etcd's maintenance service, `etcdserverpb.Maintenance`.
 
 use futures_util::stream::BoxStream;
 use mokv_proto::cluster::Role;
@@ -27,10 +27,10 @@ impl Maintenance for Etcd {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let status = self.node.status();
         let own = self.node.membership().members().into_iter().find(|member| member.node_id == status.node_id);
-        // Programs divide by it.
+        // Report at least 1 byte, because some tools divide by the database size.
         let bytes = status.memory_bytes.max(1).cast_signed();
         let release = Release::of(self.node.store());
-        // A node without a majority may still take itself for the leader.
+        // Report no leader when there is no quorum, even if this node still believes that it is the leader.
         let leader = match status.readiness {
             Readiness::NoLeader(_) => 0,
             _ => status.leader_id.unwrap_or(0),
@@ -40,14 +40,14 @@ impl Maintenance for Etcd {
             Readiness::NoLeader(_) => vec!["etcdserver: no leader".into()],
             Readiness::NotReady(reason) => vec![reason],
         };
-        // As etcd words it.
+        // Use etcd's exact format for the NOSPACE alarm.
         errors.extend(self.node.no_space().map(|_| format!("memberID:{} alarm:NOSPACE ", status.node_id)));
         Ok(Response::new(StatusResponse {
             header: Some(self.header(status.revision)),
             version: release.server.into(),
             db_size: bytes,
             db_size_in_use: bytes,
-            // Programs take 0 for a mistake. Without a quota, the share in use is as small as it can be.
+            // Report the largest possible quota if none is set, because some tools treat 0 as an error.
             db_size_quota: status.memory_quota_bytes.map_or(i64::MAX, u64::cast_signed),
             leader,
             raft_index: status.committed_index,
@@ -59,7 +59,8 @@ impl Maintenance for Etcd {
         }))
     }
 
-    /// The nodes that refuse writes for lack of room. To disarm an alarm does nothing: a node takes writes again as soon as it has room.
+    /// Returns a NOSPACE alarm for each node that is out of space. Disarming an alarm is a no-op, because a node
+    /// accepts writes again as soon as space is available.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         if request.get_ref().action() != AlarmAction::Get {
             self.let_in(&asker_of(request.extensions()), || Needs::role(ROOT))?;
@@ -69,7 +70,7 @@ impl Maintenance for Etcd {
         Ok(Response::new(AlarmResponse { header: self.present_header(), alarms: alarms.collect() }))
     }
 
-    /// There is nothing to do.
+    /// Does nothing, because mökv has no database file to defragment.
     async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         Ok(Response::new(DefragmentResponse { header: self.present_header() }))
     }
@@ -96,7 +97,7 @@ impl Maintenance for Etcd {
     }
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let reason = "a snapshot of mökv is no file of etcd's: use mokv snapshot save FILE";
+        let reason = "etcd's snapshot format is not supported: use mokv snapshot save FILE";
         Err(error::error(Code::Unimplemented, reason))
     }
 
@@ -109,7 +110,7 @@ impl Maintenance for Etcd {
         Ok(Response::new(MoveLeaderResponse { header: self.present_header() }))
     }
 
-    /// mökv needs no preparation for another release: nodes are replaced one after the other.
+    /// Always returns an error. mökv has no separate downgrade step, because nodes are simply replaced one at a time.
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
         Err(match request.get_ref().action() {
             DowngradeAction::Cancel => error::refused("no inflight downgrade job"),
@@ -118,7 +119,7 @@ impl Maintenance for Etcd {
     }
 }
 
-/// A fingerprint of all pairs that a view shows: the same on each node.
+/// Hashes all key-value pairs in the view. Every node computes the same hash for the same revision.
 async fn hash(view: &View) -> u32 {
     let (mut hash, mut rest) = (Xxh3::new(), Some(KeyRange::all()));
     while let Some(keys) = rest {

@@ -1,6 +1,6 @@
-//! etcd's API, v3: what its clients say is translated into what the node does, and the answers back. Nothing is stored or decided here.
+//! The etcd v3 API, implemented as a stateless translation layer on top of the node.
 //!
-//! `docs/etcd.md` says where mökv differs.
+//! See `docs/etcd.md` for the differences from etcd.
 
 mod auth;
 mod cluster;
@@ -39,7 +39,8 @@ use crate::store::command::{self, Command, OutcomeResult};
 use crate::store::features::{ETCD, ETCD_3_7};
 use crate::store::{KeyRange, Record, Store};
 
-/// The release of etcd whose calls all members of the cluster answer. Clients read three numbers, and expect what that release has.
+/// The etcd version that mökv reports. Clients use it to detect features, so every member of the cluster must support
+/// that version's API.
 struct Release {
     server: &'static str,
     cluster: &'static str,
@@ -54,19 +55,19 @@ impl Release {
     }
 }
 
-/// A cluster that has just formed finds out within this time that all of its members know etcd's rules.
+/// Timeout for a newly formed cluster to confirm that all members support the etcd API.
 const READY_WITHIN: Duration = Duration::from_secs(3);
 
-/// The services. Cheap to clone.
+/// Implements all etcd gRPC services. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Etcd {
     node: Node,
-    /// Whether the server has begun to stop.
+    /// Becomes `true` when the server starts to shut down.
     stopping: tokio::sync::watch::Receiver<bool>,
     known: Arc<Known>,
 }
 
-/// What never changes once it is so.
+/// Cached values that never change once they are set.
 #[derive(Default)]
 struct Known {
     is_ready: AtomicBool,
@@ -82,7 +83,8 @@ impl Etcd {
         deadline::of_call(metadata, self.node.limits().request_timeout)
     }
 
-    /// Returns when the store has a revision, and every member knows the rules that etcd's clients count on.
+    /// Waits until the etcd API can be used. All members must support the API, and the store's revision must be at
+    /// least 1.
     async fn ready(&self, deadline: Instant) -> Result<(), Status> {
         if self.known.is_ready.load(Ordering::Relaxed) {
             return Ok(());
@@ -90,7 +92,8 @@ impl Etcd {
         let store = self.node.store();
         let mut progress = store.progress();
         let until = deadline.min(Instant::now() + READY_WITHIN);
-        // A node that has just started refuses requests until it has caught up. Many clients of etcd's know no other node to ask.
+        // Wait for a newly started node to catch up instead of rejecting the request, because many etcd clients have no
+        // other endpoint to try.
         self.node.await_catch_up(until).await;
         let has_level = timeout_at(until, progress.wait_for(|_| store.feature_level() >= ETCD)).await;
         if !has_level.is_ok_and(|level| level.is_ok()) {
@@ -121,7 +124,7 @@ impl Etcd {
         outcome.result.ok_or_else(unexpected)
     }
 
-    /// What each answer says of who gave it, and of which state.
+    /// Builds an etcd response header with the cluster ID, member ID, Raft term and the given revision.
     fn header(&self, revision: u64) -> ResponseHeader {
         let cluster_id = match self.known.cluster_id.get() {
             Some(id) => *id,
@@ -138,18 +141,19 @@ impl Etcd {
         }
     }
 
-    /// The header of an answer that reflects what this node has.
+    /// Builds a response header with this node's current revision.
     fn present_header(&self) -> Option<ResponseHeader> {
         Some(self.header(self.node.store().revision()))
     }
 }
 
-/// The state machine's answer is that of another command: a bug.
+/// Returns the error for a state machine result that does not match the command. This indicates a bug.
 fn unexpected() -> Status {
-    Status::new(Code::Internal, "etcdserver: the state machine gave another outcome")
+    Status::new(Code::Internal, "etcdserver: the state machine returned an unexpected result type")
 }
 
-/// The range that two keys mean to etcd: without an end it is one key, and a zero byte as the end is none.
+/// Converts etcd's `key` and `range_end` to a range. An empty end selects a single key, and an end of `\0` means no
+/// upper bound.
 fn range(key: &bytes::Bytes, end: &bytes::Bytes) -> KeyRange {
     match &end[..] {
         [] => KeyRange::key(key.clone()),

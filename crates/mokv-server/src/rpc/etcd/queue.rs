@@ -1,4 +1,6 @@
-//! Queues of keys, as etcd's clients make them for locks and elections: below a name, a key for each lease. The oldest one holds it.
+//! Wait queues for locks and elections, using the same key layout as etcd's clients.
+//!
+//! Each waiter creates the key `<name>/<lease ID>`. The waiter with the oldest key holds the lock.
 
 use bytes::Bytes;
 use mokv_proto::internal::{self, Compare, compare, txn_op, txn_result};
@@ -12,30 +14,30 @@ use crate::store::access::{Asker, Needs};
 use crate::store::command::{self, Command, Op, OutcomeResult};
 use crate::store::{ChunkLimit, KeyRange};
 
-/// Who says no lease gets one that ends by itself after so many seconds.
+/// TTL in seconds of the lease that is created when a lock or election request does not specify one.
 const TTL: i64 = 60;
 
-/// A key in a queue.
+/// A client's entry in a lock or election queue.
 #[derive(Debug, Clone)]
 pub(super) struct QueuedKey {
     pub(super) key: Bytes,
     pub(super) create_revision: u64,
     pub(super) lease: i64,
-    /// What it had before, if it was there already.
+    /// The key's existing value, or `None` if the key was newly created.
     pub(super) value: Option<Bytes>,
 }
 
-/// Below which keys a queue is.
+/// Returns the key range that holds the queue for the lock or election `name`.
 pub(super) fn members(name: &Bytes) -> KeyRange {
     KeyRange::prefix([&name[..], b"/"].concat())
 }
 
-/// An error as etcd's locks and elections tell it: without a code of its own.
+/// Changes a `NotFound` status to `Unknown`, which is the code that etcd's lock and election services return.
 pub(super) fn failed(status: Status) -> Status {
     if status.code() == Code::NotFound { Status::new(Code::Unknown, status.message()) } else { status }
 }
 
-/// Creates a command that does `op` only if `key` still has this create revision, so that its place was not lost.
+/// Builds a transaction that runs `op` only if `key` has not been deleted or recreated since `create_revision`.
 pub(super) fn while_held(key: Bytes, create_revision: u64, op: txn_op::Op) -> Command {
     let is_held = Compare { key, target: Some(compare::Target::CreateRevision(create_revision)), ..Compare::default() };
     let then = vec![internal::TxnOp { op: Some(op) }];
@@ -43,7 +45,7 @@ pub(super) fn while_held(key: Bytes, create_revision: u64, op: txn_op::Op) -> Co
 }
 
 impl Etcd {
-    /// Takes a place in a queue, or finds the one that the lease has there.
+    /// Adds the caller to the queue `name`. If the lease is already in the queue, returns its existing entry.
     pub(super) async fn join(
         &self,
         asker: &Asker,
@@ -76,8 +78,8 @@ impl Etcd {
         Ok(QueuedKey { key, create_revision, lease, value })
     }
 
-    /// Waits until `place` is the first of its queue, and checks that the caller still has the permission for it. Removes the place if the
-    /// wait fails or is cancelled.
+    /// Waits until the entry `place` reaches the front of its queue, then rechecks the caller's permissions. Deletes
+    /// the entry if the wait fails or is cancelled.
     pub(super) async fn await_turn(
         &self,
         asker: &Asker,
@@ -124,7 +126,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// Checks the permissions again, because they may have been revoked during the wait.
+    /// Rechecks the caller's permissions, which may have been revoked while the caller was waiting in the queue.
     async fn check_turn(&self, asker: &Asker, queue: &KeyRange, place: &QueuedKey) -> Result<(), Status> {
         if !self.node.store().has_permissions() {
             return Ok(());
@@ -134,7 +136,8 @@ impl Etcd {
         self.let_in(asker, || Needs { write, ..Needs::read(queue.clone()) })
     }
 
-    /// The key that came last before this revision, and the revision of which that is so.
+    /// Finds the key directly ahead of a waiter: the newest key in the queue created before `create_revision`. Also
+    /// returns the store revision at the time of the lookup.
     fn before(&self, queue: &KeyRange, create_revision: u64) -> Option<(Bytes, u64)> {
         let view = self.node.store().pin();
         let (mut last, mut rest) = (None, Some(queue.clone()));
@@ -147,7 +150,7 @@ impl Etcd {
         last.map(|(_, key)| (key, view.revision()))
     }
 
-    /// The first key of a queue.
+    /// Returns the oldest key in the queue, which belongs to the current lock holder or leader.
     pub(super) fn first(&self, queue: &KeyRange) -> Option<crate::store::Pair> {
         let view = self.node.store().pin();
         let (mut first, mut rest) = (None::<crate::store::Pair>, Some(queue.clone()));
@@ -160,7 +163,7 @@ impl Etcd {
     }
 }
 
-/// Removes a place from its queue when dropped, unless the wait succeeded.
+/// Guard that deletes a queue entry when dropped, unless `stay` was called.
 struct Leaving<'a> {
     etcd: &'a Etcd,
     place: Option<QueuedKey>,
@@ -179,8 +182,8 @@ impl Drop for Leaving<'_> {
         self.etcd.node.tasks().spawn(async move {
             let deadline = Instant::now() + etcd.node.limits().request_timeout;
             let delete = txn_op::Op::Delete(internal::Delete { key: key.clone(), ..internal::Delete::default() });
-            // Deletes the key as the node, because the caller may have lost the permission to write. If this fails, the key is deleted when
-            // its lease expires.
+            // Delete the key with the node's privileges, because the caller may have lost write permission. If the
+            // delete fails, the key is removed when its lease expires.
             drop(etcd.write(&Asker::Node, while_held(key, create_revision, delete), deadline).await);
         });
     }

@@ -1,4 +1,4 @@
-//! Reads of keys and ranges.
+//! Implements etcd's `Range` call, which reads a single key or a range of keys.
 
 use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
@@ -32,7 +32,7 @@ impl Etcd {
         Ok(response)
     }
 
-    /// One key as it is.
+    /// Reads a single key at the latest revision.
     fn look_up(&self, asker: &Asker, request: RangeRequest) -> Result<RangeResponse, Status> {
         self.node.read_sample().note(&request.key);
         let found = self.node.store().get(&request.key);
@@ -48,7 +48,8 @@ impl Etcd {
         self.node.let_in(asker, needs).map(drop).map_err(|error| error::status(&error))
     }
 
-    /// All pairs as of a revision, for one who may read this range of them; the newest if it is not above 0.
+    /// Returns a view of the store at `revision`, or at the latest revision if `revision` is not positive. Fails if the
+    /// caller may not read `keys`.
     pub(super) fn view(&self, asker: &Asker, keys: &KeyRange, revision: i64) -> Result<View, Status> {
         let revision = u64::try_from(revision).unwrap_or(0);
         let is_given_up = revision > 0 && revision < self.node.store().compacted();
@@ -58,7 +59,7 @@ impl Etcd {
     }
 }
 
-/// How fresh an answer has to be.
+/// Maps etcd's `serializable` flag to a read consistency level.
 pub(super) fn freshness(is_serializable: bool) -> Freshness {
     let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
     Freshness { consistency, ..Freshness::LINEARIZABLE }
@@ -74,14 +75,15 @@ pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whether pairs behind the limit can belong to the answer.
+/// Returns whether the whole range must be read despite the limit, because the request sorts or filters the results.
 pub(super) fn needs_all(request: &RangeRequest) -> bool {
     let filters =
         [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
     request.sort_order() != SortOrder::None || filters.iter().any(|revision| *revision != 0)
 }
 
-/// The number of pairs to look at for an answer: one more than it may have, which says that there are more. 0: all.
+/// Returns how many keys to fetch for the request, where 0 means all. One key beyond the limit is fetched to determine
+/// the response's `more` flag.
 pub(super) fn looked_at(request: &RangeRequest) -> u64 {
     match u64::try_from(request.limit) {
         Ok(limit @ 1..) if !needs_all(request) => limit + 1,
@@ -89,7 +91,7 @@ pub(super) fn looked_at(request: &RangeRequest) -> u64 {
     }
 }
 
-/// Reads a view of a range, whole.
+/// Reads a key range from `view` in chunks and builds the complete response.
 pub(super) async fn collect(
     view: &View,
     keys: KeyRange,
@@ -126,7 +128,8 @@ pub(super) async fn collect(
     Ok(RangeResponse { header: None, kvs, more, count: count.cast_signed() })
 }
 
-/// Filters, sorts and cuts what was found, in this order. Whether something was cut off.
+/// Applies the request's filters, sort order and limit, in that order. Also returns whether the limit removed any
+/// results.
 pub(super) fn arrange(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> (Vec<KeyValue>, bool) {
     let is_within = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
     if needs_all(request) {
@@ -136,7 +139,8 @@ pub(super) fn arrange(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> (Vec<Ke
         });
     }
     let is_descending = request.sort_order() == SortOrder::Descend;
-    // They come in the order of their keys. Pairs that are equal in what is compared keep it, also in a descending order.
+    // Skip sorting for ascending key order, because the results are already in that order. The sort is stable, so ties
+    // keep their key order.
     if is_descending || request.sort_target() != SortTarget::Key {
         kvs.sort_by(|a, b| {
             let order = match request.sort_target() {
@@ -178,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_filtered_then_sorted_then_cut() {
+    fn results_are_filtered_then_sorted_then_limited() {
         let request = RangeRequest { limit: 1, max_mod_revision: 3, ..Default::default() };
         assert_eq!((keys(&request), looked_at(&request)), (("b".into(), true), 0));
         let by_value = RangeRequest { sort_target: SortTarget::Value.into(), ..Default::default() };
@@ -191,7 +195,7 @@ mod tests {
         };
         assert_eq!((keys(&newest), looked_at(&newest)), (("ab".into(), true), 0));
         let by_version = RangeRequest { sort_target: SortTarget::Version.into(), ..newest };
-        assert_eq!(keys(&by_version), ("ab".into(), true), "equal ones stay in the order of their keys");
+        assert_eq!(keys(&by_version), ("ab".into(), true), "ties should keep their key order");
         assert_eq!(looked_at(&RangeRequest { limit: 2, ..Default::default() }), 3);
     }
 }

@@ -1,7 +1,8 @@
-//! `RangeStream`: the answer to a Range in parts, which neither side has to hold as a whole.
+//! Implements etcd's `RangeStream` call, which returns a range in chunks so that neither side has to buffer the whole
+//! result.
 //!
-//! Each part takes a view of its own of one revision, so a slow client costs the store no memory. If that revision is forgotten meanwhile, the
-//! stream ends as a watch does, and the client begins again.
+//! Each chunk is read from a new view of the same revision, so a slow client does not pin memory in the store. If that
+//! revision is compacted in the meantime, the stream fails and the client must start over.
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
@@ -23,7 +24,7 @@ pub(super) async fn begin(
     deadline: Instant,
 ) -> Result<Parts, Status> {
     check(&request)?;
-    // Only the whole answer can be sorted.
+    // Sorted or filtered requests need the whole range, so send the result as a single message.
     if needs_all(&request) || request.sort_target != 0 {
         let answer = etcd.read(asker, request, deadline).await?;
         return Ok(stream::once(async { Ok(part(answer)) }).boxed());
@@ -58,13 +59,13 @@ struct Reading {
     header: ResponseHeader,
     etcd: Etcd,
     revision: u64,
-    /// What was not looked at yet.
+    /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
-    /// Pairs that the client still takes.
+    /// Number of keys that can still be sent before the request's limit is reached.
     left: usize,
     keys_only: bool,
     counts_only: bool,
-    /// Whether there are pairs beyond the limit.
+    /// Whether the range contains more keys than the request's limit.
     is_cut: bool,
     count: u64,
     is_over: bool,
@@ -96,7 +97,7 @@ impl Reading {
         Some((Ok(part(last)), self))
     }
 
-    /// The next pairs of the range, and none when the client takes no more: then they are counted.
+    /// Reads the next chunk of the range. Once the limit is reached, only counts the keys and returns an empty list.
     fn read(&mut self, keys: KeyRange) -> Result<Vec<mokv_proto::etcd::mvccpb::KeyValue>, Status> {
         let store = self.etcd.node.store();
         if self.revision < store.compacted() {

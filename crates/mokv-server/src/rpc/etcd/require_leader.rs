@@ -1,7 +1,7 @@
-//! Calls that need a node with a leader.
+//! Supports etcd's `hasleader` request metadata (`clientv3.WithRequireLeader` in Go).
 //!
-//! Clients ask for this with the metadata `hasleader` (Go: `clientv3.WithRequireLeader`). A node that lost its cluster then refuses the call, or ends its
-//! stream, and the client goes on at another node. Without it, a watch at such a node would only see no changes.
+//! If a call sets this flag, a node without a leader rejects the call or ends its stream, so that the client fails over
+//! to another node. Without the flag, a watch on a partitioned node silently stops receiving events.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -16,29 +16,29 @@ use crate::node::Node;
 
 const HAS_LEADER: &str = "hasleader";
 
-/// A call that ends when the node has had no leader for longer than an election takes.
+/// Fails a call once the node has been without a leader for longer than a normal election takes.
 pub(in crate::rpc) struct RequiredLeader(BoxFuture<'static, ()>);
 
 impl RequiredLeader {
-    /// `None`: the call does not ask for it.
+    /// Starts watching for loss of the leader. Returns `None` if the request does not set `hasleader`.
     pub(in crate::rpc) fn of_call(headers: &HeaderMap, node: &Node) -> Option<Self> {
         headers.get(HAS_LEADER).filter(|value| *value == "true")?;
         let mut leaderless = node.leaderless();
         let lost = async move {
             if leaderless.wait_for(|is_leaderless| *is_leaderless).await.is_err() {
-                // The node is stopping, and ends its streams itself.
+                // Wait forever: the node is shutting down and will close the stream itself.
                 std::future::pending::<()>().await;
             }
         };
         Some(Self(lost.boxed()))
     }
 
-    /// The refusal, if there is no leader already.
+    /// Returns an error if the node currently has no leader.
     pub(in crate::rpc) fn refusal(&mut self) -> Option<Status> {
         (&mut self.0).now_or_never().map(|()| no_leader())
     }
 
-    /// Ready with the end of the call.
+    /// Polls for loss of the leader, and returns the error to end the call with.
     pub(in crate::rpc) fn poll_lost(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         ready!(Pin::new(&mut self.0).poll(cx));
         Poll::Ready(no_leader())

@@ -1,4 +1,4 @@
-//! Transactions.
+//! Validates etcd transactions, converts them to state machine commands, and builds their responses.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -24,10 +24,11 @@ use crate::node::Limits;
 use crate::store::access::Asker;
 use crate::store::command::Op;
 
-/// Transactions within one another: decoders give up at a hundred levels of messages, and each takes a few.
+/// Maximum nesting depth of transactions. Protobuf decoders allow only 100 levels of nested messages, and each
+/// transaction uses several levels.
 const DEPTH_MAX: usize = 16;
 
-/// The transaction as the state machine has it, if it may be done.
+/// Validates an etcd transaction and converts it to the state machine's format.
 pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::Txn, Status> {
     let mut txn = translate(request, limits, limits.txn_operations_max, DEPTH_MAX)?;
     Writes::of(&request.success)?;
@@ -36,7 +37,8 @@ pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::T
     Ok(txn)
 }
 
-/// `parts` is the number of comparisons, and of operations in each list. Transactions within have what the lists around them leave.
+/// Converts a transaction recursively. `parts` limits the number of comparisons and the number of operations per
+/// branch. Nested transactions get whatever remains of that limit.
 fn translate(request: &TxnRequest, limits: &Limits, parts: usize, depth: usize) -> Result<internal::Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = parts.checked_sub(longest).filter(|_| depth > 0) else {
@@ -68,7 +70,8 @@ fn operation(op: &RequestOp, limits: &Limits, left: usize, depth: usize) -> Resu
     Ok(internal::TxnOp { op: Some(op) })
 }
 
-/// What the state machine has to find for a Range; nothing if that is of the past.
+/// Converts a `Range` request within a transaction to a scan. A read at a past revision becomes an empty scan, because
+/// it is served outside the state machine.
 fn scan(request: &RangeRequest) -> Result<internal::Scan, Status> {
     super::range::check(request)?;
     let (start, end) = match request.revision {
@@ -76,7 +79,7 @@ fn scan(request: &RangeRequest) -> Result<internal::Scan, Status> {
         _ => (request.key.clone(), request.key.clone()),
     };
     let limit = if request.count_only { 1 } else { looked_at(request) };
-    // Sorting may need the values.
+    // Fetch values even for a keys-only request if it has a custom sort target, because it may sort by value.
     let keys_only = request.count_only || (request.keys_only && request.sort_target == 0);
     Ok(internal::Scan { start, end, limit, keys_only, reverse: false, count: true })
 }
@@ -87,9 +90,10 @@ fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {
         Ok(CompareResult::Greater) => Operator::Greater,
         Ok(CompareResult::Less) => Operator::Less,
         Ok(CompareResult::NotEqual) => Operator::NotEqual,
-        Err(_) => return Err(error::invalid("there is no such comparison")),
+        Err(_) => return Err(error::invalid("unknown comparison operator")),
     };
-    // No version and no revision is below 0: what is compared with such a number is greater.
+    // Versions and revisions are never negative, so a comparison with a negative number has a fixed result. Rewrite it
+    // as `!= u64::MAX` (always true) or `== u64::MAX` (always false).
     let mut number = |number: i64| {
         u64::try_from(number).unwrap_or_else(|_| {
             let holds = matches!(operator, Operator::Greater | Operator::NotEqual);
@@ -97,7 +101,7 @@ fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {
             u64::MAX
         })
     };
-    // A value of another kind than the target counts as none.
+    // If the operand's type does not match the comparison target, use zero or an empty value instead.
     let target = match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => Target::Version(number(*version)),
         (Ok(CompareTarget::Version), _) => Target::Version(0),
@@ -111,7 +115,7 @@ fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {
         (Ok(CompareTarget::Lease), _) => Target::LeaseId(0),
         (Ok(CompareTarget::Value), Some(TargetUnion::Value(value))) => Target::Value(value.clone()),
         (Ok(CompareTarget::Value), _) => Target::Value(Bytes::new()),
-        (Err(_), _) => return Err(error::invalid("there is no such target of a comparison")),
+        (Err(_), _) => return Err(error::invalid("unknown comparison target")),
     };
     let range_end = match &compare.range_end[..] {
         [] => None,
@@ -121,8 +125,11 @@ fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {
     Ok(internal::Compare { key: compare.key.clone(), range_end, operator: operator.into(), target: Some(target) })
 }
 
-/// What a list writes. A key may be put once, and not be deleted beside that, but for what etcd overlooks: what a list within deletes
-/// is held against no put before it, and a deletion without an end against none at all.
+/// The keys written by one transaction branch, used to detect duplicate writes. A branch may not put a key twice, or
+/// both put and delete it.
+///
+/// Like etcd, the check ignores two cases: a nested delete that follows a nested put, and a range delete with no upper
+/// bound.
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a Bytes>,
@@ -140,7 +147,7 @@ impl<'a> Writes<'a> {
         for op in ops {
             let Some(Asked::RequestTxn(txn)) = &op.request else { continue };
             let (then, otherwise) = (Self::of(&txn.success)?, Self::of(&txn.failure)?);
-            // Only one of the lists is done.
+            // The two branches may put the same key, because only one of them runs.
             let either: BTreeSet<_> = then.puts.union(&otherwise.puts).copied().collect();
             either.into_iter().try_for_each(|key| writes.put(key))?;
             writes.deletes.extend(then.deletes.into_iter().chain(otherwise.deletes));
@@ -165,16 +172,19 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// What a transaction reads of older revisions. That is no concern of the log's.
+/// Results of a transaction's reads at past revisions. These reads are served locally and do not go through the Raft
+/// log.
 pub(super) struct Past {
-    /// For both lists, in the order in which the reads stand in the request.
+    /// The read results of both branches, in request order.
     found: VecDeque<RangeResponse>,
-    /// A list that reads a revision which does not exist, and the error if that list is done.
+    /// Set if a branch reads an unavailable revision. Holds the branch (`true` for the success branch) and the error to
+    /// return if that branch is taken.
     missing: Option<(bool, Status)>,
 }
 
 impl Past {
-    /// Reads it. A list that reads a revision which does not exist is emptied in `txn`, so that it has no effect.
+    /// Runs the transaction's reads at past revisions. If a branch reads an unavailable revision, its operations are
+    /// removed from `txn` so that it has no effect.
     pub(super) async fn read(
         etcd: &Etcd,
         asker: &Asker,
@@ -201,7 +211,7 @@ impl Past {
         Ok(Self { found: then.into_iter().chain(otherwise).collect(), missing })
     }
 
-    /// What was found, if the list that was done could be read.
+    /// Returns the read results, or an error if the branch that was taken reads an unavailable revision.
     pub(super) fn of_list_done(self, succeeded: bool) -> Result<VecDeque<RangeResponse>, Status> {
         match self.missing {
             Some((list, error)) if list == succeeded => Err(error),
@@ -225,7 +235,7 @@ async fn read_list(
     Ok(found)
 }
 
-/// Whether all reads take what this node has, so that no other node is needed.
+/// Returns whether all operations are serializable reads, which this node can serve without contacting other nodes.
 pub(super) fn is_serializable(ops: &[RequestOp]) -> bool {
     ops.iter().all(|op| match &op.request {
         Some(Asked::RequestRange(range)) => range.serializable,
@@ -243,7 +253,8 @@ fn reads_of_past(ops: &[RequestOp]) -> Vec<&RangeRequest> {
     reads.flatten().collect()
 }
 
-/// What became of a transaction. Each part says which revision it saw: before the first write, that from before the transaction.
+/// Builds the etcd response for a transaction. Operations before the first write report the old revision, and all
+/// others report the new revision.
 pub(super) fn response(
     request: TxnRequest,
     outcome: TxnOutcome,
@@ -253,7 +264,7 @@ pub(super) fn response(
     let after = outcome.revision;
     let before = after - u64::from(outcome.results.iter().any(has_written));
     let succeeded = outcome.succeeded;
-    let responses = Telling { past, seen: before, after }.list_done(request, outcome);
+    let responses = ResponseBuilder { past, seen: before, after }.list_done(request, outcome);
     TxnResponse { header: Some(header), succeeded, responses }
 }
 
@@ -267,16 +278,16 @@ fn has_written(result: &TxnResult) -> bool {
     }
 }
 
-struct Telling {
+struct ResponseBuilder {
     past: VecDeque<RangeResponse>,
-    /// The revision that the next operation sees.
+    /// The revision to report in the next operation's response.
     seen: u64,
-    /// The one that the first write brings.
+    /// The store's revision after the transaction.
     after: u64,
 }
 
-impl Telling {
-    /// The answers of the list that was done. What was read for the other one is passed over.
+impl ResponseBuilder {
+    /// Builds the responses for the branch that was taken, and discards the read results of the other branch.
     fn list_done(&mut self, request: TxnRequest, outcome: TxnOutcome) -> Vec<ResponseOp> {
         let TxnRequest { success, failure, .. } = request;
         if !outcome.succeeded {
@@ -366,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_written_once_as_far_as_etcd_looks() {
+    fn duplicate_key_check_matches_etcd() {
         let twice = Some("etcdserver: duplicate key given in txn request".to_owned());
         for (ops, expected) in [
             (vec![put("a"), put("b"), delete("c", "")], None),
@@ -385,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_bounded_with_what_is_in_them() {
+    fn operation_limit_includes_nested_transactions() {
         let keys: Vec<&'static str> = (0..128).map(|n| &*format!("{n}").leak()).collect();
         let puts = |count: usize| keys.iter().take(count).map(|key| put(key)).collect::<Vec<_>>();
         let many = Some("etcdserver: too many operations in txn request".to_owned());

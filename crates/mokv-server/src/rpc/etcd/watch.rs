@@ -1,7 +1,7 @@
-//! `etcdserverpb.Watch`: one stream that has many watches.
+//! Implements etcd's `etcdserverpb.Watch` service, which multiplexes many watches over one stream.
 //!
-//! Each watch is a future that ends with its next piece of news and is then started again. A watch that is canceled is dropped with its
-//! future, so nothing comes for it afterwards.
+//! Each watch runs as a future that resolves with the next update and is then restarted. Cancelling a watch drops its
+//! future, so no further events are sent for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,13 +27,13 @@ use crate::rpc::call::caller::asker_of;
 use crate::rpc::kv::watch::{Reading, at};
 use crate::store::{Change, Changes, Compacted};
 
-/// Name of the call in the audit log.
+/// The method name used for watch requests in the audit log.
 const CALL: &str = "etcdserverpb.Watch/Watch";
 
-/// What stands for no watch.
+/// The watch ID used in responses that do not belong to a specific watch.
 const NO_WATCH: i64 = -1;
 
-/// How often a watch that asked for it is told that nothing happened. Kubernetes expects it that often.
+/// Interval between progress notifications for an idle watch. This is the interval that Kubernetes expects.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[tonic::async_trait]
@@ -60,49 +60,50 @@ impl Watch for Etcd {
     }
 }
 
-/// All watches of a stream.
+/// The state of one gRPC watch stream and all watches created on it.
 struct Watches {
     etcd: Etcd,
     client: Client,
-    /// `None`: the client asks for nothing more, and keeps what it has.
+    /// Incoming requests. `None` once the client has closed its side of the stream, which leaves existing watches
+    /// running.
     requests: Option<Streaming<WatchRequest>>,
     running: BTreeMap<i64, AbortHandle>,
     next_id: i64,
-    news: FuturesUnordered<Abortable<BoxFuture<'static, (One, News)>>>,
-    /// Answers that are still to be sent.
+    news: FuturesUnordered<Abortable<BoxFuture<'static, (One, Update)>>>,
+    /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
-    /// Asks all watches how far they have come.
+    /// Signals every watch on the stream to report its progress.
     ask: tokio_watch::Sender<()>,
     progress: Option<Progress>,
     is_over: bool,
 }
 
-/// A question of the client how far all watches have come.
+/// A client's progress request that is waiting for all watches to report their revision.
 struct Progress {
-    /// Those that have not said so yet.
+    /// IDs of the watches that have not reported their progress yet.
     missing: BTreeSet<i64>,
-    /// What all others have seen.
+    /// The lowest revision that any watch has reported so far.
     seen: u64,
 }
 
-/// What a stream goes on with.
+/// An event that wakes up the watch stream.
 enum Woken {
-    News(Box<One>, News),
-    /// `None`: there will be no more.
+    Update(Box<One>, Update),
+    /// The client's next request, or `None` if the request stream has ended.
     Request(Option<WatchRequest>),
     Stopping,
 }
 
-/// What comes next of a watch.
-enum News {
+/// An update produced by a single watch.
+enum Update {
     Changes {
         events: Vec<Event>,
         seen: u64,
         is_part: bool,
     },
-    /// Nothing has happened up to here.
+    /// The watch has no further events up to this revision.
     Idle(u64),
-    /// How far it is, if the client asks; nothing while it is within a revision.
+    /// The watch's revision, in reply to a progress request. `None` if the watch has delivered only part of a revision.
     Asked(Option<u64>),
     Compacted(Compacted),
     Refused(Status),
@@ -126,17 +127,18 @@ impl Watches {
             let woken = tokio::select! {
                 biased;
                 _ = stopping.wait_for(|stopping| *stopping) => Woken::Stopping,
-                // Before the events: watches that are far behind must not hold up a new one, or the end of one.
+                // Handle requests before events, so that a large backlog of events cannot delay creating or cancelling
+                // a watch.
                 request = request => Woken::Request(request.and_then(Result::ok)),
                 Some(news) = news.next(), if !news.is_empty() => match news {
-                    Ok((_, News::Stopping)) => Woken::Stopping,
-                    Ok((one, news)) => Woken::News(Box::new(one), news),
-                    // It was canceled.
+                    Ok((_, Update::Stopping)) => Woken::Stopping,
+                    Ok((one, news)) => Woken::Update(Box::new(one), news),
+                    // Skip a watch that has been cancelled.
                     Err(_) => continue,
                 },
             };
             match woken {
-                Woken::News(one, news) => self.take(*one, news),
+                Woken::Update(one, news) => self.take(*one, news),
                 Woken::Request(Some(request)) => self.answer(request).await,
                 Woken::Request(None) => self.requests = None,
                 Woken::Stopping => {
@@ -181,7 +183,7 @@ impl Watches {
         if create.watch_id != 0 && self.running.contains_key(&create.watch_id) {
             return self.ready.push_back(refuse("mvcc: duplicate watch ID provided on the WatchStream"));
         }
-        // Without a key: from the first one on.
+        // Treat an empty key as `\0`, the smallest possible key.
         let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
         let keys = range(&key, &create.range_end);
         if create.start_revision < 0 {
@@ -219,7 +221,8 @@ impl Watches {
             }
             id => id,
         };
-        // A client that gave no start revision gets the changes after this one. If it has to connect again, it resumes here.
+        // Report the current revision in the "created" response. A client that did not specify a start revision resumes
+        // from it after a reconnect.
         let header = Some(self.etcd.header(newest));
         self.ready.push_back(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
         match watcher {
@@ -234,7 +237,8 @@ impl Watches {
         }
     }
 
-    /// What is said of a watch that lacks changes which are forgotten. Clients begin again with the revision that it names.
+    /// Builds the response that cancels a watch whose events have been compacted. The client can restart the watch from
+    /// `compact_revision`.
     fn compacted(&self, watch_id: i64, compacted: Compacted) -> WatchResponse {
         let first = (compacted.oldest + 1).max(self.etcd.node.store().compacted());
         let header = Some(ResponseHeader { revision: 0, ..self.etcd.header(0) });
@@ -254,7 +258,8 @@ impl Watches {
         self.tell_progress();
     }
 
-    /// Tells the client when all watches have said how far they are: everything up to there was sent before.
+    /// Queues the progress notification once all watches have reported. All events up to the reported revision are sent
+    /// before the notification.
     fn tell_progress(&mut self) {
         if let Some(progress) = self.progress.take_if(|progress| progress.missing.is_empty())
             && progress.seen != u64::MAX
@@ -264,11 +269,11 @@ impl Watches {
         }
     }
 
-    fn take(&mut self, one: One, news: News) {
+    fn take(&mut self, one: One, news: Update) {
         let id = one.id;
         let mut answer = WatchResponse { watch_id: id, ..WatchResponse::default() };
         match news {
-            News::Changes { events, seen, is_part } => {
+            Update::Changes { events, seen, is_part } => {
                 self.etcd.node.watches().count_events(events.len());
                 if !events.is_empty() || one.create.fragment {
                     answer.header = Some(self.etcd.header(seen + u64::from(is_part)));
@@ -276,27 +281,27 @@ impl Watches {
                     self.ready.push_back(answer);
                 }
             }
-            News::Idle(seen) => {
+            Update::Idle(seen) => {
                 answer.header = Some(self.etcd.header(seen));
                 self.ready.push_back(answer);
             }
-            News::Asked(seen) => {
+            Update::Asked(seen) => {
                 match (&mut self.progress, seen) {
                     (Some(progress), Some(seen)) => {
                         progress.seen = progress.seen.min(seen);
                         progress.missing.remove(&id);
                     }
-                    // It would have to be asked again: the client will.
+                    // Drop the progress request if a watch cannot report its revision yet. The client will retry.
                     (progress, _) => *progress = None,
                 }
                 self.tell_progress();
             }
-            News::Compacted(compacted) => {
+            Update::Compacted(compacted) => {
                 self.running.remove(&id);
                 self.forget_progress_of(id);
                 return self.ready.push_back(self.compacted(id, compacted));
             }
-            News::Refused(refused) => {
+            Update::Refused(refused) => {
                 self.client.note_refusal(CALL, &refused);
                 self.running.remove(&id);
                 self.forget_progress_of(id);
@@ -304,28 +309,28 @@ impl Watches {
                 answer.cancel_reason = "etcdserver: permission denied".into();
                 return self.ready.push_back(answer);
             }
-            News::Stopping => {}
+            Update::Stopping => {}
         }
         self.run(one);
     }
 }
 
-/// One watch.
+/// The state of a single watch on a stream.
 struct One {
     id: i64,
     create: WatchCreateRequest,
     reading: Reading,
     watcher: Watcher,
-    /// Changes when the client asks for progress.
+    /// Notified when the client sends a progress request.
     asked: tokio_watch::Receiver<()>,
-    /// When it is said that nothing happened.
+    /// When the next periodic progress notification is due.
     progress_at: Option<Instant>,
-    /// The first parts of a revision that is not whole yet.
+    /// Events buffered until the rest of their revision has been read.
     parts: Vec<Event>,
 }
 
 impl One {
-    async fn news(mut self) -> (Self, News) {
+    async fn news(mut self) -> (Self, Update) {
         let news = loop {
             enum Woken {
                 Refused(Status),
@@ -341,42 +346,42 @@ impl One {
                 () = at(self.progress_at) => Woken::Idle,
             };
             match woken {
-                Woken::Refused(refused) => break News::Refused(refused),
-                Woken::Changes(Err(WatchError::Compacted(compacted))) => break News::Compacted(compacted),
-                Woken::Changes(Err(WatchError::Stopping)) => break News::Stopping,
+                Woken::Refused(refused) => break Update::Refused(refused),
+                Woken::Changes(Err(WatchError::Compacted(compacted))) => break Update::Compacted(compacted),
+                Woken::Changes(Err(WatchError::Stopping)) => break Update::Stopping,
                 Woken::Changes(Ok(changes)) => {
                     let (is_part, seen) = (changes.next.is_within(), changes.next.revision());
                     for change in changes.changes {
                         let event = self.event(change);
                         self.parts.extend(event);
                     }
-                    // A revision comes whole, unless the client takes parts.
+                    // Send all events of a revision in one response, unless the client has enabled fragmentation.
                     if !is_part || self.create.fragment {
-                        break News::Changes { events: std::mem::take(&mut self.parts), seen, is_part };
+                        break Update::Changes { events: std::mem::take(&mut self.parts), seen, is_part };
                     }
                 }
-                Woken::Asked => break News::Asked(self.watcher.progress().filter(|_| self.parts.is_empty())),
+                Woken::Asked => break Update::Asked(self.watcher.progress().filter(|_| self.parts.is_empty())),
                 Woken::Idle => {
                     self.progress_at = Some(Instant::now() + PROGRESS_INTERVAL);
                     if let Some(seen) = self.watcher.progress().filter(|_| self.parts.is_empty()) {
-                        break News::Idle(seen);
+                        break Update::Idle(seen);
                     }
                 }
             }
         };
-        if matches!(news, News::Changes { .. }) {
+        if matches!(news, Update::Changes { .. }) {
             self.progress_at = self.create.progress_notify.then(|| Instant::now() + PROGRESS_INTERVAL);
         }
         (self, news)
     }
 
-    /// What a key had before a revision that has changed it already.
+    /// Returns the key's value before `revision`, taken from an earlier buffered event of that revision.
     fn before(&self, key: &Bytes, revision: u64) -> Option<KeyValue> {
         let is_meant = |kv: &KeyValue| kv.key == key && kv.mod_revision == revision.cast_signed();
         self.parts.iter().find(|event| event.kv.as_ref().is_some_and(is_meant))?.prev_kv.clone()
     }
 
-    /// A change as the client wants it, if it does.
+    /// Converts a change to an etcd event. Returns `None` if the watch's filters exclude it.
     fn event(&self, change: Change) -> Option<Event> {
         let Change { key, revision, new, old } = change;
         let filter = if new.is_some() { FilterType::Noput } else { FilterType::Nodelete };
@@ -384,7 +389,8 @@ impl One {
             return None;
         }
         let prev_kv = match old.filter(|_| self.create.prev_kv) {
-            // The same transaction has put it: what counts is what there was before that.
+            // The key was already written earlier in the same transaction, so report its value from before the
+            // transaction.
             Some(old) if old.mod_revision == revision => self.before(&key, revision),
             old => old.map(|old| pair(key.clone(), old)),
         };

@@ -1,4 +1,5 @@
-//! One level of the keys, as a folder shows it. A folder costs a look-up and a count that ends early, however many keys it has.
+//! The `Browse` call, which lists the keys and folders directly under a prefix, like a directory listing. Each folder
+//! costs one lookup and a bounded count, no matter how many keys it contains.
 
 use bytes::Bytes;
 use mokv_proto::api::{BrowseRequest, BrowseResponse, Folder};
@@ -11,19 +12,19 @@ use crate::rpc::call::status;
 use crate::store::access::Asker;
 use crate::store::{ChunkLimit, KeyRange, View};
 
-/// Keys and folders of a page, if the caller doesn't say how many.
+/// Default number of entries (keys and folders) per page.
 const LIMIT: u32 = 100;
 
-/// And at most.
+/// Maximum number of entries (keys and folders) per page.
 const LIMIT_MAX: u32 = 1000;
 
-/// Keys of a folder that are counted.
+/// Maximum number of keys to count when computing a folder's size.
 const COUNTED_MAX: u64 = 10_000;
 
-/// Keys that are counted for one page.
+/// Maximum number of keys to count across all folders on one page.
 const COUNTED_BY_PAGE_MAX: u64 = 1_000_000;
 
-/// Keys that are read at once. Most of them may be in one folder, which is then skipped.
+/// Number of keys to read per scan. This is small because the rest of a chunk is discarded whenever a folder is found.
 const CHUNK_KEYS: usize = 16;
 
 impl Operations {
@@ -81,19 +82,19 @@ impl Operations {
     }
 }
 
-/// What a page has so far. `answer.next` is the last key or folder in it.
+/// A page of results being built. `answer.next` holds the last key or folder that was added.
 struct Page {
     prefix_bytes: usize,
     delimiter: Vec<u8>,
-    /// Keys and folders that still fit.
+    /// Number of entries that can still be added to the page.
     room: usize,
-    /// Keys that may still be counted.
+    /// Remaining budget for counting the keys in this page's folders.
     countable: u64,
     answer: BrowseResponse,
 }
 
 impl Page {
-    /// The prefix of the folder in which a key is.
+    /// Returns the prefix of the subfolder that contains `key`, or `None` if the key is not in a subfolder.
     fn folder_of(&self, key: &Bytes) -> Option<Bytes> {
         let name = key.get(self.prefix_bytes..)?;
         if self.delimiter.is_empty() {
@@ -103,20 +104,20 @@ impl Page {
         Some(key.slice(..self.prefix_bytes + at + self.delimiter.len()))
     }
 
-    /// The rest of a range after the last key or folder of a page.
+    /// Returns the part of `range` that comes after the key or folder `last`.
     fn behind(&self, range: KeyRange, last: Bytes) -> Option<KeyRange> {
         if last.is_empty() {
             return Some(range);
         }
         let end = match self.folder_of(&last) {
-            // None: no key is behind it.
+            // If the folder's range has no upper bound, no key can follow it, so return `None`.
             Some(folder) => KeyRange::prefix(folder).end()?.clone(),
             None => [&last[..], &[0]].concat().into(),
         };
         Some(range.starting_at(end))
     }
 
-    /// Adds a folder, and returns the part of the range behind it.
+    /// Adds a folder to the page and returns the part of `range` that comes after the folder.
     fn add_folder(&mut self, view: &View, range: KeyRange, folder: Bytes) -> Option<KeyRange> {
         let (keys, more) = count(view, KeyRange::prefix(folder.clone()), COUNTED_MAX.min(self.countable));
         self.countable -= keys;
@@ -127,7 +128,7 @@ impl Page {
     }
 }
 
-/// Counts the keys of a range up to `most`, and says whether there are more.
+/// Counts up to `most` keys in a range. Also returns whether the range has more keys.
 fn count(view: &View, mut range: KeyRange, most: u64) -> (u64, bool) {
     let mut keys = 0;
     while keys < most {

@@ -1,7 +1,7 @@
-//! What clients say, checked and put into the state machine's words, and its outcomes put back into theirs.
+//! Converts API requests to state machine commands, and command outcomes to API responses. This module does no I/O.
 //!
-//! Pure. Promises that what is not wholly understood becomes no command, and that a refusal names the field.
-//! `remaining` says how long something with a deadline has still to live.
+//! A request with an invalid or unsupported value is rejected with an error that names the field. Several functions
+//! take a `remaining` callback, which converts an expiry time to the remaining TTL.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -16,21 +16,21 @@ use crate::store::command::{self, Command, Op, RequestId};
 use crate::store::{ClusterTime, KeyRange, Pair, Record};
 use crate::types::units::millis;
 
-/// Upper limit for a key's own ttl: far longer than anyone needs, and far below what the cluster time can count to.
+/// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
 const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 
-/// Between keep-alives there has to be time for an election.
+/// Minimum lease TTL. It leaves time for a leader election between two keep-alives.
 const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
 
-/// A lease is for those who are there to keep it alive.
+/// Maximum lease TTL: one year. Clients that need a lease for longer must renew it.
 const LEASE_TTL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// A field says something that can't be done.
+/// A validation error for a request field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::rpc) struct Invalid {
-    /// The field, from the request on.
+    /// Path of the invalid field within the request, such as `then[0].set.key`.
     pub(in crate::rpc) field: Cow<'static, str>,
-    /// Why.
+    /// Explains why the field is invalid.
     pub(in crate::rpc) description: String,
 }
 
@@ -39,7 +39,7 @@ impl Invalid {
         Self { field: field.into(), description: description.into() }
     }
 
-    /// The same of a message that is itself a field.
+    /// Prepends the path of the enclosing message to the field's path.
     pub(in crate::rpc) fn within(self, path: impl Display) -> Self {
         let field = if self.field.is_empty() { path.to_string() } else { format!("{path}.{}", self.field) };
         Self { field: field.into(), ..self }
@@ -58,27 +58,31 @@ pub(in crate::rpc) fn set(request: api::SetRequest, limits: &Limits) -> Result<C
     Ok(command::with_id(id, Op::Set(internal::Set { condition, ..set_op(request, limits)? })))
 }
 
-/// Converts a Set request, without the fields that are allowed only if the Set is a command of its own.
+/// Validates and converts a `Set` request, ignoring its request ID and condition. Those fields apply only outside
+/// transactions.
 pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<internal::Set, Invalid> {
     let api::SetRequest { key, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, .. } = request;
     check_key(&key, limits)?;
     check_size("value", value.len(), limits.value_bytes_max)?;
     if key.len() + value.len() > limits.pair_bytes_max() {
         let (bytes, bytes_max) = (key.len() + value.len(), limits.pair_bytes_max());
-        return Err(Invalid::new("value", format!("{bytes} bytes with the key are too long: at most {bytes_max}")));
+        return Err(Invalid::new(
+            "value",
+            format!("the key and value together are too long: {bytes} bytes, at most {bytes_max} allowed"),
+        ));
     }
     check_ttl(ttl_ms)?;
     if ttl_ms > 0 && lease_id > 0 {
         return Err(Invalid::new("ttl_ms", "set ttl_ms or lease_id, not both"));
     }
     if keep_ttl && (ttl_ms > 0 || lease_id > 0) {
-        return Err(Invalid::new("keep_ttl", "a new ttl or lease takes the place of what the key has"));
+        return Err(Invalid::new("keep_ttl", "cannot be combined with ttl_ms or lease_id"));
     }
     if keep_value && keep_ttl {
-        return Err(Invalid::new("keep_value", "nothing would change if the ttl stays, too"));
+        return Err(Invalid::new("keep_value", "cannot be combined with keep_ttl, because nothing would change"));
     }
     if keep_value && !value.is_empty() {
-        return Err(Invalid::new("value", "the value is to stay what it is"));
+        return Err(Invalid::new("value", "must be empty when keep_value is set"));
     }
     let key = key.into();
     Ok(internal::Set { key, value, ttl_ms, lease_id, condition: None, return_previous, keep_ttl, keep_value })
@@ -90,7 +94,8 @@ pub(in crate::rpc) fn delete(request: api::DeleteRequest, limits: &Limits) -> Re
     Ok(command::with_id(id, Op::Delete(internal::Delete { condition, ..delete_op(request, limits)? })))
 }
 
-/// A Delete without what only a command of its own may have.
+/// Validates and converts a `Delete` request, ignoring its request ID and condition. Those fields apply only outside
+/// transactions.
 pub(super) fn delete_op(request: api::DeleteRequest, limits: &Limits) -> Result<internal::Delete, Invalid> {
     check_key(&request.key, limits)?;
     let return_previous = request.return_previous;
@@ -102,7 +107,8 @@ pub(in crate::rpc) fn delete_range(request: api::DeleteRangeRequest, limits: &Li
     Ok(command::with_id(id, Op::DeleteRange(delete_range_op(request, limits)?)))
 }
 
-/// A DeleteRange without what only a command of its own may have.
+/// Validates and converts a `DeleteRange` request, ignoring its request ID. That field applies only outside
+/// transactions.
 pub(super) fn delete_range_op(
     request: api::DeleteRangeRequest,
     limits: &Limits,
@@ -113,7 +119,7 @@ pub(super) fn delete_range_op(
         (false, false) => {
             return Err(Invalid::new("all", "set this to delete every key, or give a prefix, start or end"));
         }
-        (true, true) => return Err(Invalid::new("all", "there is a prefix, a start or an end, too")),
+        (true, true) => return Err(Invalid::new("all", "cannot be combined with prefix, start or end")),
         _ => {}
     }
     let (start, end) = range(prefix, start, end, limits)?.to_bounds();
@@ -133,7 +139,7 @@ pub(in crate::rpc) fn grant_lease(request: api::GrantLeaseRequest) -> Result<Com
     let ttl = Duration::from_millis(ttl_ms);
     if !(LEASE_TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
         let (min, max) = (LEASE_TTL_MIN.as_secs(), LEASE_TTL_MAX.as_secs() / (24 * 60 * 60));
-        return Err(Invalid::new("ttl_ms", format!("a lease lives between {min} s and {max} days")));
+        return Err(Invalid::new("ttl_ms", format!("the lease TTL must be between {min} s and {max} days")));
     }
     Ok(command::with_id(
         id(request_id)?,
@@ -153,25 +159,26 @@ pub(in crate::rpc) fn freshness(
     max_staleness_ms: u64,
 ) -> Result<Freshness, Invalid> {
     let consistency = match api::Consistency::try_from(consistency) {
-        // The leader's lease was an older, faster way to what the first of these promises.
+        // `Lease` is a legacy option with the same guarantee as `Linearizable`, so treat both the same way.
         Ok(api::Consistency::Linearizable | api::Consistency::Lease) => Consistency::Linearizable,
         Ok(api::Consistency::Local) => Consistency::Local,
-        Err(_) => return Err(Invalid::new("consistency", format!("{consistency} is none that this node knows"))),
+        Err(_) => return Err(Invalid::new("consistency", format!("unknown consistency level {consistency}"))),
     };
     let max_staleness = (max_staleness_ms > 0).then(|| Duration::from_millis(max_staleness_ms));
     Ok(Freshness { consistency, min_revision, max_staleness })
 }
 
-/// Returns how fresh a read at `revision` has to be. 0 means the newest revision.
+/// Adjusts the consistency requirements for a read at `revision`, where 0 means the latest revision.
 pub(super) fn freshness_at(revision: u64, freshness: Freshness) -> Freshness {
     match freshness.consistency {
-        // A node that may lag behind can't tell a revision that it has not seen yet from one that does not exist.
+        // Make a local read wait for the requested revision. Otherwise a lagging node would report that the revision
+        // does not exist.
         Consistency::Local => Freshness { min_revision: freshness.min_revision.max(revision), ..freshness },
         Consistency::Linearizable => freshness,
     }
 }
 
-/// How fresh an answer is.
+/// Converts the consistency level of a completed read to its API representation.
 pub(in crate::rpc) fn served(consistency: Consistency) -> api::Consistency {
     match consistency {
         Consistency::Linearizable => api::Consistency::Linearizable,
@@ -179,13 +186,13 @@ pub(in crate::rpc) fn served(consistency: Consistency) -> api::Consistency {
     }
 }
 
-/// The range that three bounds leave.
+/// Returns the range of keys that have `prefix` and lie in `[start, end)`. Empty arguments impose no restriction.
 pub(in crate::rpc) fn range(prefix: String, start: String, end: String, limits: &Limits) -> Result<KeyRange, Invalid> {
     for (field, bound) in [("prefix", &prefix), ("start", &start), ("end", &end)] {
         check_bound(field, bound, limits)?;
     }
     if !end.is_empty() && start > end {
-        return Err(Invalid::new("end", "it is before the start"));
+        return Err(Invalid::new("end", "the end of the range must not sort before the start"));
     }
     let range = KeyRange::prefix(prefix).starting_at(start);
     Ok(if end.is_empty() { range } else { range.ending_before(end) })
@@ -193,12 +200,13 @@ pub(in crate::rpc) fn range(prefix: String, start: String, end: String, limits: 
 
 pub(super) fn check_key(key: &str, limits: &Limits) -> Result<(), Invalid> {
     if key.is_empty() {
-        return Err(Invalid::new("key", "a key has at least one byte"));
+        return Err(Invalid::new("key", "the key must not be empty"));
     }
     check_size("key", key.len(), limits.key_bytes_max)
 }
 
-/// A bound may be one byte longer than a key, because a page begins at the last key of the previous page, followed by a NUL.
+/// Checks the length of a range bound. A bound may be one byte longer than a key, because clients paginate by appending
+/// a NUL byte to the last key they received.
 pub(super) fn check_bound(field: &'static str, bound: &str, limits: &Limits) -> Result<(), Invalid> {
     check_size(field, bound.len(), limits.key_bytes_max + 1)
 }
@@ -206,13 +214,13 @@ pub(super) fn check_bound(field: &'static str, bound: &str, limits: &Limits) -> 
 pub(in crate::rpc) fn check_size(field: &'static str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
     match bytes <= bytes_max {
         true => Ok(()),
-        false => Err(Invalid::new(field, format!("{bytes} bytes are too long: at most {bytes_max}"))),
+        false => Err(Invalid::new(field, format!("too long: {bytes} bytes, at most {bytes_max} allowed"))),
     }
 }
 
 pub(super) fn check_lease_id(lease_id: u64) -> Result<(), Invalid> {
     match lease_id {
-        0 => Err(Invalid::new("lease_id", "no lease has the id 0")),
+        0 => Err(Invalid::new("lease_id", "the lease ID must not be 0")),
         _ => Ok(()),
     }
 }
@@ -221,22 +229,22 @@ fn check_ttl(ttl_ms: u64) -> Result<(), Invalid> {
     match Duration::from_millis(ttl_ms) < TTL_MAX {
         true => Ok(()),
         false => {
-            Err(Invalid::new("ttl_ms", "a key lives for less than a thousand years: leave this out for one that stays"))
+            Err(Invalid::new("ttl_ms", "the TTL must be less than 1000 years; omit it for a key that never expires"))
         }
     }
 }
 
-/// A request's id, if it has one.
+/// Validates and converts an optional request ID.
 pub(in crate::rpc) fn id(id: Option<api::RequestId>) -> Result<Option<RequestId>, Invalid> {
     let Some(api::RequestId { client_id, sequence, first_unanswered }) = id else { return Ok(None) };
     if client_id == 0 {
-        return Err(Invalid::new("request_id.client_id", "it comes from OpenSession and is never 0"));
+        return Err(Invalid::new("request_id.client_id", "must be a nonzero ID returned by OpenSession"));
     }
     if sequence == 0 {
         return Err(Invalid::new("request_id.sequence", "sequences start at 1"));
     }
     if first_unanswered == 0 || first_unanswered > sequence {
-        let description = format!("the answer to {sequence} itself is still missing: 1 to {sequence} are possible");
+        let description = format!("must be between 1 and the request's sequence number ({sequence})");
         return Err(Invalid::new("request_id.first_unanswered", description));
     }
     Ok(Some(RequestId { client_id, sequence, first_unanswered }))
@@ -247,18 +255,18 @@ fn condition(condition: Option<api::Condition>) -> Result<Option<internal::Condi
     use internal::condition::Is;
     let Some(condition) = condition else { return Ok(None) };
     let is = match condition.is {
-        // A `mod_revision` of 0 also means absent, because answers say 0 for a key that does not exist.
+        // Treat `mod_revision == 0` as "absent", because responses report revision 0 for a missing key.
         Some(Asked::Absent(true) | Asked::ModRevision(0)) => Is::Absent(true),
         Some(Asked::Present(true)) => Is::Present(true),
         Some(Asked::ModRevision(revision)) => Is::ModRevision(revision),
-        Some(Asked::Absent(false)) => return Err(Invalid::new("condition.absent", "it can only be true")),
-        Some(Asked::Present(false)) => return Err(Invalid::new("condition.present", "it can only be true")),
-        None => return Err(Invalid::new("condition", "it says nothing that this node knows")),
+        Some(Asked::Absent(false)) => return Err(Invalid::new("condition.absent", "must be true if it is set")),
+        Some(Asked::Present(false)) => return Err(Invalid::new("condition.present", "must be true if it is set")),
+        None => return Err(Invalid::new("condition", "the condition is empty or unsupported")),
     };
     Ok(Some(internal::Condition { is: Some(is) }))
 }
 
-/// A pair as an answer that reflects `revision`.
+/// Builds a `GetResponse` for a record that was read at `revision`.
 pub(in crate::rpc) fn answer(
     key: String,
     record: Record,
@@ -278,18 +286,18 @@ pub(in crate::rpc) fn answer(
     }
 }
 
-/// A pair of the store as an answer that reflects `revision`.
+/// Builds a `GetResponse` for a stored key-value pair that was read at `revision`. The key does not have to be UTF-8.
 pub(super) fn stored_pair(pair: Pair, revision: u64, remaining: &impl Fn(ClusterTime) -> Duration) -> api::GetResponse {
     let (key, key_bytes) = text(pair.key);
     api::GetResponse { key_bytes, ..answer(key, pair.record, revision, remaining) }
 }
 
-/// 0 would say that there is no ttl.
+/// Returns the remaining TTL in milliseconds. The result is at least 1, because 0 means that the key has no TTL.
 fn ttl_ms(deadline: ClusterTime, remaining: &impl Fn(ClusterTime) -> Duration) -> u64 {
     millis(remaining(deadline)).max(1)
 }
 
-/// Converts a pair of an outcome into a pair for an answer that reflects `revision`.
+/// Converts a key-value pair from a command's outcome to a `GetResponse` at `revision`.
 pub(in crate::rpc) fn pair(
     pair: internal::Pair,
     revision: u64,
@@ -312,7 +320,8 @@ pub(in crate::rpc) fn pair(
     }
 }
 
-/// What there was before a write, of which the answer says the revision.
+/// Converts the previous value returned by a write. Its `revision` is left at 0, because the write's response already
+/// contains the revision.
 fn previous(
     previous: Option<internal::Pair>,
     remaining: &impl Fn(ClusterTime) -> Duration,
@@ -356,7 +365,8 @@ pub(super) fn increment_response(outcome: internal::IncrementOutcome) -> api::In
     api::IncrementResponse { value, revision, create_revision, version }
 }
 
-/// A key as clients see it: as text, or, where it is none, as bytes. This service takes only text; etcd's takes anything.
+/// Returns the key as a string if it is valid UTF-8, or as bytes otherwise. The other tuple element is empty. Non-UTF-8
+/// keys can only be written through the etcd API.
 pub(in crate::rpc) fn text(key: bytes::Bytes) -> (String, bytes::Bytes) {
     match String::from_utf8(key.into()) {
         Ok(text) => (text, bytes::Bytes::new()),
@@ -393,7 +403,8 @@ mod tests {
         }
     }
 
-    /// The empty field: it is taken.
+    /// Each case pairs a request with the field that should be rejected. An empty field name means that the request is
+    /// valid.
     #[test]
     fn sets_are_checked() {
         use api::condition::Is;
@@ -435,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_says_all_that_was_asked() {
+    fn set_conversion_keeps_all_fields() {
         let id = RequestId { client_id: 1, sequence: 3, first_unanswered: 2 };
         let request = api::SetRequest {
             request_id: Some(api::RequestId { client_id: 1, sequence: 3, first_unanswered: 2 }),
@@ -466,9 +477,9 @@ mod tests {
         }
     }
 
-    /// Answers give an absent key the revision 0.
+    /// A condition of `mod_revision == 0` means "absent", because responses report revision 0 for a missing key.
     #[test]
-    fn a_key_whose_last_write_has_revision_0_is_absent() {
+    fn mod_revision_0_means_absent() {
         use internal::condition::Is;
         let asked = |is| condition(condition_is(Some(is))).expect("valid").and_then(|condition| condition.is);
         assert_eq!(asked(api::condition::Is::ModRevision(0)), Some(Is::Absent(true)));
@@ -591,14 +602,14 @@ mod tests {
     }
 
     #[test]
-    fn how_fresh_a_read_is_to_be_comes_through() {
+    fn consistency_options_are_converted() {
         let expected = |consistency, max_staleness| Freshness { consistency, min_revision: 5, max_staleness };
         assert_eq!(freshness(0, 5, 0), Ok(expected(Consistency::Linearizable, None)));
         assert_eq!(freshness(1, 5, 250), Ok(expected(Consistency::Local, Some(Duration::from_millis(250)))));
         assert_eq!(freshness(2, 5, 0), Ok(expected(Consistency::Linearizable, None)));
         assert_eq!(freshness(3, 0, 0).expect_err("unknown").field, "consistency");
         let local = expected(Consistency::Local, None);
-        assert_eq!(freshness_at(9, local), Freshness { min_revision: 9, ..local }, "it has to be there");
+        assert_eq!(freshness_at(9, local), Freshness { min_revision: 9, ..local }, "should wait for revision 9");
         assert_eq!(freshness_at(4, local), local);
         let linearizable = expected(Consistency::Linearizable, None);
         assert_eq!(freshness_at(9, linearizable), linearizable);
@@ -609,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_are_told_in_full() {
+    fn outcome_conversion_keeps_all_fields() {
         let time = |deadline: ClusterTime| Duration::from_millis(deadline.as_millis() - 1000);
         let before = internal::Pair {
             key: "k".into(),
@@ -663,7 +674,7 @@ mod tests {
         assert_eq!(delete_response(outcome.clone(), &time), response);
         assert!(!delete_response(internal::DeleteOutcome { unmet: true, ..outcome }, &time).ok);
 
-        // A ttl that is over is not the same as none.
+        // An expired TTL is reported as 1 ms, because 0 means that the key has no TTL.
         let over = internal::Pair { deadline_ms: 1000, ..before.clone() };
         assert_eq!(pair(over, 7, &time).ttl_ms, 1);
         let none = internal::Pair { deadline_ms: 0, ..before };

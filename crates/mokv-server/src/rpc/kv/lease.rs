@@ -1,4 +1,4 @@
-//! Leases, and the stream that keeps them alive.
+//! Lease queries and the lease keep-alive stream.
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -18,10 +18,10 @@ use crate::store::command::Rejection;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
-/// Keep-alives of one stream under way at most; more wait in the transport.
+/// Maximum number of in-flight keep-alive requests per stream. At this limit, the server stops reading requests.
 const KEEP_ALIVES_MAX: usize = 256;
 
-/// The keys of a lease that an answer names take at most so many bytes.
+/// Maximum total size of the keys listed in one `GetLease` response.
 const KEYS_BYTES_MAX: usize = 1 << 20;
 
 impl Operations {
@@ -55,7 +55,7 @@ impl Operations {
         Ok(answer)
     }
 
-    /// The keys after this one that an answer has room for, and whether there are more.
+    /// Returns one page of the lease's keys, starting after the key `after`. Also returns whether there are more keys.
     async fn lease_keys(
         &self,
         asker: &Asker,
@@ -99,8 +99,8 @@ fn not_found() -> Status {
     status::from_error(&RequestError::Rejected(Rejection::LeaseNotFound))
 }
 
-/// Answers to a stream of keep-alives, each in its turn. It ends with the first that fails, with the requests, or when the
-/// server begins to stop.
+/// Handles a stream of keep-alive requests and returns the responses in order. The stream ends on the first error, when
+/// the requests end, or when the server shuts down.
 pub(in crate::rpc) fn keep_alives(
     operations: Operations,
     asker: Asker,

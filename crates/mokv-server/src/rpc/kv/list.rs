@@ -1,8 +1,8 @@
-//! The stream of a List: a consistent view, read chunk by chunk as the caller takes it.
+//! Streams the response to a `List` call from a consistent view of the store, buffering at most one chunk.
 //!
-//! A task of its own reads the view and waits for room, because only a task can notice that a caller takes nothing any
-//! more: the transport asks a stream for nothing while the caller's window is full. When the caller goes away the stream
-//! is dropped, the task sees that at once, and the view is released. At most one chunk waits here.
+//! The view is read by a separate task, so that a stalled client can be timed out. The stream cannot do that itself,
+//! because it is not polled while the client's flow control window is full. If the client disconnects, the task
+//! releases the view immediately.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -21,36 +21,36 @@ use crate::environment::runtime::Tasks;
 use crate::rpc::call::status;
 use crate::store::{ChunkLimit, ClusterTime, KeyRange, View};
 
-/// A caller that takes nothing for this long loses its stream, because a view that is kept costs the store memory for every key that changes
-/// meanwhile.
+/// A `List` stream is aborted if the client reads nothing for this long. An open stream uses memory, because the store
+/// must keep the old value of every key that changes.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// What to list.
+/// The parameters of a `List` request.
 #[derive(Debug)]
 pub(super) struct Query {
     pub(in crate::rpc) range: KeyRange,
-    /// Pairs at most.
+    /// Maximum number of key-value pairs to return.
     pub(in crate::rpc) limit: u64,
-    /// Whether values are left out.
+    /// Whether to return keys without their values.
     pub(in crate::rpc) keys_only: bool,
-    /// Whether the last pair comes first.
+    /// Whether to return keys in descending order.
     pub(in crate::rpc) reverse: bool,
-    /// When the caller gives up, if it said so.
+    /// The client's deadline, if it set one.
     pub(in crate::rpc) deadline: Option<Instant>,
 }
 
-/// The answers to a List.
+/// The response stream of a `List` call.
 #[derive(Debug)]
 pub(in crate::rpc) struct ListStream {
     chunk: vec::IntoIter<GetResponse>,
     chunks: mpsc::Receiver<Vec<GetResponse>>,
-    /// `None` when its end was reported.
+    /// The task that reads from the store. `None` once its result has been returned.
     reader: Option<JoinHandle<Result<(), Status>>>,
 }
 
 impl ListStream {
-    /// Starts reading `view`, which is released when the stream ends or is dropped. `remaining` says how long something
-    /// with a deadline has still to live.
+    /// Spawns a task that reads `view`. The view is released when the stream ends or is dropped. `remaining` converts a
+    /// key's expiry time to its remaining TTL.
     pub(super) fn start(
         tasks: &Tasks,
         view: View,
@@ -92,7 +92,7 @@ fn reader_failed(error: &JoinError) -> Status {
     }
 }
 
-/// Reads the view to its end, or until the receiver is gone.
+/// Sends the query's results to `chunks` until all are sent or the receiver is dropped.
 async fn read(
     view: View,
     mut query: Query,
@@ -116,7 +116,7 @@ async fn read(
     }
 }
 
-/// The next pairs, which are then no longer in the query; and whether the range has more.
+/// Reads the next chunk and advances `query` past it. Also returns whether the range has more keys.
 fn next_chunk(
     view: &View,
     query: &mut Query,
@@ -163,7 +163,7 @@ mod tests {
         Query { range: KeyRange::all(), limit, keys_only: false, reverse: false, deadline }
     }
 
-    /// As many pairs as fill several chunks.
+    /// Creates a store with enough keys to fill several chunks.
     fn filled_store() -> Store {
         let store = Store::new();
         let commands: Vec<_> = (0..5000).map(|n| command::set(format!("key-{n:05}"), "v")).collect();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_that_takes_nothing_loses_its_view() {
+    async fn stalled_client_is_aborted() {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let store = filled_store();
         let mut list = start(&tasks, &store, query(u64::MAX, None));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_caller_keeps_its_view_while_it_takes_something() {
+    async fn slow_client_is_not_aborted() {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let store = filled_store();
         let mut list = start(&tasks, &store, query(u64::MAX, None));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_that_nobody_wants_releases_its_view() {
+    async fn dropped_list_releases_its_view() {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let store = filled_store();
         drop(start(&tasks, &store, query(u64::MAX, None)));

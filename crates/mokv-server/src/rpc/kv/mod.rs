@@ -1,4 +1,4 @@
-//! `api.KV`: takes calls in, and leaves what they ask for to [`Operations`].
+//! The `api.KV` gRPC service. Most calls are delegated to [`Operations`].
 
 mod browse;
 pub(super) mod convert;
@@ -26,16 +26,16 @@ use crate::rpc::call::audit::Client;
 use crate::rpc::call::caller::asker_of;
 use crate::rpc::call::{deadline, status};
 
-/// The metadata of a List's response that says which revision it shows.
+/// Response metadata key for the revision at which a `List` was read.
 pub const REVISION: &str = "mokv-revision";
 
-/// The metadata of a List's response that says how fresh it is: the name of an `api.Consistency`.
+/// Response metadata key for the consistency level of a `List`. The value is the name of an `api.Consistency` variant.
 pub const CONSISTENCY: &str = "mokv-consistency";
 
-/// The service.
+/// Implementation of the `api.KV` gRPC service.
 pub(in crate::rpc) struct KvService {
     operations: Operations,
-    /// Whether the server has begun to stop: then streams that may last for ever end.
+    /// Becomes `true` when the server starts to shut down, which ends long-lived streams.
     stopping: tokio::sync::watch::Receiver<bool>,
 }
 
@@ -52,7 +52,7 @@ impl KvService {
         deadline::of_call(metadata, self.operations.limits().request_timeout)
     }
 
-    /// Answers one operation that came as a call of its own: as in a pipeline, but without neighbours.
+    /// Handles a unary call, using the same code as a pipelined operation.
     async fn unary<Q, A>(
         &self,
         request: Request<Q>,
@@ -61,11 +61,11 @@ impl KvService {
     ) -> Result<Response<A>, Status> {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
         let told = self.operations.run(&asker, operation(request.into_inner()), deadline).await?;
-        answer(told).map(Response::new).ok_or_else(|| status::internal("the answer is that of another operation"))
+        answer(told).map(Response::new).ok_or_else(|| status::internal("the result type does not match the operation"))
     }
 }
 
-/// Returns a closure that takes the answer out of an `OperationResult` of the given kind.
+/// Expands to a closure that extracts the response from the given `OperationResult` variant.
 macro_rules! only {
     ($kind:ident) => {
         |told| match told {

@@ -1,6 +1,7 @@
-//! The operations of `api.KV`, whichever way they come: as calls of their own, or many in a stream.
+//! Validates and runs `api.KV` operations for both unary calls and pipelines.
 //!
-//! Promises that a request that is refused here had no effect. Leaves consistency, retries and routing to the node.
+//! A request that fails validation has no effect. Consistency, retries and forwarding to the leader are handled by the
+//! node.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::store::command::{self, Command, Outcome, OutcomeResult};
 use crate::store::{ChunkLimit, ClusterTime, KeyRange, View};
 use crate::types::error::RequestError;
 
-/// An operation that was checked.
+/// An operation that is ready to run. Writes have been validated and converted to commands.
 pub(in crate::rpc) enum Request {
     Get(api::GetRequest),
     Count(api::CountRequest),
@@ -26,7 +27,7 @@ pub(in crate::rpc) enum Request {
     Write(WriteKind, Command),
 }
 
-/// Which write it is, and what its answer repeats of it.
+/// The type of a write, plus any request fields that are echoed in its response.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::rpc) enum WriteKind {
     Set,
@@ -39,7 +40,7 @@ pub(in crate::rpc) enum WriteKind {
     RevokeLease,
 }
 
-/// What can be asked of a node. Cheap to clone.
+/// Runs key-value operations on a node. Cheap to clone.
 #[derive(Clone)]
 pub(in crate::rpc) struct Operations {
     node: Node,
@@ -58,7 +59,7 @@ impl Operations {
         self.node.limits()
     }
 
-    /// Answers one operation.
+    /// Validates and runs a single operation.
     pub(in crate::rpc) async fn run(
         &self,
         asker: &Asker,
@@ -68,7 +69,8 @@ impl Operations {
         self.answer(asker, self.check(operation)?, deadline).await
     }
 
-    /// Checks what an operation says, and makes a command of each write.
+    /// Validates a write and converts it to a state machine command. Reads are passed through and validated when they
+    /// run.
     pub(in crate::rpc) fn check(&self, operation: Operation) -> Result<Request, Status> {
         let limits = self.limits();
         let (kind, command) = match operation {
@@ -89,7 +91,7 @@ impl Operations {
         Ok(Request::Write(kind, command))
     }
 
-    /// Answers a request that was checked.
+    /// Runs a request returned by `check`.
     pub(in crate::rpc) async fn answer(
         &self,
         asker: &Asker,
@@ -102,7 +104,7 @@ impl Operations {
                 let written = self.node.write(asker, command, deadline).await;
                 self.told_of(kind, written)
             }
-            // Boxed, so that the future of a common request is small.
+            // Box the futures of these rare operations to keep the future small for common ones.
             Request::Count(count) => Box::pin(self.count(asker, count, deadline)).await.map(OperationResult::Count),
             Request::GetLease(get) => {
                 Box::pin(self.get_lease(asker, get, deadline)).await.map(OperationResult::GetLease)
@@ -110,14 +112,14 @@ impl Operations {
         }
     }
 
-    /// The answer to a write.
+    /// Converts the outcome of a write to its API response.
     pub(super) fn told_of(
         &self,
         kind: WriteKind,
         written: Result<Outcome, RequestError>,
     ) -> Result<OperationResult, Status> {
         let outcome = written.map_err(|error| status::from_error(&error))?;
-        let result = outcome.result.ok_or_else(|| status::internal("the state machine gave no outcome"))?;
+        let result = outcome.result.ok_or_else(|| status::internal("the state machine returned no result"))?;
         Ok(match (kind, result) {
             (WriteKind::Set, OutcomeResult::Set(set)) => {
                 OperationResult::Set(convert::set_response(set, &self.remaining()))
@@ -149,9 +151,11 @@ impl Operations {
                     deleted: revoked.deleted,
                 })
             }
-            // What is remembered under the request id is the outcome of another kind of write.
+            // The outcome has the wrong type, so the client reused a request ID and got the cached result of a
+            // different write.
             _ => {
-                let description = "it was used for another write before: each write needs its own";
+                let description =
+                    "this sequence number was already used for another write; use a new one for each write";
                 return Err(status::invalid("request_id.sequence", description));
             }
         })
@@ -168,14 +172,14 @@ impl Operations {
         self.look_up(asker, request.key, request.revision, served)
     }
 
-    /// How fresh the answer to a Get has to be, if it can be answered.
+    /// Validates a `Get` request and returns its consistency requirements.
     pub(super) fn freshness_of(&self, request: &api::GetRequest) -> Result<Freshness, Status> {
         convert::check_key(&request.key, self.limits())?;
         let api::GetRequest { consistency, min_revision, max_staleness_ms, revision, .. } = *request;
         Ok(convert::freshness_at(revision, convert::freshness(consistency, min_revision, max_staleness_ms)?))
     }
 
-    /// Answers a Get from memory, after its barrier.
+    /// Serves a `Get` from the local store. The caller must have waited for the read barrier.
     pub(in crate::rpc) fn look_up(
         &self,
         asker: &Asker,
@@ -228,27 +232,29 @@ impl Operations {
         self.node.read_barrier(freshness, deadline).await.map_err(|error| status::from_error(&error))
     }
 
-    /// Refuses what the asker may not do, as far as this node's state says. To be asked after what is read was: rules that were changed
-    /// before a key was written hold for it.
+    /// Checks the caller's permissions against this node's current access rules.
+    ///
+    /// Call this after reading the data. Otherwise a caller could see a value that was written after its permission was
+    /// revoked.
     pub(in crate::rpc) fn let_in(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<(), Status> {
         self.node.let_in(asker, needs).map(drop).map_err(|error| status::from_error(&error))
     }
 
-    /// All pairs as of a revision, for one who may read this range of them; 0 is the newest.
+    /// Returns a view of the store at `revision`, where 0 means the latest. Fails if the caller may not read `range`.
     pub(in crate::rpc) fn view(&self, asker: &Asker, range: &KeyRange, revision: u64) -> Result<View, Status> {
         let view = self.node.store().view(revision).map_err(|error| status::no_view(&error));
         self.let_in(asker, || Needs::read(range.clone()))?;
         view
     }
 
-    /// How long something with a deadline has still to live.
+    /// Returns a function that converts an expiry time to the remaining TTL.
     pub(in crate::rpc) fn remaining(&self) -> impl Fn(ClusterTime) -> Duration + Send + 'static {
         let node = self.node.clone();
         move |deadline| node.remaining(deadline)
     }
 }
 
-/// Counts a part of a range; the rest is returned, if there is one.
+/// Adds the number of keys in the next chunk of `range` to `count`. Returns the remaining range, if any.
 fn count_chunk(view: &View, range: KeyRange, count: &mut u64) -> Option<KeyRange> {
     let (counted, next) = view.count(&range, ChunkLimit::default());
     *count += counted;

@@ -1,11 +1,11 @@
-//! Many operations over one stream.
+//! The `Pipeline` call, which runs many operations over one gRPC stream.
 //!
-//! The stream of answers does the work: when the transport has room for an answer it takes in what the caller sent, starts
-//! it, and answers with all that is ready, many to a message. So a caller that takes no answers is not listened to, and
-//! there is nothing but the operations that are under way, which are bounded in number and in bytes.
+//! Polling the response stream drives all the work. Each poll reads new requests, starts them, and batches the finished
+//! results into one message. This provides backpressure: if the client stops reading responses, the server stops
+//! reading requests. In-flight operations are limited in number and total size.
 //!
-//! Reads are answered from memory at the moment that they are sent, and those that came together share one barrier: a
-//! linearizable read costs little more than its lookup. So do writes that came together: they share a proposal.
+//! Reads from the same message share one read barrier, so a linearizable read costs little more than a lookup. The
+//! lookup happens when the response is built. Writes from the same message share one Raft proposal.
 
 mod order;
 
@@ -35,35 +35,35 @@ use crate::rpc::call::{deadline, status};
 use crate::store::command::{Command, Outcome};
 use crate::types::error::RequestError;
 
-/// Operations of one stream under way at most: some milliseconds of what one stream can carry. More wait in the transport,
-/// and then at the caller.
+/// Maximum number of in-flight operations per stream, equal to a few milliseconds of peak throughput. At this limit,
+/// the server stops reading requests.
 const OPERATIONS_MAX: usize = 4096;
 
-/// Bytes of their requests, beyond which no message is taken.
+/// Maximum total size of the in-flight requests on a stream. At this limit, the server stops reading requests.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 
-/// An answer takes no further result once it has so many bytes: as many as the transport sends at a time. A larger result comes
-/// in an answer of its own.
+/// Target size of a response message, chosen to match the transport's write size. A single result that exceeds it is
+/// sent in a separate message.
 const RESPONSE_BYTES: usize = 32 << 10;
 
-/// What a result takes beside key and value, about.
+/// Approximate encoded size of a result, excluding its key and value.
 const RESULT_BYTES: usize = 32;
 
-/// Writes that are proposed together, at most, and bytes of their requests.
+/// Maximum number and total size of the writes in one Raft proposal.
 const WRITES_MAX: usize = 512;
 const WRITES_BYTES_MAX: usize = 256 << 10;
 
-/// What is known of an operation until it is answered.
+/// Bookkeeping for an in-flight operation.
 #[derive(Debug)]
 struct Ticket {
     number: u64,
-    /// Bytes of the request.
+    /// Approximate size of the request.
     bytes: usize,
-    /// If it is ordered.
+    /// The operation's entry in the ordering queue. `None` for unordered operations.
     place: Option<PendingOperation>,
 }
 
-/// A Get of the newest value that needs nothing but its barrier.
+/// A `Get` at the latest revision that can be served as soon as its read barrier completes.
 #[derive(Debug)]
 struct Read {
     ticket: Ticket,
@@ -73,14 +73,14 @@ struct Read {
 /// The result of a finished operation.
 enum Finished {
     Operation(Ticket, Result<OperationResult, Status>),
-    /// Writes that were proposed together, each with its own end.
+    /// A batch of writes that were proposed together, and the result of each write.
     Writes(Vec<(Ticket, WriteKind)>, Vec<Result<Outcome, RequestError>>),
-    /// A barrier, and the reads behind it.
+    /// A batch of reads and the result of their shared read barrier.
     Barrier(Vec<Read>, Result<Consistency, Status>),
 }
 
 impl Finished {
-    /// The code of the first error, if there is one.
+    /// Returns the status code of the first error, or `Ok` if there was no error.
     fn code(&self) -> Code {
         let error = match self {
             Self::Operation(_, result) => result.as_ref().err().map(Status::code),
@@ -93,42 +93,43 @@ impl Finished {
     }
 }
 
-/// What can be answered at once.
+/// An operation whose response can be sent without further waiting.
 enum Ready {
     Answer(u64, Result<OperationResult, Status>),
     Read(Read, Consistency),
 }
 
-/// The answers to one stream.
+/// The response stream of a `Pipeline` call. Polling it runs the client's operations.
 struct Pipeline {
     operations: Operations,
     client: Client,
     requests: BoxStream<'static, Result<api::PipelineRequest, Status>>,
     order: Order,
-    /// Wakes the operations that wait for their turn.
+    /// Channels for waking operations that are blocked by earlier conflicting operations, keyed by ticket.
     turns: BTreeMap<u64, oneshot::Sender<()>>,
     running: FuturesUnordered<BoxFuture<'static, Finished>>,
     ready: VecDeque<Ready>,
-    /// Not answered yet.
-    under_way: usize,
-    bytes_under_way: usize,
-    /// Completes with the status to end with when nothing more is to be taken from the stream.
+    /// Number of operations whose response has not been sent yet.
+    in_flight: usize,
+    bytes_in_flight: usize,
+    /// Resolves to the stream's final status when the server starts to shut down.
     closing: BoxFuture<'static, Status>,
-    /// When the caller gives up the stream, if it said so.
+    /// Fires at the client's deadline for the whole stream, if the client set one.
     given_up: Option<BoxFuture<'static, ()>>,
     end: End,
 }
 
-/// How far the stream is from its end.
+/// The lifecycle state of a pipeline stream.
 enum End {
-    /// More may come.
+    /// The stream is accepting new requests.
     Open,
-    /// What is under way is answered, then this is said.
+    /// The stream is finishing its in-flight operations and will then end with this result.
     Closing(Result<(), Status>),
     Over,
 }
 
-/// Answers the operations of a stream until it ends, its caller gives it up, or the server begins to stop.
+/// Runs the operations from `requests` and returns the stream of responses. The stream ends when the requests end, the
+/// client's deadline expires, or the server shuts down.
 pub(in crate::rpc) fn answers(
     operations: Operations,
     client: Client,
@@ -148,8 +149,8 @@ pub(in crate::rpc) fn answers(
         turns: BTreeMap::new(),
         running: FuturesUnordered::new(),
         ready: VecDeque::new(),
-        under_way: 0,
-        bytes_under_way: 0,
+        in_flight: 0,
+        bytes_in_flight: 0,
         closing: closing.boxed(),
         given_up: given_up.map(|at| sleep_until(at).boxed()),
         end: End::Open,
@@ -172,7 +173,7 @@ impl Stream for Pipeline {
         if !pipeline.ready.is_empty() {
             return Poll::Ready(Some(Ok(pipeline.response())));
         }
-        if pipeline.under_way > 0 || matches!(pipeline.end, End::Open) {
+        if pipeline.in_flight > 0 || matches!(pipeline.end, End::Open) {
             return Poll::Pending;
         }
         match std::mem::replace(&mut pipeline.end, End::Over) {
@@ -183,7 +184,8 @@ impl Stream for Pipeline {
 }
 
 impl Pipeline {
-    /// Starts the operations of the next message. False if none is there, or none is to be taken.
+    /// Reads the next request message and starts its operations. Returns `false` if no message is available, or if the
+    /// stream is full or closing.
     fn take_request(&mut self, cx: &mut Context<'_>) -> bool {
         if !matches!(self.end, End::Open) {
             return false;
@@ -192,8 +194,9 @@ impl Pipeline {
             self.end = End::Closing(Err(status));
             return false;
         }
-        // Each answer frees room, and brings us here again.
-        if self.under_way >= OPERATIONS_MAX || self.bytes_under_way >= REQUEST_BYTES_MAX {
+        // Stop reading while too much is in flight. No waker is needed, because the stream is polled again after every
+        // response.
+        if self.in_flight >= OPERATIONS_MAX || self.bytes_in_flight >= REQUEST_BYTES_MAX {
             return false;
         }
         match self.requests.poll_next_unpin(cx) {
@@ -214,13 +217,13 @@ impl Pipeline {
         let (mut barriers, mut writes) = (Barriers::default(), Writes::default());
         for api::PipelineOperation { number, timeout_ms, operation, unordered } in operations {
             let Some(operation) = operation else {
-                self.under_way += 1;
+                self.in_flight += 1;
                 self.ready.push_back(Ready::Answer(number, Err(status::unknown_operation())));
                 continue;
             };
             let mut ticket = Ticket { number, bytes: weight(&operation), place: None };
-            self.under_way += 1;
-            self.bytes_under_way += ticket.bytes;
+            self.in_flight += 1;
+            self.bytes_in_flight += ticket.bytes;
             let turn = if unordered { None } else { self.queue(&operation, &mut ticket) };
             match self.operations.check(operation) {
                 Ok(Request::Get(get)) if turn.is_none() && get.revision == 0 => {
@@ -242,7 +245,8 @@ impl Pipeline {
         }
     }
 
-    /// Queues an operation behind earlier ones of the stream that touch the same keys. Returns what to wait for if it can't run yet.
+    /// Queues an operation behind earlier conflicting operations. If it must wait, returns a receiver that fires when
+    /// it can start.
     fn queue(&mut self, operation: &Operation, ticket: &mut Ticket) -> Option<oneshot::Receiver<()>> {
         let (place, runs) = self.order.arrive(touches(operation)?);
         let turn = (!runs).then(|| {
@@ -301,7 +305,7 @@ impl Pipeline {
         );
     }
 
-    /// Runs operations that are answered together, under a span of their own if traces are on.
+    /// Starts a batch of operations, in its own tracing span if tracing is enabled.
     fn run(&mut self, name: &str, count: usize, mut work: BoxFuture<'static, Finished>) {
         self.running.push(match CallSpan::of_operations(name, count) {
             None => work,
@@ -325,7 +329,7 @@ impl Pipeline {
                 self.ready.push_back(Ready::Answer(number, told));
             }
             Finished::Writes(tickets, results) => {
-                debug_assert_eq!(tickets.len(), results.len(), "one end a write");
+                debug_assert_eq!(tickets.len(), results.len(), "each write should have exactly one result");
                 for ((ticket, kind), result) in tickets.into_iter().zip(results) {
                     let told = self.operations.told_of(kind, result);
                     self.settle(Finished::Operation(ticket, told));
@@ -342,14 +346,16 @@ impl Pipeline {
         }
     }
 
-    /// Ends an operation and lets those run that waited for it. Returns the number of the ended operation.
+    /// Marks an operation as finished and wakes the operations that were waiting for it. Returns the client's number
+    /// for the operation.
     fn leave(&mut self, ticket: Ticket) -> u64 {
-        self.bytes_under_way -= ticket.bytes;
+        self.bytes_in_flight -= ticket.bytes;
         if let Some(place) = ticket.place {
             self.turns.remove(&place.ticket());
             for next in self.order.leave(place) {
                 if let Some(turn) = self.turns.remove(&next) {
-                    // It may have missed its turn; then it leaves by itself.
+                    // Sending fails if the waiting operation has already timed out. That operation then removes itself
+                    // from the queue.
                     let _ = turn.send(());
                 }
             }
@@ -357,7 +363,7 @@ impl Pipeline {
         ticket.number
     }
 
-    /// What is ready, as much of it as one message takes.
+    /// Builds a response from as many finished results as fit in one message.
     fn response(&mut self) -> api::PipelineResponse {
         let mut results = Vec::with_capacity(self.ready.len().min(RESPONSE_BYTES / RESULT_BYTES));
         let mut bytes = 0;
@@ -375,36 +381,37 @@ impl Pipeline {
                 self.client.note_refusal("api.KV/Pipeline", &status);
                 OperationResult::Error(error(&status))
             });
-            let more = RESULT_BYTES + told_bytes(&told);
+            let more = RESULT_BYTES + result_bytes(&told);
             if bytes > 0 && more > RESPONSE_BYTES {
-                // A large answer is sent in a message of its own, because callers limit the size of messages.
+                // Send a large result in a separate message to stay within the client's message size limit.
                 self.ready.push_front(Ready::Answer(number, Ok(told)));
                 break;
             }
-            self.under_way -= 1;
+            self.in_flight -= 1;
             bytes += more;
             results.push(api::PipelineResult { number, result: Some(told) });
         }
         api::PipelineResponse { results }
     }
 
-    /// Nobody waits for answers any more.
+    /// Drops all in-flight operations and ends the stream, because the client's deadline has expired.
     fn give_up(&mut self) {
         self.running.clear();
         self.ready.clear();
-        self.under_way = 0;
+        self.in_flight = 0;
         self.given_up = None;
         self.end = End::Closing(Err(status::deadline_exceeded()));
     }
 }
 
-/// Reads of one message by what they wait for.
+/// The reads in one request message, grouped by consistency level and timeout. Each group shares one read barrier.
 #[derive(Default)]
 struct Barriers(Vec<(Freshness, u32, Vec<Read>)>);
 
 impl Barriers {
     fn add(&mut self, freshness: Freshness, timeout_ms: u32, read: Read) {
-        // Consecutive reads of one caller mostly have the same freshness and timeout.
+        // Compare only with the last group, because consecutive reads usually have the same consistency level and
+        // timeout.
         match self.0.last_mut().filter(|last| (last.0, last.1) == (freshness, timeout_ms)) {
             Some((.., reads)) => reads.push(read),
             None => self.0.push((freshness, timeout_ms, vec![read])),
@@ -412,13 +419,13 @@ impl Barriers {
     }
 }
 
-/// Writes of one message by their time.
+/// The writes in one request message, split into batches that have the same timeout.
 #[derive(Default)]
 struct Writes(Vec<WriteGroup>);
 
 struct WriteGroup {
     timeout_ms: u32,
-    /// Bytes of the requests.
+    /// Total size of the requests in this batch.
     bytes: usize,
     tickets: Vec<(Ticket, WriteKind)>,
     commands: Vec<Command>,
@@ -447,7 +454,7 @@ impl Writes {
     }
 }
 
-/// What an operation may read or write; `None` if no key.
+/// Returns the keys that an operation may read or write, or `None` if it accesses no keys.
 fn touches(operation: &Operation) -> Option<Touches> {
     let key = |key: &String, access| Some(Touches::Key(Bytes::copy_from_slice(key.as_bytes()), access));
     match operation {
@@ -455,7 +462,7 @@ fn touches(operation: &Operation) -> Option<Touches> {
         Operation::Set(set) => key(&set.key, Access::Write),
         Operation::Delete(delete) => key(&delete.key, Access::Write),
         Operation::Increment(increment) => key(&increment.key, Access::Write),
-        // The keys of a lease are deleted with it.
+        // `RevokeLease` is a multi-key operation because it deletes all keys attached to the lease.
         Operation::DeleteRange(_) | Operation::Txn(_) | Operation::Count(_) | Operation::RevokeLease(_) => {
             Some(Touches::Everything)
         }
@@ -463,7 +470,7 @@ fn touches(operation: &Operation) -> Option<Touches> {
     }
 }
 
-/// Bytes that a request takes, about.
+/// Returns the approximate size of a request in bytes.
 fn weight(operation: &Operation) -> usize {
     match operation {
         Operation::Get(get) => get.key.len(),
@@ -477,10 +484,10 @@ fn weight(operation: &Operation) -> usize {
     }
 }
 
-/// Bytes of a result that can be large, about.
-fn told_bytes(told: &OperationResult) -> usize {
+/// Returns the approximate payload size of a result in bytes. Small fixed-size results count as 0.
+fn result_bytes(result: &OperationResult) -> usize {
     let pair = |pair: &api::GetResponse| pair.key.len() + pair.value.len();
-    match told {
+    match result {
         OperationResult::Get(found) => pair(found),
         OperationResult::Set(set) => set.previous.as_ref().map_or(0, pair),
         OperationResult::Delete(delete) => delete.previous.as_ref().map_or(0, pair),

@@ -1,8 +1,8 @@
-//! Transactions: checked as a whole before anything of them is done, and told as they went. What an answer can't hold is left
-//! out of it.
+//! Validates transactions and converts their results to responses. This module does no I/O.
 //!
-//! Pure. Promises that no list of operations writes a key twice, which the history of a revision relies on, and that what
-//! is nested stays far from the depth at which protobuf decoders give up: a command that was committed has to be readable.
+//! A transaction is fully validated before any part of it runs. No branch may write the same key twice, because the
+//! revision history relies on that. The nesting depth is limited so that protobuf can always decode a committed
+//! command. Values that do not fit in the response are omitted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::rpc::call::status;
 use crate::store::ClusterTime;
 use crate::store::command::{self, Command, Op};
 
-/// Transactions within one another. Each takes two levels of messages in requests, the log and answers, and decoders stop
-/// at a hundred.
+/// Maximum nesting depth of transactions. Each level adds two levels of protobuf messages, and decoders reject more
+/// than 100.
 const TXN_DEPTH_MAX: usize = 16;
 
 pub(in crate::rpc) fn txn(request: api::TxnRequest, limits: &Limits) -> Result<Command, Invalid> {
@@ -31,7 +31,7 @@ pub(in crate::rpc) fn txn(request: api::TxnRequest, limits: &Limits) -> Result<C
     Ok(command::with_id(id, Op::Txn(txn)))
 }
 
-/// How much of a transaction was read.
+/// Tracks the size and nesting depth of a transaction during validation.
 struct Reading<'a> {
     limits: &'a Limits,
     compares: usize,
@@ -41,16 +41,19 @@ struct Reading<'a> {
 
 impl Reading<'_> {
     fn too_many(&self) -> String {
-        format!("more than {} in all, which is the limit (max-txn-ops)", self.limits.txn_operations_max)
+        format!(
+            "the transaction has more than {} operations or comparisons (max-txn-ops)",
+            self.limits.txn_operations_max
+        )
     }
 
     fn txn(&mut self, request: api::TxnRequest) -> Result<internal::Txn, Invalid> {
         if request.request_id.is_some() {
-            return Err(Invalid::new("request_id", "it belongs to the whole transaction"));
+            return Err(Invalid::new("request_id", "only the top-level transaction may have a request ID"));
         }
         self.depth += 1;
         if self.depth > TXN_DEPTH_MAX {
-            return Err(Invalid::new("", format!("at most {TXN_DEPTH_MAX} transactions can be within one another")));
+            return Err(Invalid::new("", format!("transactions can be nested at most {TXN_DEPTH_MAX} levels deep")));
         }
         self.compares += request.compare.len();
         if self.compares > self.limits.txn_operations_max {
@@ -79,7 +82,7 @@ impl Reading<'_> {
             Ok(api::compare::Operator::Greater) => internal::compare::Operator::Greater,
             Ok(api::compare::Operator::Less) => internal::compare::Operator::Less,
             Ok(api::compare::Operator::NotEqual) => internal::compare::Operator::NotEqual,
-            Err(_) => return Err(Invalid::new("operator", format!("{operator} is none that this node knows"))),
+            Err(_) => return Err(Invalid::new("operator", format!("unknown comparison operator {operator}"))),
         };
         let target = match target {
             Some(Asked::Version(version)) => Target::Version(version),
@@ -90,12 +93,12 @@ impl Reading<'_> {
                 convert::check_size("value", value.len(), self.limits.value_bytes_max)?;
                 Target::Value(value)
             }
-            None => return Err(Invalid::new("target", "there is nothing to compare with that this node knows")),
+            None => return Err(Invalid::new("target", "the comparison target is missing or unsupported")),
         };
         Ok(internal::Compare { key: key.into(), range_end, operator: operator.into(), target: Some(target) })
     }
 
-    /// `None` if it is one key that is compared.
+    /// Validates and converts the range end of a comparison. Returns `None` if a single key is compared.
     fn range_end(&self, key: &str, range_end: String) -> Result<Option<Bytes>, Invalid> {
         if range_end.is_empty() {
             return Ok(None);
@@ -106,7 +109,7 @@ impl Reading<'_> {
         }
         convert::check_bound("range_end", &range_end, self.limits)?;
         match range_end.as_str() < key {
-            true => Err(Invalid::new("range_end", "it is before the key")),
+            true => Err(Invalid::new("range_end", "the range end must not sort before the key")),
             false => Ok(Some(range_end.into())),
         }
     }
@@ -138,7 +141,7 @@ impl Reading<'_> {
             Some(Asked::Get(get)) => self.get(get).map(Op::Get).map_err(|invalid| invalid.within("get"))?,
             Some(Asked::List(list)) => self.list(list).map(Op::Scan).map_err(|invalid| invalid.within("list"))?,
             Some(Asked::Txn(txn)) => self.txn(txn).map(Op::Txn).map_err(|invalid| invalid.within("txn"))?,
-            None => return Err(Invalid::new("", "no operation that this node knows")),
+            None => return Err(Invalid::new("", "the operation is missing or unsupported")),
         };
         Ok(internal::TxnOp { op: Some(op) })
     }
@@ -147,7 +150,7 @@ impl Reading<'_> {
         refuse_id(set.request_id.is_some())?;
         refuse_condition(set.condition.is_some())?;
         if set.keep_value {
-            return Err(Invalid::new("keep_value", "not in a transaction"));
+            return Err(Invalid::new("keep_value", "this option is not allowed in a transaction"));
         }
         convert::set_op(set, self.limits)
     }
@@ -175,19 +178,20 @@ impl Reading<'_> {
 
 fn refuse_id(there: bool) -> Result<(), Invalid> {
     match there {
-        true => Err(Invalid::new("request_id", "it belongs to the whole transaction")),
+        true => Err(Invalid::new("request_id", "only the top-level transaction may have a request ID")),
         false => Ok(()),
     }
 }
 
 fn refuse_condition(there: bool) -> Result<(), Invalid> {
     match there {
-        true => Err(Invalid::new("condition", "a transaction compares, then does all of a list")),
+        true => Err(Invalid::new("condition", "conditions are not allowed in a transaction; use compare instead")),
         false => Ok(()),
     }
 }
 
-/// A transaction reads the state that it changes.
+/// Rejects consistency and revision options on a read inside a transaction, because a transaction always reads the
+/// current state.
 fn refuse_freshness(consistency: i32, min_revision: u64, max_staleness_ms: u64, revision: u64) -> Result<(), Invalid> {
     let given = [
         ("consistency", consistency != 0),
@@ -196,19 +200,23 @@ fn refuse_freshness(consistency: i32, min_revision: u64, max_staleness_ms: u64, 
         ("revision", revision != 0),
     ];
     match given.into_iter().find(|(_, given)| *given) {
-        Some((field, _)) => Err(Invalid::new(field, "a transaction reads what there is when it is applied")),
+        Some((field, _)) => {
+            Err(Invalid::new(field, "not allowed in a transaction, which always reads the current state"))
+        }
         None => Ok(()),
     }
 }
 
-/// What a list of operations may write. Deleting a key twice is no conflict: the second time there is nothing.
+/// The keys that a transaction branch may set or delete, used to detect conflicting writes. Deleting a key twice is
+/// allowed, because the second delete is a no-op.
 #[derive(Default)]
 struct Writes<'a> {
     sets: BTreeSet<&'a Bytes>,
     deletes: Vec<Deleted<'a>>,
 }
 
-/// From the first key on, before the second; without that: one key. An empty end is none.
+/// The deleted key range `[start, end)`. If `end` is `None`, only `start` is deleted. An empty `end` means no upper
+/// bound.
 #[derive(Clone, Copy)]
 struct Deleted<'a> {
     start: &'a Bytes,
@@ -229,7 +237,7 @@ impl Deleted<'_> {
 }
 
 impl<'a> Writes<'a> {
-    /// Of either list: only one is done.
+    /// Collects the writes of both branches. The branches may write the same keys, because only one of them runs.
     fn of_txn(txn: &'a internal::Txn) -> Result<Self, Invalid> {
         let mut writes = Self::of_list("then", &txn.then)?;
         writes.join(Self::of_list("otherwise", &txn.otherwise)?);
@@ -242,7 +250,7 @@ impl<'a> Writes<'a> {
             let within = |invalid: Invalid| invalid.within(format_args!("{list}[{number}]"));
             let more = Self::of_operation(operation).map_err(within)?;
             if writes.conflict_with(&more) {
-                return Err(within(Invalid::new("", "a key that it may write is written before in the same list")));
+                return Err(within(Invalid::new("", "a transaction branch must not write the same key twice")));
             }
             writes.join(more);
         }
@@ -285,7 +293,8 @@ pub(super) fn txn_response(
     Ok(api::TxnResponse { succeeded, revision, results: results.collect::<Result<_, _>>()?, truncated })
 }
 
-/// Drops the largest values until the answer fits in `bytes_max`. The last pair can exceed the limit of the state machine.
+/// Omits the largest values until the response fits in `bytes_max`. This is needed because the state machine can exceed
+/// its own size limit by one key-value pair.
 pub(super) fn shorten(answer: &mut api::TxnResponse, bytes_max: usize) {
     while answer.encoded_len() > bytes_max {
         let largest = pairs(answer).into_iter().max_by_key(|pair| pair.value.len());
@@ -296,11 +305,11 @@ pub(super) fn shorten(answer: &mut api::TxnResponse, bytes_max: usize) {
     }
 }
 
-/// Every pair of an answer.
+/// Returns all key-value pairs in a transaction response, including those in nested transactions.
 fn pairs(answer: &mut api::TxnResponse) -> Vec<&mut api::GetResponse> {
     use api::txn_result::Result as TxnOperationResult;
     let results = answer.results.iter_mut().filter_map(|result| result.result.as_mut());
-    let pairs = results.map(|told| match told {
+    let pairs = results.map(|converted| match converted {
         TxnOperationResult::Set(set) => set.previous.iter_mut().collect(),
         TxnOperationResult::Delete(delete) => delete.previous.iter_mut().collect(),
         TxnOperationResult::Get(get) => get.pair.iter_mut().collect(),
@@ -319,7 +328,7 @@ fn txn_result(
     use api::txn_result::Result as TxnOperationResult;
     use internal::txn_result::Result as Outcome;
     let pair = |pair| convert::pair(pair, revision, remaining);
-    let told = match result.result {
+    let converted = match result.result {
         Some(Outcome::Set(set)) => TxnOperationResult::Set(convert::set_response(set, remaining)),
         Some(Outcome::Delete(delete)) => TxnOperationResult::Delete(convert::delete_response(delete, remaining)),
         Some(Outcome::DeleteRange(range)) => TxnOperationResult::DeleteRange(convert::delete_range_response(range)),
@@ -329,9 +338,9 @@ fn txn_result(
             TxnOperationResult::List(api::TxnListResult { pairs, more: scan.more })
         }
         Some(Outcome::Txn(txn)) => TxnOperationResult::Txn(txn_response(txn, remaining)?),
-        None => return Err(status::internal("the state machine gave a part of a transaction no outcome")),
+        None => return Err(status::internal("the state machine returned no result for a transaction operation")),
     };
-    Ok(api::TxnResult { result: Some(told) })
+    Ok(api::TxnResult { result: Some(converted) })
 }
 
 #[cfg(test)]
@@ -389,13 +398,13 @@ mod tests {
         api::TxnRequest { compare: vec![compare], ..Default::default() }
     }
 
-    /// The field that was refused; empty if none was.
+    /// Validates the request and returns the path of the invalid field, or an empty string if the request is valid.
     fn refused(request: api::TxnRequest) -> String {
         txn(request, &limits()).err().map(|invalid| invalid.field.into_owned()).unwrap_or_default()
     }
 
     #[test]
-    fn no_list_writes_a_key_twice() {
+    fn branch_cannot_write_a_key_twice() {
         let table = [
             (vec![set("a"), set("b")], ""),
             (vec![set("a"), set("a")], "then[1]"),
@@ -451,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_come_through() {
+    fn comparisons_are_converted() {
         use internal::compare::Target;
         let targets = [
             (api::compare::Target::Version(1), Target::Version(1)),
@@ -479,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_elsewhere_is_refused() {
+    fn standalone_options_are_rejected_in_transactions() {
         let id = Some(api::RequestId { client_id: 1, sequence: 1, first_unanswered: 1 });
         let condition = Some(api::Condition { is: Some(api::condition::Is::Absent(true)) });
         let of_set = |set| op(Asked::Set(api::SetRequest { key: "a".into(), ..set }));
@@ -521,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_come_through() {
+    fn operations_are_converted() {
         use internal::txn_op::Op as Meant;
         let list = api::ListRequest {
             prefix: "a".into(),
@@ -556,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_bounded_with_all_that_is_in_them() {
+    fn limits_include_nested_transactions() {
         let gets = |count| (0..count).map(|_| get("a")).collect::<Vec<_>>();
         assert_eq!(refused(then(gets(128))), "");
         assert_eq!(refused(then(gets(129))), "then");
@@ -573,9 +582,10 @@ mod tests {
         assert_eq!(refused(api::TxnRequest { then: vec![inner], ..compares(2) }), "then[0].txn.compare");
     }
 
-    /// Whatever is taken can be decoded wherever it appears, or a node could not read its own log.
+    /// A maximally nested transaction must be decodable in every message that embeds it. Otherwise a node could fail to
+    /// read its own log.
     #[test]
-    fn the_deepest_transaction_is_readable_everywhere() {
+    fn maximally_nested_transaction_can_be_decoded() {
         let deep = |levels| (1..levels).fold(then(vec![set("a")]), |inner, _| then(vec![op(Asked::Txn(inner))]));
         assert!(refused(deep(TXN_DEPTH_MAX + 1)).ends_with("then[0].txn"));
         let command = txn(deep(TXN_DEPTH_MAX), &limits()).expect("valid");
@@ -598,14 +608,14 @@ mod tests {
         };
         let session = internal::Session { answers: vec![answer], ..Default::default() }.encode_to_vec();
         internal::Session::decode(&session[..]).expect("remembered");
-        let told = txn_response(outcome, &|_| Duration::ZERO).expect("told");
-        let result = api::PipelineResult { result: Some(api::pipeline_result::Result::Txn(told)), number: 1 };
+        let converted = txn_response(outcome, &|_| Duration::ZERO).expect("converted");
+        let result = api::PipelineResult { result: Some(api::pipeline_result::Result::Txn(converted)), number: 1 };
         let pipelined = api::PipelineResponse { results: vec![result] }.encode_to_vec();
         api::PipelineResponse::decode(&pipelined[..]).expect("pipelined");
     }
 
     #[test]
-    fn outcomes_are_told_one_by_one() {
+    fn each_outcome_is_converted_to_a_result() {
         use internal::txn_result::Result as Outcome;
         let pair = internal::Pair { key: "k".into(), value: "v".into(), mod_revision: 3, ..Default::default() };
         let results = [
@@ -619,7 +629,7 @@ mod tests {
         ];
         let results = results.map(|result| internal::TxnResult { result: Some(result) }).to_vec();
         let outcome = internal::TxnOutcome { succeeded: true, revision: 7, results, truncated: true };
-        let told = txn_response(outcome, &|_| Duration::ZERO).expect("told");
+        let converted = txn_response(outcome, &|_| Duration::ZERO).expect("converted");
 
         use api::txn_result::Result as TxnOperationResult;
         let pair =
@@ -644,7 +654,7 @@ mod tests {
             }),
         ];
         let results = results.map(|result| api::TxnResult { result: Some(result) }).to_vec();
-        assert_eq!(told, api::TxnResponse { succeeded: true, revision: 7, results, truncated: true });
+        assert_eq!(converted, api::TxnResponse { succeeded: true, revision: 7, results, truncated: true });
 
         let nothing = internal::TxnResult { result: None };
         let outcome = internal::TxnOutcome { results: vec![nothing], ..Default::default() };

@@ -1,9 +1,10 @@
-//! The stream of a Watch.
+//! The response stream of a `Watch` call.
 //!
-//! It has no task and no queue: it is asked for the next answer when there is room for one, and reads on from its cursor.
-//! While the caller's window is full it is not asked, and holds nothing; how far it has fallen behind is found when it
-//! reads on. A list that comes first is read like that, too: each answer takes a view of the revision that the list is of,
-//! which lasts as long as the changes since then are remembered, and without those the watch could not go on anyway.
+//! A watch has no task or queue of its own. Each poll reads the next changes from the store's history, so nothing is
+//! buffered for a slow client. If the client falls too far behind, the next poll detects that.
+//!
+//! The optional initial list works the same way. Each chunk is read from a new view of the start revision. That
+//! revision stays readable until the changes after it are compacted, at which point the watch would fail anyway.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,16 +24,16 @@ use crate::store::access::{Access, Asker, Needs};
 use crate::store::{Change, Changes, ChunkLimit, Compacted, KeyRange, Pair, Record, ViewError};
 use crate::types::error::RequestError;
 
-/// The answers to a Watch.
+/// The response stream of a `Watch` call.
 pub(in crate::rpc) type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
-/// What an answer takes beside its one event.
+/// Bytes to reserve in a watch response for everything other than the event itself.
 const EVENT_OVERHEAD_BYTES: usize = 64;
 
-/// More often nobody needs to hear that nothing happened.
+/// Minimum interval between progress notifications that a client can request.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Begins a watch.
+/// Validates a watch request and returns its stream of events.
 pub(in crate::rpc) async fn watch(
     node: &Node,
     request: Request<WatchRequest>,
@@ -44,7 +45,8 @@ pub(in crate::rpc) async fn watch(
     let range = range(&request, node.limits())?;
     let shape = Shape::of(&request, node.limits())?;
     let freshness = convert::freshness(request.consistency, 0, 0)?;
-    // Progress reports say that nothing has changed in the cluster. A node without a leader can't know that.
+    // A linearizable watch with progress notifications requires a leader. Without one, the node cannot confirm that
+    // nothing has changed in the cluster.
     let follows_cluster = shape.progress_interval.is_some() && freshness.consistency == Consistency::Linearizable;
     let leaderless = follows_cluster.then(|| node.leaderless());
     if leaderless.as_ref().is_some_and(|leaderless| *leaderless.borrow()) {
@@ -58,7 +60,7 @@ pub(in crate::rpc) async fn watch(
         }
         start => start - 1,
     };
-    // A call that is refused says so itself, not its stream.
+    // Check permissions up front, so that the call itself fails instead of returning a stream that yields an error.
     let reading = Reading::new(node.clone(), asker, range.clone());
     reading.check()?;
     let after = node.watches().go_on(&range, after).await.map_err(compacted)?;
@@ -86,37 +88,41 @@ fn range(request: &WatchRequest, limits: &Limits) -> Result<KeyRange, Status> {
         return Ok(convert::range(prefix.clone(), start.clone(), end.clone(), limits)?);
     }
     if !(prefix.is_empty() && start.is_empty() && end.is_empty()) {
-        return Err(status::invalid("key", "a watch is of one key or of a range, not of both"));
+        return Err(status::invalid("key", "specify either a key or a range to watch, not both"));
     }
     convert::check_key(key, limits)?;
     Ok(KeyRange::key(key.clone()))
 }
 
-/// What the answers of a watch have in them.
+/// Options that control the contents of a watch's responses.
 struct Shape {
     previous: bool,
     keys_only: bool,
     puts: bool,
     deletes: bool,
-    /// `None`: nothing is said while nothing happens.
+    /// Interval between progress notifications on an idle watch. `None` disables them.
     progress_interval: Option<Duration>,
-    /// The caller accepts no larger answer.
+    /// Maximum response size that the client accepts.
     answer_bytes_max: usize,
 }
 
 impl Shape {
     fn of(request: &WatchRequest, limits: &Limits) -> Result<Self, Status> {
         if request.list_first && request.start_revision > 0 {
-            return Err(status::invalid("list_first", "the list is of the newest revision: leave start_revision out"));
+            return Err(status::invalid("list_first", "cannot be combined with start_revision"));
         }
         if request.no_puts && request.no_deletes {
-            return Err(status::invalid("no_deletes", "without puts and deletes there is nothing to watch"));
+            return Err(status::invalid(
+                "no_deletes",
+                "cannot be combined with no_puts, because no events would remain",
+            ));
         }
         let progress_interval = match Duration::from_millis(request.progress_interval_ms) {
             Duration::ZERO => None,
             interval if interval >= PROGRESS_INTERVAL_MIN => Some(interval),
             _ => {
-                let description = format!("0 or at least {}", PROGRESS_INTERVAL_MIN.as_millis());
+                let description =
+                    format!("the interval must be 0 (disabled) or at least {} ms", PROGRESS_INTERVAL_MIN.as_millis());
                 return Err(status::invalid("progress_interval_ms", description));
             }
         };
@@ -138,18 +144,18 @@ impl Shape {
     }
 }
 
-/// What comes next.
+/// The kind of response that a watch sends next.
 enum Next {
-    /// The list goes on with this range.
+    /// Continue the initial list with this remaining range.
     List(KeyRange),
-    /// Nothing but the revision with which the watch begins.
+    /// Send an empty response that contains the watch's start revision.
     Begin,
     Changes,
-    /// Nothing: the watch has failed.
+    /// End the stream, because the watch has failed.
     End,
 }
 
-/// What a watch is allowed for as long as it lasts.
+/// Tracks whether a watch's client still has permission to read the watched range.
 pub(in crate::rpc) struct Reading {
     node: Node,
     asker: Asker,
@@ -168,17 +174,18 @@ impl Reading {
         allowed.map(drop).map_err(|error| status::from_error(&error))
     }
 
-    /// Whether the rules of access have changed since this was asked last.
-    fn has_news(&mut self) -> bool {
+    /// Returns whether the access rules have changed since the last call.
+    fn rules_changed(&mut self) -> bool {
         let has_changed = self.access.has_changed().unwrap_or(false);
-        // Only what is looked at next counts as seen.
+        // Mark the rules as seen only if a change was detected. Marking them unconditionally could hide a change that
+        // arrives just after the check.
         if has_changed {
             self.access.mark_unchanged();
         }
         has_changed
     }
 
-    /// Completes when it is allowed no more.
+    /// Waits until the client loses read permission, and returns the resulting error.
     pub(in crate::rpc) async fn ended(&mut self) -> Status {
         loop {
             if self.access.changed().await.is_err() {
@@ -191,28 +198,28 @@ impl Reading {
     }
 }
 
-/// A watch under way.
+/// The state of an active watch.
 struct Answers {
     node: Node,
     reading: Reading,
     watcher: Watcher,
-    /// Whether the node has lost its leader. `None` if the watch stays open then.
+    /// Becomes `true` when the node loses its leader. `None` if this watch does not require a leader.
     leaderless: Option<tokio::sync::watch::Receiver<bool>>,
     shape: Shape,
     next: Next,
-    /// The revision after which the watch begins, and that of the list.
+    /// The revision of the initial list. The watch reports changes after this revision.
     begin: u64,
-    /// The last answer had `more`.
+    /// Whether the previous response had the `more` flag set, so the client expects a continuation.
     goes_on: bool,
-    /// When the caller gives up, if it said so.
+    /// The client's deadline, if it set one.
     deadline: Option<Instant>,
-    /// When something has to be said.
+    /// When the next progress notification is due.
     progress_at: Option<Instant>,
 }
 
 impl Answers {
     async fn next(mut self) -> Option<(Result<WatchResponse, Status>, Self)> {
-        let refused = if self.reading.has_news() { self.reading.check().err() } else { None };
+        let refused = if self.reading.rules_changed() { self.reading.check().err() } else { None };
         let answer = match (&self.next, refused) {
             (Next::End, _) => return None,
             (_, Some(refused)) => Err(refused),
@@ -237,17 +244,17 @@ impl Answers {
         Some((answer, self))
     }
 
-    /// The next part of the list.
+    /// Returns the next chunk of the initial list.
     fn list(&mut self, range: &KeyRange) -> Result<WatchResponse, Status> {
         let mut answer = WatchResponse { revision: self.begin, ..WatchResponse::default() };
         self.next = Next::Changes;
-        // Before the first write there is nothing, and no revision to ask for.
+        // The store is empty at revision 0. Return early, because `view(0)` would read the latest revision instead.
         if self.begin == 0 {
             return Ok(answer);
         }
         let view = self.node.store().view(self.begin).map_err(|error| match error {
             ViewError::Compacted(error) => compacted(error),
-            ViewError::Future { .. } => status::internal("the store lost a revision"),
+            ViewError::Future { .. } => status::internal("the watch's start revision is missing from the store"),
         })?;
         let chunk = view.scan(range, ChunkLimit::default());
         let pairs = chunk.pairs.into_iter().map(|Pair { key, record }| self.pair(key, record, self.begin));
@@ -259,7 +266,7 @@ impl Answers {
         Ok(answer)
     }
 
-    /// What happens next, or that nothing did.
+    /// Waits for the next batch of events or the next progress notification.
     async fn changes(&mut self) -> Result<WatchResponse, Status> {
         loop {
             let changes = tokio::select! {
@@ -280,25 +287,28 @@ impl Answers {
         }
     }
 
-    /// An answer with changes; `None` if there is nothing to say.
+    /// Converts changes to a watch response. Returns `None` if there is nothing to send after filtering.
     fn events(&self, changes: Changes) -> Option<WatchResponse> {
         let (revision, more) = (changes.next.revision(), changes.next.is_within());
         let wanted = changes.changes.into_iter().filter(|change| self.shape.wants(change));
         let events = wanted.map(|change| self.event(change)).collect();
-        // The end of a revision is told to one who waits for it, whatever is in it.
+        // If the previous response had `more` set, the client is waiting for the end of that revision. Send the final
+        // response even if it has no events.
         let is_awaited = self.goes_on && !more;
         let answer = WatchResponse { revision: revision + u64::from(more), events, pairs: Vec::new(), more };
         (is_awaited || !answer.events.is_empty()).then_some(answer)
     }
 
-    /// Returns a progress report, with the revision up to which there are no more events to send. `None` if that is unknown.
+    /// Builds a progress notification with the revision up to which all events have been sent. Returns `None` if that
+    /// revision is not known.
     fn progress(&mut self) -> Option<WatchResponse> {
         self.progress_at = self.shape.progress_interval.map(|interval| Instant::now() + interval);
         let revision = self.watcher.progress()?;
         Some(WatchResponse { revision, ..WatchResponse::default() })
     }
 
-    /// One change. It has to fit into an answer, for it may be the only one in it.
+    /// Converts a change to an event. Omits the previous value if the event would otherwise exceed the maximum response
+    /// size.
     fn event(&self, change: Change) -> WatchEvent {
         let Change { key, revision, new, old } = change;
         let previous = old.filter(|_| self.shape.previous).map(|old| self.pair(key.clone(), old, revision - 1));
@@ -332,7 +342,7 @@ impl Answers {
     }
 }
 
-/// Never without a time.
+/// Sleeps until `time`, or forever if `time` is `None`.
 pub(in crate::rpc) async fn at(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
@@ -363,7 +373,8 @@ fn failed(error: WatchError) -> Status {
     }
 }
 
-/// The changes after `oldest` are there, so the first revision with which a watch can begin is the next one.
+/// Converts a compaction error to a status. Only changes after `oldest` are retained, so the earliest valid start
+/// revision is `oldest + 1`.
 fn compacted(error: Compacted) -> Status {
     status::compacted(error.oldest + 1)
 }

@@ -1,8 +1,9 @@
-//! Counts and times gRPC calls, in a table with a row for each method, made at the start from the services'
-//! descriptors. So a call costs a search among a few dozen names and four atomic additions, and no client can make the
-//! table grow; what has no row is counted together as `other`.
+//! Per-method counters and latency histograms for gRPC calls.
 //!
-//! Names and labels are those of go-grpc-prometheus, which the usual dashboards ask for.
+//! The method table is built at startup from the service descriptors, so clients cannot make it grow. Calls to unknown
+//! methods are counted under `other`. Recording a call takes one binary search and four atomic additions.
+//!
+//! Metric names and labels match go-grpc-prometheus, so that existing dashboards work.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,7 +20,7 @@ use crate::environment::histogram::{Histogram, latencies};
 use crate::rpc::port::incoming::Places;
 use crate::rpc::port::tls::Tls;
 
-/// The codes as go-grpc-prometheus writes them, by number.
+/// The status code names used by go-grpc-prometheus, indexed by numeric code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -40,16 +41,16 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// The name of the row for what has none.
+/// Label value for calls to unknown services and methods.
 const OTHER: &str = "other";
 
-/// The calls that a gRPC server took.
+/// Call and connection metrics of a gRPC server.
 #[derive(Debug)]
 pub struct GrpcMetrics {
-    /// By path.
+    /// Metrics for each known method, sorted by request path.
     methods: Vec<MethodMetrics>,
     other: MethodMetrics,
-    /// Once the server listens.
+    /// The connection limiter, used to report connection counts. Set when the server starts listening.
     connections: OnceLock<Places>,
     tls: OnceLock<Tls>,
     backup: OnceLock<Backup>,
@@ -57,7 +58,7 @@ pub struct GrpcMetrics {
 
 #[derive(Debug)]
 struct MethodMetrics {
-    /// As in a request: `/service/method`.
+    /// The request path, in the form `/service/method`.
     path: String,
     service: String,
     method: String,
@@ -67,18 +68,18 @@ struct MethodMetrics {
     seconds: Histogram,
 }
 
-/// Which sides of a call stream.
+/// The streaming type of a gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallType {
-    /// One message each way.
+    /// A single request and a single response.
     Unary,
-    /// One question, many answers.
+    /// A single request and a stream of responses.
     ServerStream,
-    /// Many messages, one answer.
+    /// A stream of requests and a single response.
     ClientStream,
-    /// Many each way.
+    /// A stream of requests and a stream of responses.
     BidiStream,
-    /// Nobody knows: the method has no row.
+    /// The method is not in any registered service descriptor.
     Unknown,
 }
 
@@ -95,13 +96,14 @@ impl CallType {
 }
 
 impl GrpcMetrics {
-    /// A row for each method of the services in these encoded `FileDescriptorSet`s.
+    /// Creates metrics for every method in the given encoded `FileDescriptorSet`s.
     ///
     /// # Panics
     ///
-    /// If one does not decode: they are compiled into the program.
+    /// Panics if a descriptor set cannot be decoded. Descriptors are generated at build time, so this indicates a bug.
     pub fn new(descriptors: &[&[u8]]) -> Self {
-        let decode = |encoded: &&[u8]| FileDescriptorSet::decode(*encoded).expect("descriptors are generated");
+        let decode =
+            |encoded: &&[u8]| FileDescriptorSet::decode(*encoded).expect("generated descriptors should be valid");
         let mut methods: Vec<MethodMetrics> = descriptors.iter().map(decode).flat_map(methods).collect();
         methods.sort_by(|a, b| a.path.cmp(&b.path));
         methods.dedup_by(|a, b| a.path == b.path);
@@ -109,24 +111,22 @@ impl GrpcMetrics {
         Self { methods, other, connections: OnceLock::new(), tls: OnceLock::new(), backup: OnceLock::new() }
     }
 
-    /// Shows how long the certificate is good, and who speaks without TLS.
+    /// Enables the TLS metrics: certificate expiry time and number of plaintext connections.
     pub(in crate::rpc) fn show_tls(&self, tls: Tls) {
-        // A server has one port.
         self.tls.get_or_init(|| tls);
     }
 
-    /// Shows how far the backup is.
+    /// Enables the metrics that report the age of the continuous backup.
     pub(in crate::rpc) fn show_backup(&self, backup: Backup) {
         self.backup.get_or_init(|| backup);
     }
 
-    /// Shows how many of these are taken.
+    /// Enables the metrics for the current and maximum number of connections.
     pub(in crate::rpc) fn count_connections(&self, places: Places) {
-        // A server listens once.
         self.connections.get_or_init(|| places);
     }
 
-    /// Counts a call that begins now. The caller says how it ends; a call that is dropped before is counted as
+    /// Records the start of a call. If the returned `Call` is dropped without calling `end`, the call is counted as
     /// cancelled.
     pub fn start(self: &Arc<Self>, path: &str) -> Call {
         let row = self.methods.binary_search_by(|method| method.path.as_str().cmp(path)).ok();
@@ -149,45 +149,47 @@ impl GrpcMetrics {
         })
     }
 
-    /// Writes what was counted.
+    /// Appends all server metrics to `page`.
     pub(crate) fn write(&self, page: &mut Page) {
         if let Some(tls) = self.tls.get() {
-            let help = "When the certificate expires that this node presents, in seconds since 1970.";
+            let help = "Expiry time of this node's TLS certificate, in seconds since the Unix epoch.";
             page.gauge("mokv_tls_cert_expiry_timestamp_seconds", help, tls.server().certificate().not_after);
-            let help = "Connections to the gRPC port that speak without TLS.";
+            let help = "Number of plaintext connections to the gRPC port.";
             page.gauge("mokv_tls_plain_connections", help, tls.plain_connections());
         }
         if let Some(backup) = self.backup.get() {
             let (behind, proven) = backup.ages();
-            let help = "For how long the leader has had writes that are not in the backup. 0 on other nodes.";
+            let help = "Age of the oldest write that has not been backed up. Always 0 on followers.";
             page.gauge("mokv_backup_age_seconds", help, behind.as_secs());
             let help = "Time since the last test restore of the backup, or since this node started if there was none.";
             page.gauge("mokv_backup_verified_age_seconds", help, proven.as_secs());
         }
         if let Some(places) = self.connections.get() {
-            page.gauge("mokv_connections", "Connections to the gRPC port.", places.taken() as u64);
-            let help = "How many there may be: the system's limit on open files may lower it. More are refused.";
+            page.gauge("mokv_connections", "Number of open connections to the gRPC port.", places.taken() as u64);
+            let help = "Maximum number of client connections. May be reduced by the open file limit.";
             page.gauge("mokv_connections_max", help, places.max as u64);
         }
-        let mut started = page.family(Kind::Counter, "grpc_server_started_total", "gRPC calls that began.");
+        let mut started =
+            page.family(Kind::Counter, "grpc_server_started_total", "Total number of gRPC calls started.");
         for (method, labels) in self.rows() {
             started.sample(&labels, method.started.load(Ordering::Relaxed));
         }
 
-        let help = "gRPC calls that ended, by status code. Canceled: the caller went away before the answer.";
+        let help =
+            "Total number of completed gRPC calls, by status code. Calls abandoned by the client count as Canceled.";
         let mut handled = page.family(Kind::Counter, "grpc_server_handled_total", help);
         for (method, [call_type, service, name]) in self.rows() {
             for (code, count) in CODES.iter().zip(&method.handled) {
                 let count = count.load(Ordering::Relaxed);
-                // A counter that appears with its first value hides that value from rate(); but most pairs of a method
-                // and a code never happen.
+                // Omit error counters that are zero, because most method and code pairs never occur. Always export the
+                // OK counter, because `rate()` misses the first increment of a new series.
                 if count > 0 || *code == CODES[Code::Ok as usize] {
                     handled.sample(&[call_type, service, name, ("grpc_code", code)], count);
                 }
             }
         }
 
-        let help = "How long gRPC calls took, until their answer was ready; streams: until their end.";
+        let help = "Duration of gRPC calls, measured until the response is ready or the stream ends.";
         let mut seconds = page.family(Kind::Histogram, "grpc_server_handling_seconds", help);
         for (method, labels) in self.rows() {
             seconds.histogram(&labels, &method.seconds.snapshot());
@@ -204,7 +206,7 @@ impl MethodMetrics {
             call_type,
             started: AtomicU64::new(0),
             handled: [const { AtomicU64::new(0) }; CODES.len()],
-            // From a local read of a small value (some 20 us) to the longest that a call may take (10 s by default).
+            // The buckets cover everything from a small local read (about 20 µs) to the default request timeout (10 s).
             seconds: Histogram::new(latencies(Duration::from_micros(100), Duration::from_secs(10))),
         }
     }
@@ -228,7 +230,7 @@ fn methods(descriptors: FileDescriptorSet) -> impl Iterator<Item = MethodMetrics
     })
 }
 
-/// A call that is under way.
+/// Tracks an in-flight call and records its status and duration when it ends.
 #[derive(Debug)]
 pub struct Call {
     metrics: Arc<GrpcMetrics>,
@@ -238,12 +240,12 @@ pub struct Call {
 }
 
 impl Call {
-    /// Which sides of the call stream.
+    /// Returns the streaming type of the called method.
     pub fn call_type(&self) -> CallType {
         self.metrics.method(self.row).call_type
     }
 
-    /// The call ends now.
+    /// Records that the call finished with the given status code.
     pub fn end(mut self, code: Code) {
         self.record(code);
     }

@@ -1,13 +1,13 @@
-//! The metrics port: metrics for Prometheus, probes for Kubernetes, over HTTP/1.
+//! The HTTP/1 server on the metrics port, for Prometheus scrapes and Kubernetes probes.
 //!
-//! | path | answer |
+//! | path | response |
 //! |---|---|
 //! | `/metrics` | every metric, in Prometheus' text format |
 //! | `/livez` | 200 while the process is up |
-//! | `/readyz` | 200 while the node is fit to serve, else 503 with the reason |
+//! | `/readyz` | 200 if the node is ready to serve requests, otherwise 503 with the reason |
 //! | `/` | this list |
 //!
-//! Clients of gRPC, which speak HTTP/2, are told that they want another port.
+//! HTTP/2 clients receive a gRPC error explaining that they connected to the wrong port.
 
 use std::convert::Infallible;
 use std::io::Cursor;
@@ -36,23 +36,25 @@ use crate::rpc::call::status;
 use crate::rpc::metrics::{self, GrpcMetrics};
 use crate::rpc::port::incoming::{Listener, accept};
 
-/// Connections at one time; a scraper and a few probes need one each. More wait in the listener's queue.
+/// Maximum number of concurrent connections to the metrics port, which only serves scrapers and probes. Further
+/// connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
 
-/// How long a request's headers may take, an idle connection's next request included. Longer than the usual interval
-/// between two scrapes would only keep connections of scrapers that are gone.
+/// Timeout for reading request headers, which also acts as the idle timeout. It is slightly longer than a typical
+/// scrape interval, so only active scrapers keep their connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A connection is closed at this age, after the answer that is under way, so that one that hangs does not stay.
+/// Maximum connection age. Older connections are closed gracefully, so that a stuck connection cannot stay open
+/// forever.
 const AGE_MAX: Duration = Duration::from_secs(300);
 
-/// How long the answer that is under way may take then.
+/// Timeout for finishing the current response when a connection is being closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of a request's headers.
+/// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;
 
-/// How a connection over HTTP/2 begins. No method of HTTP/1 does.
+/// The first bytes of an HTTP/2 connection. No HTTP/1 method starts with these bytes.
 const HTTP2: &[u8; 3] = b"PRI";
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -63,17 +65,17 @@ mökv
 
 /metrics  every metric, in Prometheus' text format
 /livez    200 while the process is up
-/readyz   200 while the node is fit to serve, else 503 with the reason
+/readyz   200 if the node is ready to serve requests, otherwise 503 with the reason
 ";
 
-/// What a node answers.
+/// Handler for the metrics and health probe endpoints.
 #[derive(Debug)]
 pub struct Pages(Kind);
 
 #[derive(Debug)]
 enum Kind {
     Started(Started),
-    /// Why it has not.
+    /// The node has not started yet. Contains the reason.
     Starting(String),
 }
 
@@ -81,11 +83,12 @@ enum Kind {
 struct Started {
     node: Node,
     grpc: Arc<GrpcMetrics>,
-    /// When this process began, since the Unix epoch.
+    /// The process start time, measured from the Unix epoch.
     began: Duration,
 }
 
-/// Answers until `shutdown` completes, over TLS if there is any. Connections then end by themselves within seconds.
+/// Serves the metrics port until `shutdown` completes, using TLS if `tls` is set. Open connections close within a few
+/// seconds after shutdown.
 pub async fn serve(
     listener: &impl Listener<Io = TcpStream>,
     tasks: &Tasks,
@@ -158,9 +161,9 @@ async fn answer_all(
     let mut connection = pin!(connection);
     tokio::select! {
         biased;
-        // What goes wrong on a connection is its client's to see.
+        // Ignore connection errors, because they affect only this client.
         _ = connection.as_mut() => return,
-        // Never sent; dropped when the server stops.
+        // Completes when the server shuts down and drops the sender.
         _ = stopping.changed() => {}
         () = sleep(AGE_MAX) => {}
     }
@@ -168,7 +171,7 @@ async fn answer_all(
     drop(timeout(CLOSE_TIMEOUT, connection).await);
 }
 
-/// Runs the calls of a connection.
+/// Executor that lets hyper spawn a task for each HTTP/2 request.
 #[derive(Clone)]
 struct Spawner(Tasks);
 
@@ -179,19 +182,19 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Spawner {
 }
 
 impl Pages {
-    /// Those of a node that runs.
+    /// Creates the handler for a running node.
     pub fn of_node(node: Node, grpc: Arc<GrpcMetrics>, clock: WallClock) -> Self {
         Self(Kind::Started(Started { node, grpc, began: clock.now() }))
     }
 
-    /// Those of a process whose node can't start yet, for this reason.
+    /// Creates the handler for a node that cannot start yet. `/metrics` and `/readyz` return 503 with the given reason.
     pub fn starting(reason: String) -> Self {
         Self(Kind::Starting(reason))
     }
 
     pub(in crate::rpc) fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if !matches!(*method, Method::GET | Method::HEAD) {
-            let mut refusal = page(StatusCode::METHOD_NOT_ALLOWED, "this is for reading: GET\n");
+            let mut refusal = page(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
@@ -203,7 +206,7 @@ impl Pages {
             }
             ("/metrics", Kind::Started(node)) => node.metrics(),
             ("/readyz", Kind::Started(node)) => node.readiness(),
-            _ => page(StatusCode::NOT_FOUND, "there are /metrics, /livez and /readyz\n"),
+            _ => page(StatusCode::NOT_FOUND, "not found: the available paths are /metrics, /livez and /readyz\n"),
         }
     }
 }
@@ -211,7 +214,8 @@ impl Pages {
 impl Started {
     fn readiness(&self) -> Response<Full<Bytes>> {
         match &*self.node.readiness().borrow() {
-            // A full node stays ready: otherwise Kubernetes would keep the deletes from it that make room.
+            // Report ready even if the node is out of space. Otherwise Kubernetes would stop routing requests to it,
+            // including the deletes that free up space.
             Readiness::Ready => match self.node.no_space().or(self.node.bootstrap().outlook().borrow().warning.clone())
             {
                 None => page(StatusCode::OK, "ok\n"),

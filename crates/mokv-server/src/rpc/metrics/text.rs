@@ -1,23 +1,23 @@
-//! The text format that Prometheus scrapes, version 0.0.4.
+//! Writer for the Prometheus text exposition format, version 0.0.4.
 //!
-//! A family is a name, its help and its kind, followed by its samples; the writer keeps them together, which the format
-//! demands. Numbers are exact: counters and bytes are integers, and are written as such.
+//! Each metric family is written as its `HELP` and `TYPE` lines followed by all of its samples, as the format requires.
+//! Integers are written exactly, without conversion to floating point.
 
 use std::fmt::{self, Display, Write};
 
 use crate::environment::histogram::HistogramSnapshot;
 
-/// What `Content-Type` says of a page.
+/// The `Content-Type` of the metrics page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What a family's samples mean.
+/// A Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Goes up and down.
+    /// A value that can go up and down.
     Gauge,
-    /// Only goes up, and starts again at zero with the process. Its name ends in `_total`.
+    /// A value that only increases, and resets to zero on restart. Its name must end in `_total`.
     Counter,
-    /// Observations by size.
+    /// A distribution of observed values, counted in buckets.
     Histogram,
 }
 
@@ -31,50 +31,50 @@ impl Kind {
     }
 }
 
-/// A label and its value.
+/// A label's name and value.
 pub(crate) type Label<'a> = (&'static str, &'a str);
 
-/// A page under construction.
+/// Builder for the text of the metrics page.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     text: String,
 }
 
 impl Page {
-    /// A family with one sample and no labels.
+    /// Writes a gauge without labels.
     pub(crate) fn gauge(&mut self, name: &'static str, help: &str, value: impl Display) {
         self.family(Kind::Gauge, name, help).sample(&[], value);
     }
 
-    /// A counter with one sample and no labels.
+    /// Writes a counter without labels.
     pub(crate) fn counter(&mut self, name: &'static str, help: &str, value: impl Display) {
         self.family(Kind::Counter, name, help).sample(&[], value);
     }
 
-    /// A histogram without labels.
+    /// Writes a histogram without labels.
     pub(crate) fn histogram(&mut self, name: &'static str, help: &str, values: &HistogramSnapshot) {
         self.family(Kind::Histogram, name, help).histogram(&[], values);
     }
 
-    /// Begins a family; its samples follow.
+    /// Writes the header of a metric family and returns a writer for its samples.
     pub(crate) fn family(&mut self, kind: Kind, name: &'static str, help: &str) -> Family<'_> {
         debug_assert!(kind != Kind::Counter || name.ends_with("_total"), "{name} is a counter");
         self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {}\n", kind.as_str()));
         Family { page: self, name }
     }
 
-    /// The finished page.
+    /// Returns the text of the finished page.
     pub(crate) fn into_text(self) -> String {
         self.text
     }
 
     fn write(&mut self, text: fmt::Arguments<'_>) {
-        // Can't fail on a string.
+        // Writing to a `String` cannot fail.
         let _ = self.text.write_fmt(text);
     }
 }
 
-/// One family; takes its samples.
+/// Writer for the samples of one metric family.
 #[derive(Debug)]
 pub(crate) struct Family<'a> {
     page: &'a mut Page,
@@ -82,12 +82,12 @@ pub(crate) struct Family<'a> {
 }
 
 impl Family<'_> {
-    /// Adds a sample.
+    /// Writes a sample with the given labels.
     pub(crate) fn sample(&mut self, labels: &[Label<'_>], value: impl Display) {
         self.line("", labels, None, value);
     }
 
-    /// Adds the samples of a histogram.
+    /// Writes the bucket, sum and count samples of a histogram.
     pub(crate) fn histogram(&mut self, labels: &[Label<'_>], values: &HistogramSnapshot) {
         let mut below = 0;
         for (bound, count) in values.bounds.iter().zip(&values.counts) {
@@ -112,7 +112,7 @@ impl Family<'_> {
     }
 }
 
-/// A label's value as the format wants it between quotes.
+/// Formats a label value, escaping backslashes, quotes and newlines.
 struct Escaped<'a>(&'a str);
 
 impl Display for Escaped<'_> {
@@ -137,7 +137,7 @@ mod tests {
     use crate::environment::histogram::Histogram;
 
     #[test]
-    fn a_page_is_what_prometheus_reads() {
+    fn page_uses_prometheus_text_format() {
         static BOUNDS: [Duration; 2] = [Duration::from_micros(250), Duration::from_secs(1)];
         let mut page = Page::default();
         page.gauge("keys", "Keys.", 3_u64);

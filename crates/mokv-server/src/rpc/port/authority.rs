@@ -1,15 +1,15 @@
-//! Accepts HTTP/2 requests whatever their `:authority` is.
+//! Lets the server accept HTTP/2 requests with an invalid `:authority` header.
 //!
-//! Some gRPC clients send one that is not valid: grpc-go an empty one for a target like `mokv://127.0.0.1:8400`, the C library
-//! a whole list of addresses or the path of a socket. `h2` resets such requests and has no setting for it, but it accepts a
-//! request without an `:authority`. No handler here reads it.
+//! Some gRPC clients send invalid values. grpc-go sends an empty value for a target like `mokv://127.0.0.1:8400`, and
+//! the C library sends an address list or a socket path. `h2` always rejects such requests, but it accepts requests
+//! with no `:authority` at all. The gRPC handlers do not use the header.
 //!
-//! So this filter looks at the first header block of a connection. If its `:authority` is valid, the filter is done and
-//! nothing changes. Otherwise it removes the field from each header block of the connection. For that it has to decode and
-//! encode them all, because later blocks refer to earlier ones (RFC 7541). Other frames pass unchanged.
+//! The filter inspects the first header block of each connection. If the `:authority` is valid, the filter disables
+//! itself. Otherwise it strips the header from every request on the connection. This requires re-encoding all header
+//! blocks, because HPACK blocks refer to earlier ones (RFC 7541). Other frames pass through unchanged.
 //!
-//! A connection whose first `:authority` is valid and a later one is not, as behind a proxy that shares one connection among
-//! its clients, still gets `h2`'s answer to the later request: `RST_STREAM` with `PROTOCOL_ERROR`.
+//! An invalid `:authority` that follows a valid one is not filtered, so `h2` resets that stream with `PROTOCOL_ERROR`.
+//! This can happen behind a proxy that shares one connection between clients.
 
 use bytes::{Buf, BufMut, BytesMut};
 use loona_hpack::Decoder;
@@ -23,67 +23,69 @@ pub(in crate::rpc) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
 const PRIORITY_BYTES: usize = 5;
 
-// Types of frames.
+// HTTP/2 frame types.
 const HEADERS: u8 = 0x1;
 const CONTINUATION: u8 = 0x9;
 
-// Flags of HEADERS.
+// Flags of the HEADERS frame.
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// The largest dynamic table that a client may use: the protocol's default, which our settings do not change.
+/// Maximum size of the client's HPACK dynamic table. This is the protocol default, which the server does not override.
 const TABLE_BYTES_MAX: usize = 4096;
 
-/// `h2` ends a connection whose header list is larger than this, so the rest of such a list need not be written.
+/// Size at which the filter truncates a header list. Nothing is lost, because `h2` closes the connection if a list
+/// exceeds this size.
 const LIST_BYTES_MAX: usize = 4 * HEADER_BYTES_MAX as usize;
 
-/// All frames of one header block. What fits `h2`'s limit is smaller, unless it was encoded to be large.
+/// Maximum total size of the frames in one header block. Any header list that `h2` accepts fits within this limit,
+/// unless its encoding is deliberately inflated.
 const BLOCK_BYTES_MAX: usize = LIST_BYTES_MAX;
 
-/// What RFC 7541 adds to a field's name and value when it counts the size of a list.
+/// Per-field overhead that RFC 7541 adds when calculating the size of a header list.
 const FIELD_OVERHEAD_BYTES: usize = 32;
 
-/// A reference to field 0, which does not exist. `h2` ends the connection, as after any block that it can't decode.
+/// An invalid HPACK block that refers to the nonexistent index 0. Passing it to `h2` closes the connection.
 const UNDECODABLE: &[u8] = &[0x80];
 
-/// Removes `:authority` from what a client sends, if the first one is not valid.
+/// Strips the `:authority` header from all requests on a connection if the first request has an invalid one.
 pub(super) struct AuthorityFilter {
     stage: Stage,
     decoder: Decoder<'static>,
     /// The part of the HTTP/2 preface that has not arrived yet.
     preface: &'static [u8],
-    /// How much of the frame that is arriving passes unchanged.
+    /// Number of bytes remaining in the current frame that can be passed through unchanged.
     passing: usize,
-    /// The frames of the header block that is arriving.
+    /// The frames received so far for the current header block.
     block: BytesMut,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The first header block has not ended yet.
+    /// Waiting for the first complete header block.
     Looking,
-    /// The first `:authority` was not valid.
+    /// Stripping `:authority` from every request, because the first request had an invalid one.
     Removing,
-    /// All that follows passes unchanged.
+    /// Filtering has ended, and all further data passes through unchanged.
     Done,
 }
 
 impl AuthorityFilter {
-    /// Creates the filter of a new connection.
+    /// Creates a filter for a new connection.
     pub(in crate::rpc) fn new() -> Self {
         let mut decoder = Decoder::new();
         decoder.set_max_allowed_table_size(TABLE_BYTES_MAX);
         Self { stage: Stage::Looking, decoder, preface: PREFACE, passing: 0, block: BytesMut::new() }
     }
 
-    /// Whether all that follows passes unchanged.
+    /// Returns `true` if the filter will pass all further data through unchanged.
     pub(super) fn is_done(&self) -> bool {
         self.stage == Stage::Done
     }
 
-    /// Moves from `input` to `output` what can pass by now. What is left in `input` is the beginning of a frame.
+    /// Filters as much data as possible from `input` into `output`. An incomplete frame may remain in `input`.
     pub(in crate::rpc) fn pass(&mut self, input: &mut BytesMut, output: &mut BytesMut) {
         while !input.is_empty() {
             if self.is_done() {
@@ -92,7 +94,7 @@ impl AuthorityFilter {
             if !self.preface.is_empty() {
                 let (arrived, missing) = self.preface.split_at(self.preface.len().min(input.len()));
                 if !input.starts_with(arrived) {
-                    // The connection speaks HTTP/1.1, which has no frames to filter.
+                    // The client uses HTTP/1.1, so there are no frames to filter.
                     self.stage = Stage::Done;
                     continue;
                 }
@@ -142,11 +144,13 @@ impl AuthorityFilter {
         }
     }
 
-    /// Lets all that follows pass unchanged: the first `:authority` is valid, or the connection is about to be ended by `h2`.
+    /// Disables the filter. Called when the first `:authority` is valid, or when the input is malformed and `h2` will
+    /// close the connection.
     fn give_up(&mut self, output: &mut BytesMut) {
         let block = self.block.split();
         if self.stage == Stage::Removing {
-            // `h2` has not seen the blocks that this one may refer to, and must not take it for another.
+            // Send an undecodable block to make `h2` close the connection. The original block could be misinterpreted,
+            // because it may refer to HPACK table entries that `h2` never saw.
             let stream = FrameHead::read(&block).map_or(1, |head| head.stream);
             HeaderBlock { stream, flags: 0, priority: Vec::new(), fragments: Vec::new() }.write(UNDECODABLE, output);
         } else {
@@ -156,7 +160,7 @@ impl AuthorityFilter {
     }
 }
 
-/// What stands before the payload of each frame.
+/// The 9-byte header of an HTTP/2 frame.
 struct FrameHead {
     payload: usize,
     kind: u8,
@@ -174,17 +178,18 @@ impl FrameHead {
     }
 }
 
-/// A header block without what only splits or pads it.
+/// A header block reassembled from its frames, with padding removed.
 struct HeaderBlock {
     stream: u32,
     flags: u8,
-    /// Empty without the flag PRIORITY.
+    /// The stream priority fields. Empty unless the PRIORITY flag is set.
     priority: Vec<u8>,
     fragments: Vec<u8>,
 }
 
 impl HeaderBlock {
-    /// Joins a HEADERS frame and the CONTINUATION frames behind it. `None`: they don't belong together.
+    /// Joins a HEADERS frame and its CONTINUATION frames. Returns `None` if the frames are malformed or belong to
+    /// different streams.
     fn read(mut frames: &[u8]) -> Option<Self> {
         let first = FrameHead::read(frames)?;
         let mut payload = frames.get(FRAME_HEAD_BYTES..)?.get(..first.payload)?;
@@ -204,10 +209,10 @@ impl HeaderBlock {
         Some(Self { stream: first.stream, flags, priority: priority.to_vec(), fragments })
     }
 
-    /// Writes it as one frame, with these fields.
+    /// Writes the block as a single HEADERS frame containing the encoded `fields`.
     fn write(&self, fields: &[u8], to: &mut BytesMut) {
         let payload = self.priority.len() + fields.len();
-        debug_assert!(payload <= FRAME_BYTES as usize, "more than a frame may have");
+        debug_assert!(payload <= FRAME_BYTES as usize, "header block exceeds the maximum frame size");
         to.put_uint(payload as u64, 3);
         to.put_u8(HEADERS);
         to.put_u8(self.flags | END_HEADERS);
@@ -217,11 +222,11 @@ impl HeaderBlock {
     }
 }
 
-/// The fields of a header block without `:authority`, each encoded so that no later one can refer to it.
+/// The fields of a header block except `:authority`, re-encoded without using the HPACK dynamic table.
 #[derive(Default)]
 struct Fields {
     encoded: Vec<u8>,
-    /// As RFC 7541 counts it.
+    /// Size of the header list as defined by RFC 7541.
     list_bytes: usize,
     has_invalid_authority: bool,
 }
@@ -238,7 +243,7 @@ impl Fields {
             self.has_invalid_authority |= Authority::try_from(value).is_err();
         } else if self.list_bytes <= LIST_BYTES_MAX {
             self.list_bytes += name.len() + value.len() + FIELD_OVERHEAD_BYTES;
-            // A literal field without indexing, with a new name.
+            // A zero byte starts an HPACK "literal header field without indexing" with a new name.
             self.encoded.push(0);
             put_string(name, &mut self.encoded);
             put_string(value, &mut self.encoded);
@@ -246,7 +251,7 @@ impl Fields {
     }
 }
 
-/// A string without Huffman coding: its length as an integer with a 7-bit prefix, then its bytes.
+/// Appends an HPACK string literal without Huffman coding: the length as a 7-bit prefix integer, followed by the bytes.
 fn put_string(text: &[u8], to: &mut Vec<u8>) {
     const PREFIX_MAX: u8 = 0x7f;
     match u8::try_from(text.len()) {

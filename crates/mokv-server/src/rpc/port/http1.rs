@@ -1,5 +1,7 @@
-//! Connections over HTTP/1.1: browsers, `curl` and load balancers. They leave the stream of connections that the gRPC library serves, because that
-//! closes idle ones after 30 s, while load balancers keep them for 60 s and longer and answer 502 if they send a request into a closed one.
+//! Serves HTTP/1.1 connections from browsers, `curl` and load balancers.
+//!
+//! These connections bypass tonic, because tonic closes them after 30 s of inactivity. Load balancers reuse idle
+//! connections for 60 s or longer, and return a 502 error if the server has closed the connection.
 
 use std::convert::Infallible;
 use std::io;
@@ -25,16 +27,18 @@ use super::HEADER_BYTES_MAX;
 use super::incoming::Connection;
 use crate::environment::runtime::Tasks;
 
-/// How long a connection may be idle.
+/// Idle timeout for HTTP/1.1 connections.
 const IDLE_MAX: Duration = Duration::from_secs(90);
 
-/// A server that stops closes idle connections only after this: a request may be on its way. It is answered, with the word that the connection ends.
+/// Grace period before idle connections are closed during shutdown, in case a request is already in transit. Such a
+/// request is still served, with `Connection: close` in the response.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Connections over HTTP/2 that wait for the gRPC library. It takes each at once.
+/// Capacity of the queue that passes new HTTP/2 connections to tonic. The queue is normally empty.
 const WAITING_MAX: usize = 1024;
 
-/// Answers the connections over HTTP/1.1 with `service`, and returns the others. The port is closed when the stream is dropped.
+/// Serves HTTP/1.1 connections with `service` and returns a stream of the HTTP/2 connections. Dropping the stream
+/// closes the listener.
 pub(in crate::rpc) fn without_http1<I, S>(
     connections: impl Stream<Item = io::Result<Connection<I>>>,
     tasks: Tasks,
@@ -53,14 +57,14 @@ where
                 let speaks_http2 = tokio::select! {
                     biased;
                     speaks_http2 = connection.speaks_http2() => speaks_http2,
-                    // Browsers open connections that they may need later.
+                    // Stop waiting on shutdown. Browsers open connections in advance and may never send a request.
                     () = lingered(&mut stopping) => return,
                 };
                 match speaks_http2 {
-                    // If nobody takes it, the server is stopping.
+                    // Sending fails only during shutdown, so ignore the error.
                     Ok(true) => drop(pass_on.send(Ok(connection)).await),
                     Ok(false) => answer(connection, service, stopping).await,
-                    // The client has said nothing.
+                    // The client disconnected or timed out before sending a request.
                     Err(_) => {}
                 }
             });
@@ -70,9 +74,9 @@ where
     stream::select(answering, stream::poll_fn(move |cx| http2.poll_recv(cx)))
 }
 
-/// Waits until the server has been stopping for [`LINGER`].
+/// Waits for shutdown to begin, then sleeps for [`LINGER`].
 async fn lingered(stopping: &mut watch::Receiver<bool>) {
-    // The server is gone if this fails.
+    // An error means that the server has been dropped, which also counts as a shutdown.
     drop(stopping.wait_for(|stopping| *stopping).await);
     sleep(LINGER).await;
 }
@@ -103,7 +107,7 @@ where
     let mut connection = pin!(connection);
     tokio::select! {
         biased;
-        // What goes wrong on a connection is its client's to see.
+        // Ignore connection errors, because they affect only this client.
         _ = connection.as_mut() => return,
         () = lingered(&mut stopping) => {}
     }

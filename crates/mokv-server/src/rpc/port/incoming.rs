@@ -1,7 +1,10 @@
-//! The connections of the gRPC port, bounded: in number, and in how long they may stay silent before they speak HTTP/2.
-//! From there on the protocol's own pings find out whether anybody is at the other end.
+//! Accepts connections on the gRPC port.
 //!
-//! What a client sends passes an [`AuthorityFilter`] until that is done, which is after the first request of most clients.
+//! This module limits the number of connections and closes those that do not send the HTTP/2 preface in time. After the
+//! preface, HTTP/2 pings detect dead clients.
+//!
+//! Incoming data passes through an [`AuthorityFilter`]. For most clients, the filter is removed after the first
+//! request.
 
 use std::future::poll_fn;
 use std::io;
@@ -26,37 +29,39 @@ use super::open_connections::{ConnectionInfo, OpenConnection, OpenConnections};
 use super::strangers::Strangers;
 use super::tls::{Tls, Transport};
 
-/// Connections at one time, if the process may have enough files open.
+/// Maximum number of concurrent client connections. The process's open file limit may reduce it.
 pub const CONNECTIONS_MAX: usize = 8192;
 
-/// Beyond them, for other nodes: clients that stay must not part a node from its cluster. Those that come on top wait in the
-/// listener's queue.
+/// Number of extra connections reserved for other nodes, so that clients cannot cut a node off from its cluster by
+/// using up all connections. Further connections wait in the listen backlog.
 const NODE_CONNECTIONS: usize = 64;
 
-/// On such a connection a node calls at once.
+/// A connection slot reserved for nodes is freed if no node sends a request on it within this time.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client says at once that it speaks HTTP/2.
+/// Timeout for a new client to send the HTTP/2 connection preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How HTTP/2 begins. `PUT` and `POST` begin with the same letter.
+/// The start of the HTTP/2 preface. One byte is not enough to detect HTTP/2, because `PUT` and `POST` also start with
+/// `P`.
 const HTTP2: &[u8] = b"PRI";
 
-/// Read at once while the filter is at work.
+/// Size of the read buffer used while the `:authority` filter is active.
 const FILTERED_BYTES: usize = 16 << 10;
 
-/// Out of file descriptors, most likely: it takes others to close some.
+/// Delay before retrying a failed `accept`. The usual cause is running out of file descriptors, so an immediate retry
+/// would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Where connections come in: a port of the operating system in production, one of its own in a simulator.
+/// A source of incoming connections: a TCP listener in production, or a simulated listener in tests.
 pub trait Listener: Send + Sync + 'static {
-    /// A connection.
+    /// The type of an accepted connection.
     type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
-    /// The next connection. An error is of one connection, or of the moment: the next call may succeed.
+    /// Accepts the next connection. Errors are temporary, so the caller may retry.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Io>> + Send;
 
-    /// Who is at the other end, if that has an address.
+    /// Returns the remote address of a connection, if it has one.
     fn address(_: &Self::Io) -> Option<SocketAddr> {
         None
     }
@@ -67,8 +72,8 @@ impl Listener for TcpListener {
 
     async fn accept(&self) -> io::Result<TcpStream> {
         let (tcp, _) = Self::accept(self).await?;
-        // Without it small answers wait for the other side's acknowledgements. A connection that is gone already fails
-        // here, and will say so when it is read.
+        // Disable Nagle's algorithm so that small responses are sent immediately. This fails if the connection is
+        // already closed, which the next read will report.
         drop(tcp.set_nodelay(true));
         Ok(tcp)
     }
@@ -78,7 +83,7 @@ impl Listener for TcpListener {
     }
 }
 
-/// On several addresses, as those that a name stands for.
+/// Listens on several addresses at once, for example all addresses that a host name resolves to.
 impl Listener for Vec<TcpListener> {
     type Io = TcpStream;
 
@@ -97,11 +102,11 @@ impl Listener for Vec<TcpListener> {
     }
 }
 
-/// Places for the connections of clients.
+/// Limits the number of concurrent client connections.
 #[derive(Debug, Clone)]
 pub(in crate::rpc) struct Places {
     free: Arc<Semaphore>,
-    /// How many there are.
+    /// Maximum number of client connections.
     pub(in crate::rpc) max: usize,
     strangers: Strangers,
 }
@@ -111,13 +116,14 @@ impl Places {
         Self { free: Arc::new(Semaphore::new(max)), max, strangers: Strangers::new((max / 2).max(1)) }
     }
 
-    /// How many are taken, about: one is kept ready for the next connection.
+    /// Returns the number of connection slots in use. This may include one slot acquired in advance for the next
+    /// connection.
     pub(in crate::rpc) fn taken(&self) -> usize {
         self.max.saturating_sub(self.free.available_permits())
     }
 }
 
-/// The connections that come in, each counted among the `open` ones, as is the listener. Never ends.
+/// Returns an endless stream of accepted connections. The listener and each connection are registered in `open`.
 pub(in crate::rpc) fn connections<L: Listener>(
     listener: L,
     open: OpenConnections,
@@ -148,30 +154,31 @@ pub(in crate::rpc) fn connections<L: Listener>(
     })
 }
 
-/// Returns the next connection. Errors of `accept` are treated as temporary: they are logged, and it tries again after a pause.
+/// Accepts the next connection. If `accept` fails, logs the error and retries after a short delay.
 pub(in crate::rpc) async fn accept<L: Listener>(listener: &L) -> L::Io {
     loop {
         match Listener::accept(listener).await {
             Ok(io) => return io,
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a connection");
                 sleep(ACCEPT_PAUSE).await;
             }
         }
     }
 }
 
-/// A connection that counts among those that are open.
+/// An accepted connection. It counts toward the connection limit until it is dropped.
 pub(in crate::rpc) struct Connection<I> {
     io: JoinedWrites<Transport<I>>,
-    /// Until the preface has been read.
+    /// Tracks the arrival of the HTTP/2 preface. `None` once the whole preface has been read.
     preface: Option<Preface>,
-    /// Until all that follows passes unchanged.
+    /// The `:authority` filter and its buffers. `None` once filtering is no longer needed.
     filtered: Option<Box<Filtered>>,
-    /// Until a node has called, where only a node may.
+    /// Timeout for the first request on a connection reserved for nodes. `None` once a node has sent a request.
     node_timeout: Option<Pin<Box<Sleep>>>,
-    /// Tells when to close the connection to make room for others. `None` once a known caller has made a call: see [`Strangers`].
+    /// Signals that this connection has been evicted because there are too many unauthenticated connections. `None`
+    /// once the client has authenticated (see [`Strangers`]).
     closed: Option<oneshot::Receiver<()>>,
     open: OpenConnection,
     _permit: OwnedSemaphorePermit,
@@ -183,7 +190,7 @@ struct Preface {
     timeout: Pin<Box<Sleep>>,
 }
 
-/// What came in and has not been read yet, before and behind the filter.
+/// An `AuthorityFilter` together with its input and output buffers.
 struct Filtered {
     filter: AuthorityFilter,
     input: BytesMut,
@@ -200,7 +207,7 @@ impl Filtered {
         self.filter.is_done() && self.output.is_empty()
     }
 
-    /// Reads more, and returns how many bytes came: 0 at the end.
+    /// Reads from `io` and passes the data through the filter. Returns the number of bytes read, or 0 at EOF.
     fn poll_fill<I: AsyncRead + Unpin>(&mut self, io: &mut I, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         self.input.reserve(FILTERED_BYTES);
         let read = ready!(poll_read_buf(Pin::new(&mut *io), cx, &mut self.input))?;
@@ -225,7 +232,8 @@ impl Filtered {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
-    /// `closed` tells when to close the connection for lack of room. Connections that are reserved for nodes have none.
+    /// Wraps an accepted socket. `closed` signals that the connection has been evicted. It is `None` for connections
+    /// reserved for nodes.
     fn new(
         io: I,
         tls: Option<Tls>,
@@ -251,7 +259,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
         }
     }
 
-    /// Waits for the first bytes of a client, and returns whether it speaks HTTP/2. What it said is read again later.
+    /// Peeks at the client's first bytes and returns whether the client uses HTTP/2.
     pub(super) async fn speaks_http2(&mut self) -> io::Result<bool> {
         poll_fn(|cx| self.poll_speaks_http2(cx)).await
     }
@@ -277,12 +285,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
         }
     }
 
-    /// Whether the client has said too little for too long: then nothing is written to it either.
+    /// Returns `true` if the client has failed to send the connection preface before the timeout.
     fn poll_is_silent(&mut self, cx: &mut Context<'_>) -> bool {
         self.preface.as_mut().is_some_and(|preface| preface.timeout.as_mut().poll(cx).is_ready())
     }
 
-    /// Returns whether the connection has to be closed, because there are too many connections of unknown callers.
+    /// Returns `true` if this connection has been evicted because there are too many unauthenticated connections.
     fn poll_is_closed(&mut self, cx: &mut Context<'_>) -> bool {
         match self.closed.as_mut().map(|closed| closed.poll_unpin(cx)) {
             Some(Poll::Ready(told)) => {
@@ -293,7 +301,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
         }
     }
 
-    /// Whether it stays open though only a node may have it and none has called.
+    /// Returns `true` if this connection is reserved for nodes and no node has sent a request before the timeout.
     fn poll_is_refused(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.open.info().is_for_nodes() {
             self.node_timeout = None;
@@ -303,7 +311,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
-    /// Ends a write that waits for a client that says too little.
+    /// Fails a pending write with `TimedOut` if the client has not sent the connection preface in time.
     fn unless_silent<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match written {
             Poll::Pending if self.poll_is_silent(cx) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
@@ -381,7 +389,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn beyond_the_room_for_clients_only_nodes_stay() {
+    async fn only_nodes_may_exceed_the_connection_limit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address");
         let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(1), None));
@@ -398,7 +406,7 @@ mod tests {
         let (mut node, mut client) = (next().await, next().await);
         assert_eq!([&first, &node, &client].map(|of| of.connect_info().is_for_nodes()), [false, true, true]);
         drop(first);
-        assert!(!next().await.connect_info().is_for_nodes(), "there is room again");
+        assert!(!next().await.connect_info().is_for_nodes(), "a client slot should be free again");
         node.connect_info().called_by_node();
         tokio::time::pause();
         assert_eq!(client.read_u8().await.expect_err("cut").kind(), io::ErrorKind::TimedOut);
@@ -407,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_unknown_caller_makes_room_and_a_known_one_stays() {
+    async fn oldest_unauthenticated_connection_is_closed_at_the_limit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address");
         let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(4), None));
@@ -425,18 +433,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_says_too_little_is_cut() {
+    async fn incomplete_preface_times_out() {
         let (mut client, mut connection) = connected().await;
         client.write_all(&[0; PREFACE.len() - 1]).await.expect("write");
         let mut first = [0; PREFACE.len() - 1];
-        connection.read_exact(&mut first).await.expect("what was said arrives");
+        connection.read_exact(&mut first).await.expect("read the partial preface");
         tokio::time::pause();
         let error = connection.read_u8().await.expect_err("cut");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_connection_that_spoke_may_be_silent() {
+    async fn connection_may_idle_after_the_preface() {
         let (mut client, mut connection) = connected().await;
         client.write_all(&[0; PREFACE.len()]).await.expect("write");
         let mut first = [0; PREFACE.len()];

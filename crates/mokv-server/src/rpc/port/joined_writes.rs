@@ -1,7 +1,8 @@
-//! Answers that are ready together are sent by one call of the operating system.
+//! Coalesces responses into a single write system call.
 //!
-//! Such a call costs more than most answers, and the HTTP/2 library makes one for each message of some size. So a flush here only says
-//! that there is something to send; it goes out when everything that is ready to run now has run, and may have added to it.
+//! The HTTP/2 library makes one system call for every message above a certain size, which often costs more than
+//! producing the message. This wrapper defers a flush until all other runnable tasks have run, so that their responses
+//! can be sent in the same write.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -15,20 +16,21 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 use tokio_util::io::poll_write_buf;
 
-/// Bytes that wait at most. A larger piece is sent as it is.
+/// Maximum number of buffered bytes. Larger writes bypass the buffer.
 const JOINED_BYTES_MAX: usize = 64 << 10;
 
-/// A connection that collects small writes and sends them together. Its task is woken when it is time to send, and must flush then.
+/// A connection that buffers small writes and sends them together. The writing task is woken when the buffer is ready
+/// to be sent, and must then call `flush` again.
 pub(super) struct JoinedWrites<I> {
     io: I,
     waiting: BytesMut,
     turn: Arc<Turn>,
-    /// Tells the turn that it has come.
+    /// Waker that the runtime triggers after all other runnable tasks have run.
     turn_waker: Waker,
     is_turn_awaited: bool,
 }
 
-/// The moment in which all that was ready to run has run.
+/// Notifies the writer that all other runnable tasks have run, so the buffered data can be sent.
 #[derive(Default)]
 struct Turn {
     has_come: AtomicBool,
@@ -55,20 +57,21 @@ impl<I: AsyncWrite + Unpin> JoinedWrites<I> {
         }
         if !self.is_turn_awaited {
             self.is_turn_awaited = true;
-            // The first poll hands over the waker, and that is all that is wanted of it.
+            // Poll `yield_now` once to register the waker. The runtime triggers it after the other runnable tasks have
+            // run.
             let _: Poll<()> = pin!(yield_now()).poll(&mut Context::from_waker(&self.turn_waker));
         }
         Poll::Pending
     }
 
-    /// Sends all that waits.
+    /// Writes all buffered data to the underlying connection.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.waiting.is_empty() {
             if ready!(poll_write_buf(Pin::new(&mut self.io), cx, &mut self.waiting))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
         }
-        // Most connections are idle: their memory is better used elsewhere.
+        // Free the buffer to save memory, because most connections are idle most of the time.
         self.waiting = BytesMut::new();
         self.turn.has_come.store(false, Ordering::Release);
         self.is_turn_awaited = false;
@@ -119,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// Remembers each write as a whole, and takes no more than so many bytes of one.
+    /// A mock writer that records each write. The second field is the maximum number of bytes it accepts per write.
     #[derive(Clone)]
     struct Sent(Arc<Mutex<Vec<Vec<u8>>>>, usize);
 
@@ -144,7 +147,7 @@ mod tests {
         (JoinedWrites::new(sent.clone()), move || std::mem::take(&mut sent.0.lock().expect("lock")))
     }
 
-    /// As a server does: flushes whenever it is woken, until all is sent.
+    /// Flushes on every wake-up until the buffer is empty, like the real server does.
     async fn flush_when_woken(connection: &mut JoinedWrites<Sent>) {
         poll_fn(|cx| {
             let flushed = Pin::new(&mut *connection).poll_flush(cx).map(|flushed| flushed.expect("no error"));
@@ -154,26 +157,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_in_one_turn_is_sent_at_once() {
+    async fn consecutive_small_writes_are_coalesced() {
         let (mut connection, sent) = connection(usize::MAX);
         for round in 0..3 {
             for answer in [b"one ", b"two "] {
-                connection.write_all(answer).await.expect("room");
+                connection.write_all(answer).await.expect("write");
                 connection.flush().await.expect("no error");
             }
-            assert!(sent().is_empty(), "others may still have something to add, in round {round}");
+            assert!(sent().is_empty(), "the flush should be deferred in round {round}");
             flush_when_woken(&mut connection).await;
             assert_eq!(sent(), [b"one two ".to_vec()], "in round {round}");
         }
     }
 
     #[tokio::test]
-    async fn all_is_sent_in_order_however_large_it_is() {
+    async fn writes_of_any_size_keep_their_order() {
         let (mut connection, sent) = connection(10_000);
         let mut written = Vec::new();
         for (number, length) in [3, 40_000, 30_000, 200_000, 5, 65_536, 1].into_iter().enumerate() {
             let piece = vec![u8::try_from(number).expect("small"); length];
-            connection.write_all(&piece).await.expect("room");
+            connection.write_all(&piece).await.expect("write");
             assert!(connection.waiting.len() <= JOINED_BYTES_MAX);
             written.extend(piece);
         }

@@ -1,4 +1,4 @@
-//! The connections of the gRPC port, before any call is looked at: how many there may be, TLS, and what passes over them.
+//! Connection handling for the gRPC port: connection limits, TLS, protocol detection and write buffering.
 
 mod authority;
 pub(super) mod http1;
@@ -8,9 +8,8 @@ pub(super) mod open_connections;
 mod strangers;
 pub(super) mod tls;
 
-/// A piece of a message is not larger than this. The protocol's 16 KiB would have each of them written and read by calls of
-/// the operating system of its own.
+/// Maximum HTTP/2 frame size. With the default of 16 KiB, large messages would need many more system calls.
 pub(super) const FRAME_BYTES: u32 = 256 << 10;
 
-/// Headers of one call: room for two keys of 4 KiB in a query, escaped.
+/// Maximum size of a request's headers. Large enough for a query string with two percent-encoded 4 KiB keys.
 pub(super) const HEADER_BYTES_MAX: u32 = 32 << 10;

@@ -1,7 +1,7 @@
-//! The connections that a server waits for when it stops: those of clients.
+//! Tracks the client connections that graceful shutdown waits for.
 //!
-//! Some connections of other nodes stay open until consensus has ended, which comes last, because clients need it until the
-//! end. Waiting for those would take as long as stopping may take.
+//! Replication connections from other nodes are excluded. They stay open until Raft stops, and Raft must keep running
+//! until all clients are done. Waiting for them would always run into the shutdown timeout.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +12,13 @@ use tokio::sync::watch;
 
 use super::strangers::Stranger;
 
-/// The number of open connections that have to end. The listening port counts as one of them, since more may come.
+/// Counts the open connections that graceful shutdown waits for. The listener counts as one connection, because it can
+/// still accept new ones.
 #[derive(Debug, Clone, Default)]
 pub(in crate::rpc) struct OpenConnections(Arc<watch::Sender<usize>>);
 
 impl OpenConnections {
-    /// Counts one more open connection until the returned [`OpenConnection`] is dropped.
+    /// Registers a connection. It counts as open until the returned [`OpenConnection`] is dropped.
     pub(super) fn open(&self, address: Option<SocketAddr>, stranger: Option<Stranger>) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), Arc::new(AtomicBool::new(true)));
@@ -26,14 +27,14 @@ impl OpenConnections {
         OpenConnection(ConnectionInfo { open, is_counted, is_for_nodes, speaker, address, stranger })
     }
 
-    /// Completes when none is open.
+    /// Waits until all counted connections are closed.
     pub(in crate::rpc) async fn closed(&self) {
-        // The sender lives as long as this.
+        // This cannot fail, because `self` keeps the sender alive.
         drop(self.0.subscribe().wait_for(|open| *open == 0).await);
     }
 }
 
-/// One that is open.
+/// Guard that counts a connection as open until it is dropped.
 #[derive(Debug)]
 pub(super) struct OpenConnection(ConnectionInfo);
 
@@ -49,37 +50,39 @@ impl Drop for OpenConnection {
     }
 }
 
-/// Who is at the other end of a connection, where that is asked.
+/// The identity of a connection's client on a server that has TLS enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::rpc) enum Speaker {
-    /// By the certificate that it has.
+    /// A TLS client, identified by its certificate.
     Secure(Identity),
-    /// Somebody without TLS, where only connections with it may do anything. Whatever it says may be read, and said, by others.
+    /// A plaintext client on a server that requires TLS. Its requests are untrusted, because they could be intercepted
+    /// or forged.
     Plain,
 }
 
-/// What a request knows of its connection.
+/// Information about a connection, attached to each of its requests.
 #[derive(Debug, Clone)]
 pub(in crate::rpc) struct ConnectionInfo {
     open: OpenConnections,
     is_counted: Arc<AtomicBool>,
-    /// Reserved for another node, because there is no room for clients. False as soon as a node has called on it.
+    /// Whether the connection uses a slot reserved for nodes because all client slots are taken. Cleared when a node
+    /// sends a request on the connection.
     is_for_nodes: Arc<AtomicBool>,
-    /// Whose it is. Nothing, if that is not asked here: there is no TLS.
+    /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: Arc<OnceLock<Speaker>>,
     address: Option<SocketAddr>,
-    /// Entry in the registry of connections with unknown callers. `None` for connections that are reserved for nodes.
+    /// Entry in the registry of unauthenticated connections. `None` if the connection is reserved for nodes.
     stranger: Option<Arc<Stranger>>,
 }
 
 impl ConnectionInfo {
-    /// Says whose it is, before the first call comes.
+    /// Records the client's identity. Called before the first request is read.
     pub(super) fn identify(&self, speaker: Speaker) {
-        // It is said once.
+        // Ignore the result, because each connection is identified only once.
         drop(self.speaker.set(speaker));
     }
 
-    /// Where it comes from.
+    /// Returns the client's address.
     pub(in crate::rpc) fn address(&self) -> Option<SocketAddr> {
         self.address
     }
@@ -88,19 +91,19 @@ impl ConnectionInfo {
         self.speaker.get()
     }
 
-    /// Records that a known caller has made a call on this connection.
+    /// Records that an authenticated client has sent a request on this connection.
     pub(in crate::rpc) fn called_by_known(&self) {
         if let Some(stranger) = &self.stranger {
             stranger.become_known();
         }
     }
 
-    /// It has room only if it is another node's.
+    /// Reserves this connection for other nodes. Client requests on it will be rejected.
     pub(super) fn keep_for_nodes(&self) {
         self.is_for_nodes.store(true, Ordering::Relaxed);
     }
 
-    /// Another node calls on it.
+    /// Records that another node has sent a request on this connection, which allows the connection to stay open.
     pub(in crate::rpc) fn called_by_node(&self) {
         if self.is_for_nodes() {
             self.is_for_nodes.store(false, Ordering::Relaxed);
@@ -111,7 +114,7 @@ impl ConnectionInfo {
         self.is_for_nodes.load(Ordering::Relaxed)
     }
 
-    /// A server that stops does not wait for this connection.
+    /// Lets graceful shutdown proceed without waiting for this connection to close.
     pub(in crate::rpc) fn do_not_wait(&self) {
         if self.is_counted.swap(false, Ordering::Relaxed) {
             self.open.0.send_modify(|open| *open -= 1);
@@ -126,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_connections_that_count_are_waited_for() {
+    fn shutdown_ignores_excluded_connections() {
         let connections = OpenConnections::default();
         let (port, client, node) =
             (connections.open(None, None), connections.open(None, None), connections.open(None, None));

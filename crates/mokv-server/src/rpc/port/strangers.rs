@@ -1,7 +1,8 @@
-//! Limits the number of connections with unknown callers to half of all connections, so that there is always room for known callers.
+//! Limits unauthenticated connections to half of the connection limit, so that they cannot lock out authenticated
+//! clients.
 //!
-//! At the limit, the oldest of these connections is closed for each new one. A known caller makes the first call within milliseconds, so its
-//! connection is hardly ever the oldest.
+//! At the limit, each new connection evicts the oldest unauthenticated one. Legitimate clients authenticate within
+//! milliseconds, so they are very unlikely to be evicted.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// Registry of the connections on which no known caller has made a call yet. Cheap to clone.
+/// Registry of the connections that have not made an authenticated request yet. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(in crate::rpc) struct Strangers(Arc<Mutex<Registry>>);
 
@@ -17,11 +18,11 @@ pub(in crate::rpc) struct Strangers(Arc<Mutex<Registry>>);
 struct Registry {
     max: usize,
     next_number: u64,
-    /// Senders that close a connection, by its number. The oldest connection has the lowest number.
+    /// A close signal for each connection, keyed by sequence number so that the oldest connection comes first.
     connections: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// Entry of one connection in the registry. Dropping it removes the entry.
+/// Registration of an unauthenticated connection. Dropping it removes the connection from the registry.
 #[derive(Debug)]
 pub(super) struct Stranger {
     registry: Strangers,
@@ -39,7 +40,8 @@ impl Strangers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a connection. The receiver gets a value when the connection has to be closed, or an error when its entry was removed.
+    /// Registers a connection, evicting the oldest one if the registry is full. The returned receiver yields `Ok` if
+    /// the new connection is later evicted, or an error if it is unregistered.
     pub(in crate::rpc) fn add(&self) -> (Stranger, oneshot::Receiver<()>) {
         let (close, closed) = oneshot::channel();
         let mut registry = self.lock();
@@ -49,7 +51,7 @@ impl Strangers {
         if registry.connections.len() > registry.max
             && let Some((_, oldest)) = registry.connections.pop_first()
         {
-            // Sending fails if the connection was just closed by its client.
+            // Ignore the send error, which means that the client has already disconnected.
             oldest.send(()).unwrap_or_default();
         }
         drop(registry);
@@ -58,7 +60,7 @@ impl Strangers {
 }
 
 impl Stranger {
-    /// Removes the entry, because the caller is known now. Cheap if the entry was removed before.
+    /// Marks the connection as authenticated, so that it can no longer be evicted. Repeated calls are cheap.
     pub(super) fn become_known(&self) {
         if !self.is_known.load(Ordering::Relaxed) && !self.is_known.swap(true, Ordering::Relaxed) {
             self.registry.lock().connections.remove(&self.number);
@@ -77,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_stranger_goes_and_known_callers_stay() {
+    fn evicts_oldest_unauthenticated_connection() {
         let strangers = Strangers::new(2);
         let (known, mut of_known) = strangers.add();
         let (_first, mut of_first) = strangers.add();

@@ -1,7 +1,7 @@
-//! TLS and plain connections on one port: the first byte tells which it is.
+//! Serves TLS and plaintext on the same port, using the first byte of each connection to tell them apart.
 //!
-//! The handshake is made by whoever reads or writes first, so that a client that says nothing holds up nobody else. Who the client is, by
-//! its certificate, is known before its first call.
+//! The TLS handshake runs on the first read or write, so a slow client cannot block the accept loop. The client is
+//! identified by its certificate before its first request is read.
 
 use std::io;
 use std::pin::Pin;
@@ -16,47 +16,48 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use super::open_connections::{ConnectionInfo, Speaker};
 use crate::environment::runtime::WallClock;
 
-/// With it begins what a client says first in TLS.
+/// The first byte that a TLS client sends: the record type of a handshake message.
 const HANDSHAKE: u8 = 0x16;
 
-/// TLS on a node's port. Cheap to clone.
+/// TLS configuration for a node's gRPC port. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Tls {
     server: Arc<ServerTls>,
-    /// Whether plain connections may do what they could before there was TLS.
+    /// Whether plaintext connections are accepted in addition to TLS connections.
     takes_plain: bool,
     plain: Arc<AtomicUsize>,
 }
 
 impl Tls {
-    /// With these certificates.
+    /// Creates a configuration from the server's certificates. If `takes_plain` is true, plaintext connections are also
+    /// accepted.
     pub fn new(server: Arc<ServerTls>, takes_plain: bool) -> Self {
         Self { server, takes_plain, plain: Arc::default() }
     }
 
-    /// Connections that speak without TLS now.
+    /// Returns the number of open plaintext connections.
     pub fn plain_connections(&self) -> usize {
         self.plain.load(Ordering::Relaxed)
     }
 
-    /// The certificates.
+    /// Returns the server's certificates and TLS settings.
     pub fn server(&self) -> Arc<ServerTls> {
         self.server.clone()
     }
 
-    /// Whether plain connections may do what they could before there was TLS.
+    /// Returns whether plaintext connections are accepted in addition to TLS connections.
     pub fn takes_plain(&self) -> bool {
         self.takes_plain
     }
 }
 
-/// A connection whose first byte was read.
+/// A connection whose first byte was consumed to detect TLS. The next read returns that byte again.
 pub(super) struct Begun<I> {
     first: Option<u8>,
     io: I,
 }
 
-/// Counts as long as it is there.
+/// Guard that counts a plaintext connection as open until it is dropped.
 struct PlainConnection(Arc<AtomicUsize>);
 
 impl PlainConnection {
@@ -72,15 +73,15 @@ impl Drop for PlainConnection {
     }
 }
 
-/// A connection as it came in.
+/// An incoming connection that may use either TLS or plaintext.
 pub(super) struct Transport<I> {
     state: State<I>,
 }
 
 enum State<I> {
-    /// There is no TLS here.
+    /// TLS is disabled on this server.
     Bare(I),
-    /// Nothing has come yet.
+    /// Waiting for the client's first byte.
     Silent(I, Tls, ConnectionInfo),
     Handshake(Box<Accepting<Begun<I>>>, Tls, ConnectionInfo),
     Plain {
@@ -91,16 +92,19 @@ enum State<I> {
     Ended,
 }
 
-/// A connection with TLS.
+/// An established TLS connection.
 struct Secure<I> {
     stream: Accepted<Begun<I>>,
     tls: Tls,
-    /// How often certificates had been read anew when this one's was last looked at.
+    /// Value of the server's certificate reload counter when the client's certificate was last verified.
     reloads: u64,
 }
 
 impl<I> Secure<I> {
-    /// Whether the client's certificate was revoked meanwhile, or its authority is trusted no more. Time alone ends no connection.
+    /// Returns `true` if the client's certificate is no longer accepted, for example because it was revoked or its CA
+    /// was removed.
+    ///
+    /// The check runs only after the server reloads its certificates, so expiry alone does not close a connection.
     fn is_refused_now(&mut self) -> bool {
         let reloads = self.tls.server.reloads();
         if std::mem::replace(&mut self.reloads, reloads) == reloads || !self.tls.server.has_certificate(&self.stream) {
@@ -112,7 +116,7 @@ impl<I> Secure<I> {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
-    /// A connection of which `info` will say whose it is.
+    /// Wraps a new connection. The client's identity is stored in `info` once it is known.
     pub(in crate::rpc) fn new(io: I, tls: Option<Tls>, info: ConnectionInfo) -> Self {
         let state = match tls {
             Some(tls) => State::Silent(io, tls, info),
@@ -121,7 +125,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
         Self { state }
     }
 
-    /// Completes when it is known how the client speaks, and who it is.
+    /// Detects whether the client uses TLS. If it does, completes the handshake and identifies the client.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&mut Self>> {
         loop {
             match &mut self.state {
@@ -158,7 +162,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
     }
 }
 
-/// Hands a call over to the connection behind all of this.
+/// Forwards an I/O call to the underlying TLS or plaintext stream.
 macro_rules! delegate {
     ($transport:expr, $io:ident => $call:expr) => {
         match &mut $transport.state {
@@ -213,7 +217,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Transport<I> {
         match &self.state {
             State::Bare(io) | State::Silent(io, ..) => io.is_write_vectored(),
             State::Plain { begun, .. } => begun.io.is_write_vectored(),
-            // It copies what it encrypts.
+            // TLS always supports vectored writes, because it copies the data to encrypt it.
             State::Handshake(..) | State::Secure(_) | State::Ended => true,
         }
     }

@@ -318,7 +318,7 @@ async fn each_operation_has_its_own_deadline() {
     let unavailable = |reason: &str| (Code::Unavailable, reason.to_owned());
     let (missed, message) = told(2);
     assert_eq!(missed, unavailable("UNAVAILABLE"));
-    assert!(message.contains("earlier operations of the stream on the same key"), "{message}");
+    assert!(message.contains("earlier pipelined operations on the same key"), "{message}");
     assert_eq!(told(3).0, unavailable("NO_LEADER"));
     assert_eq!(told(4).0, unavailable("NO_LEADER"));
 }

@@ -47,7 +47,11 @@ impl Problem {
     pub(super) fn of_stranger(mut self) -> Self {
         if self.status == StatusCode::UNAUTHORIZED && self.detail.contains(PLAIN_REFUSED) {
             // Not 401: browsers would then ask for a password, and send it unencrypted.
-            return Self::new(StatusCode::FORBIDDEN, "NEEDS_TLS", "this node takes only TLS connections: use https://");
+            return Self::new(
+                StatusCode::FORBIDDEN,
+                "NEEDS_TLS",
+                "this node accepts only TLS connections: use https://",
+            );
         }
         if self.status == StatusCode::UNAUTHORIZED {
             self.detail = "log in: with curl -u USER:PASSWORD, or with the header Authorization: Bearer TOKEN".into();

@@ -1,30 +1,30 @@
-//! In which order the operations of one stream run.
+//! Schedules the operations of a pipeline stream so that conflicting operations run in arrival order. This module does
+//! no I/O.
 //!
-//! Pure. Two operations conflict if both touch the same key and one of them may write it; one that touches more than one
-//! key conflicts with all. An operation runs as soon as none that came before it and conflicts with it is unfinished:
-//! neither earlier nor later.
+//! Two operations conflict if they access the same key and at least one of them writes it. A multi-key operation
+//! conflicts with all others. An operation starts as soon as all earlier conflicting operations have finished.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-/// What an operation may read or write.
+/// The keys that an operation may read or write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Touches {
-    /// One key.
+    /// The operation accesses a single key.
     Key(Bytes, Access),
-    /// Any keys.
+    /// The operation may access any key, so it must run exclusively.
     Everything,
 }
 
-/// What an operation does with its key.
+/// Whether an operation reads or writes its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     Read,
     Write,
 }
 
-/// An unfinished operation.
+/// Handle to an operation that is waiting or running.
 #[derive(Debug)]
 pub(super) struct PendingOperation {
     ticket: u64,
@@ -32,27 +32,29 @@ pub(super) struct PendingOperation {
 }
 
 impl PendingOperation {
-    /// Tells operations apart; later ones have higher tickets.
+    /// Returns the operation's unique sequence number. Later operations have higher numbers.
     pub(super) fn ticket(&self) -> u64 {
         self.ticket
     }
 }
 
-/// The unfinished operations of one stream.
+/// Tracks the waiting and running operations of one stream.
 ///
-/// Invariants: an operation is in one place, the queue of its key, `everything` or `held`; no queue is empty; `held` is
-/// empty or begins with an operation that touches everything and waits for those in the queues or for `everything`.
+/// Invariants:
+/// - Each operation is in exactly one of `queues`, `everything` and `held`.
+/// - No per-key queue is empty.
+/// - If `held` is not empty, a multi-key operation is either running or at the front of `held`.
 #[derive(Debug, Default)]
 pub(super) struct Order {
     last_ticket: u64,
     queues: BTreeMap<Bytes, Queue>,
-    /// The operation that touches everything and runs; then no other does.
+    /// Ticket of the running multi-key operation, if any. No other operation can run at the same time.
     everything: Option<u64>,
-    /// Operations that are held back: the first waiting one that touches all keys, and every one after it.
+    /// Multi-key operations that cannot start yet, and all operations waiting behind a multi-key operation.
     held: VecDeque<(u64, Touches)>,
 }
 
-/// The unfinished operations on one key.
+/// The waiting and running operations for one key.
 #[derive(Debug, Default)]
 struct Queue {
     readers: usize,
@@ -61,7 +63,8 @@ struct Queue {
 }
 
 impl Order {
-    /// Takes in the next operation. True if it runs at once; otherwise [`Order::leave`] says when.
+    /// Registers an operation and returns whether it can start immediately. If it cannot, a later call to
+    /// [`Order::leave`] returns its ticket when it can.
     pub(super) fn arrive(&mut self, touches: Touches) -> (PendingOperation, bool) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -75,7 +78,7 @@ impl Order {
         (place, runs)
     }
 
-    /// An operation has finished, or gave up waiting. Returns the tickets of those that run now.
+    /// Removes an operation that has finished or timed out. Returns the tickets of the operations that can now start.
     pub(super) fn leave(&mut self, place: PendingOperation) -> Vec<u64> {
         let mut started = Vec::new();
         if let Ok(at) = self.held.binary_search_by_key(&place.ticket, |(ticket, _)| *ticket) {
@@ -90,7 +93,8 @@ impl Order {
         started
     }
 
-    /// Whether an operation may pass those that touch everything.
+    /// Returns whether an operation can be scheduled now. A multi-key operation must wait until all per-key queues are
+    /// empty.
     fn admits(&self, touches: &Touches) -> bool {
         match touches {
             Touches::Key(..) => true,
@@ -98,7 +102,7 @@ impl Order {
         }
     }
 
-    /// True if the operation runs now.
+    /// Starts the operation or adds it to its key's queue. Returns `true` if it was started.
     fn enter(&mut self, ticket: u64, touches: Touches) -> bool {
         match touches {
             Touches::Everything => {
@@ -130,7 +134,8 @@ impl Order {
         }
     }
 
-    /// Lets in those that waited for an operation that touches everything, or for its turn.
+    /// Schedules the held operations that are no longer blocked, and appends the tickets of any that start to
+    /// `started`.
     fn release(&mut self, started: &mut Vec<u64>) {
         while self.everything.is_none() && self.held.front().is_some_and(|(_, touches)| self.admits(touches)) {
             let Some((ticket, touches)) = self.held.pop_front() else { break };
@@ -142,7 +147,7 @@ impl Order {
 }
 
 impl Queue {
-    /// Starts the operation that waits first, if it may run.
+    /// Starts the first waiting operation, unless it conflicts with a running one. Returns its ticket.
     fn start_next(&mut self) -> Option<u64> {
         let (ticket, access) = *self.waiting.front()?;
         match access {
@@ -172,7 +177,7 @@ mod tests {
         }
     }
 
-    /// The definition: those run before which nothing unfinished conflicts.
+    /// Reference implementation: an operation may run if it conflicts with no earlier unfinished operation.
     fn may_run(unfinished: &[PendingOperation]) -> BTreeSet<u64> {
         let free = unfinished.iter().enumerate().filter(|(number, place)| {
             !unfinished[..*number].iter().any(|earlier| conflict(&earlier.touches, &place.touches))
@@ -183,9 +188,9 @@ mod tests {
     #[derive(Debug, Clone)]
     enum Step {
         Arrive(Touches),
-        /// One of the unfinished, whether it runs or not.
+        /// Remove a random operation, whether it is waiting or running.
         Leave(Index),
-        /// One of those that run.
+        /// Finish a random running operation.
         Finish(Index),
     }
 
@@ -202,7 +207,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_runs_is_what_nothing_before_it_conflicts_with(steps in prop::collection::vec(step(), 1..200)) {
+        fn operation_runs_unless_an_earlier_one_conflicts(steps in prop::collection::vec(step(), 1..200)) {
             let mut order = Order::default();
             let mut unfinished: Vec<PendingOperation> = Vec::new();
             let mut running = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Header lists in any encoding that a client may choose, cut into frames and pieces in any way.
+//! Tests the `:authority` filter with arbitrary HPACK encodings, frame boundaries and read sizes.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ const DATA: u8 = 0x0;
 const SETTINGS: u8 = 0x4;
 const UNKNOWN: u8 = 0xfa;
 
-/// Of RFC 7541, appendix A: entries with their index.
+/// Selected entries of the HPACK static table as `(index, name, value)`. See RFC 7541, appendix A.
 const STATIC: &[(usize, &str, &str)] = &[
     (1, ":authority", ""),
     (2, ":method", "GET"),
@@ -24,27 +24,27 @@ const STATIC: &[(usize, &str, &str)] = &[
 ];
 const STATIC_ENTRIES: usize = 61;
 
-/// Symbols whose Huffman code has five bits, by that code (RFC 7541, appendix B).
+/// The characters that have a 5-bit Huffman code, indexed by that code (RFC 7541, appendix B).
 const SHORT_CODES: &[u8] = b"012aceiost";
 
 type Field = (String, String);
 
-/// How one field is encoded, where there is a choice.
+/// HPACK encoding options for one header field.
 #[derive(Debug, Clone, Copy)]
 struct Choice {
-    /// Refer to an entry that has the whole field.
+    /// Encode the field as a table index if the table contains both its name and its value.
     index: bool,
-    /// Refer to an entry that has the name.
+    /// Encode the field's name as a table index if the table contains the name.
     index_name: bool,
-    /// With indexing, without, or never.
+    /// HPACK literal type: 0 is "with indexing", 1 is "without indexing", and 2 is "never indexed".
     literal: u8,
     huffman: bool,
 }
 
-/// What a client does, one step after the other.
+/// A header block or frame that the test client sends.
 #[derive(Debug, Clone)]
 enum Step {
-    /// A header block: a request or trailers.
+    /// A header block containing request headers or trailers.
     Block {
         fields: Vec<(Field, Choice)>,
         table_size: Option<usize>,
@@ -52,11 +52,11 @@ enum Step {
         priority: bool,
         cuts: Vec<Index>,
     },
-    /// Any other frame.
+    /// A frame that is not part of a header block.
     Other { kind: u8, payload: Vec<u8> },
 }
 
-/// An encoder that makes the choices that it is told to make.
+/// An HPACK encoder that lets the test choose how each field is encoded.
 struct Client {
     table: VecDeque<Field>,
     table_size_max: usize,
@@ -120,7 +120,7 @@ fn put_text(text: &str, huffman: bool, to: &mut Vec<u8>) {
         return to.extend(text.as_bytes());
     };
     let bits: Vec<bool> = codes.iter().flat_map(|code| (0..5).rev().map(move |bit| code >> bit & 1 == 1)).collect();
-    // What is left of the last byte is filled with ones.
+    // Pad the last byte with 1 bits, as HPACK requires.
     let bytes =
         bits.chunks(8).map(|byte| (0..8).fold(0, |all, bit| all << 1 | u8::from(byte.get(bit).is_none_or(|b| *b))));
     put_integer(bits.len().div_ceil(8), 0x80, 7, to);
@@ -136,7 +136,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 impl Step {
-    /// What the client sends.
+    /// Encodes this step as HTTP/2 frames.
     fn frames(&self, client: &mut Client, stream: u32) -> Vec<u8> {
         let (fields, table_size, padding, priority, cuts) = match self {
             Self::Other { kind, payload } => return frame(*kind, 0, stream, payload),
@@ -173,7 +173,7 @@ impl Step {
         frames
     }
 
-    /// What has to come out if the client's first `:authority` is not valid.
+    /// Returns the expected filter output for this step on a connection whose first `:authority` was invalid.
     fn expected(&self, stream: u32) -> Passed {
         match self {
             Self::Other { kind, payload } => Passed::Other(frame(*kind, 0, stream, payload)),
@@ -190,14 +190,14 @@ impl Step {
     }
 }
 
-/// What came out.
+/// A frame parsed from the filter's output.
 #[derive(Debug, PartialEq)]
 enum Passed {
     Block { stream: u32, flags: u8, fields: Vec<Field> },
     Other(Vec<u8>),
 }
 
-/// Reads frames. Each block has to be readable without those before it.
+/// Parses the filter's output into frames. Panics if a header block cannot be decoded independently of earlier blocks.
 fn read(mut bytes: &[u8]) -> Vec<Passed> {
     let mut passed = Vec::new();
     while let Some(head) = FrameHead::read(bytes) {
@@ -218,7 +218,7 @@ fn read(mut bytes: &[u8]) -> Vec<Passed> {
     passed
 }
 
-/// Hands the bytes to the filter in pieces of these sizes, and returns what has passed.
+/// Feeds `bytes` to a new filter in chunks of the given sizes. Returns the filter and its output.
 fn filter(bytes: &[u8], pieces: &[usize]) -> (AuthorityFilter, Vec<u8>) {
     let mut filter = AuthorityFilter::new();
     let (mut input, mut output, mut passed) = (BytesMut::new(), BytesMut::new(), Vec::new());
@@ -234,7 +234,7 @@ fn filter(bytes: &[u8], pieces: &[usize]) -> (AuthorityFilter, Vec<u8>) {
 }
 
 fn text() -> impl Strategy<Value = String> {
-    // Of symbols that Huffman coding is tested with, or of any; some are longer than a length in one byte.
+    // Generate three kinds of strings: Huffman-encodable, arbitrary ASCII, and long enough to need a multi-byte length.
     prop_oneof!["[012aceiost]{0,12}", "[ -~]{0,12}", "[a-z]{120,400}"]
 }
 
@@ -248,7 +248,7 @@ fn choice() -> impl Strategy<Value = Choice> {
     choices.prop_map(|(index, index_name, literal, huffman)| Choice { index, index_name, literal, huffman })
 }
 
-/// Few values, so that fields come again.
+/// Generates a header field. Values often come from a small set, so that fields repeat.
 fn field() -> impl Strategy<Value = Field> {
     (name(), prop_oneof![select(&["", "GET", "/", "a", "0"][..]).prop_map(str::to_owned), text()])
 }
@@ -268,7 +268,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![3 => block, 1 => other.prop_map(|(kind, payload)| Step::Other { kind, payload })]
 }
 
-/// A request whose `:authority` is this.
+/// Builds a request with the given `:authority`.
 fn request(authority: &str) -> Step {
     let plain = Choice { index: false, index_name: false, literal: 0, huffman: false };
     let fields = [(":method", "POST"), (":authority", authority), ("te", "trailers")];
@@ -276,7 +276,7 @@ fn request(authority: &str) -> Step {
     Step::Block { fields, table_size: None, padding: None, priority: false, cuts: Vec::new() }
 }
 
-/// All that a client sends.
+/// Returns the bytes that a client sends for `steps`, starting with the HTTP/2 preface.
 fn sent(steps: &[Step]) -> Vec<u8> {
     let mut client = Client::new();
     let frames = steps.iter().zip(0..).flat_map(|(step, number)| step.frames(&mut client, 2 * number + 1));
@@ -287,7 +287,7 @@ const INVALID: &[&str] = &["", "127.0.0.1:8400,127.0.0.1:8410", "/run/mokv.sock"
 
 proptest! {
     #[test]
-    fn what_follows_an_invalid_authority_arrives_without_one(
+    fn authority_is_stripped_if_the_first_is_invalid(
         authority in select(INVALID),
         before in vec((select(&[SETTINGS, UNKNOWN][..]), vec(any::<u8>(), 0..40)), 0..3),
         steps in vec(step(), 0..8),
@@ -303,7 +303,7 @@ proptest! {
     }
 
     #[test]
-    fn what_follows_a_valid_authority_arrives_as_it_was_sent(
+    fn input_is_unchanged_if_the_first_authority_is_valid(
         steps in vec(step(), 0..8),
         pieces in vec(1..200_usize, 1..5),
     ) {
@@ -315,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_pass_alike_in_any_pieces(
+    fn output_does_not_depend_on_read_sizes(
         begins_well in any::<bool>(),
         noise in vec(prop_oneof![Just(HEADERS), Just(CONTINUATION), Just(0), Just(END_HEADERS), any::<u8>()], 0..600),
         pieces in vec(1..200_usize, 1..5),
@@ -327,7 +327,7 @@ proptest! {
 }
 
 #[test]
-fn a_request_of_http_1_passes_whole() {
+fn http1_request_is_unchanged() {
     for request in ["GET /version HTTP/1.1\r\n\r\n", "POST /v3/kv/put HTTP/1.1\r\n\r\n\x01\x02", "GET /", "P"] {
         for pieces in [&[][..], &[1], &[30]] {
             assert_eq!(filter(request.as_bytes(), pieces).1, request.as_bytes(), "{request:?} in pieces of {pieces:?}");
@@ -335,12 +335,13 @@ fn a_request_of_http_1_passes_whole() {
     }
 }
 
-/// What `h2` can't decode after the filter, where it could not have decoded what was sent.
+/// Asserts that the filter replaces malformed input with an undecodable header block, which makes `h2` close the
+/// connection.
 #[track_caller]
 fn assert_ends_connection(broken: &[u8]) {
     let mut bytes = sent(&[request("")]);
     bytes.extend(broken);
-    // What follows passes, so that `h2` sees the end of the connection.
+    // Data after the malformed block must still pass through, so that `h2` can read to the end of the connection.
     bytes.extend(frame(DATA, 0, 1, b"more"));
     let (filter, passed) = filter(&bytes, &[]);
     assert!(filter.is_done());
@@ -363,8 +364,8 @@ fn broken_blocks_end_the_connection() {
 }
 
 #[test]
-fn a_list_that_is_too_large_is_passed_on_as_far_as_it_matters() {
-    // One entry of the table, and many references to it.
+fn oversized_header_list_is_truncated() {
+    // Add one large entry to the dynamic table, then reference it 10,000 times.
     let mut block = vec![0x40, 1, b'a'];
     put_text(&"v".repeat(3000), false, &mut block);
     block.extend([0x80 | 62; 10_000]);
