@@ -1,4 +1,5 @@
-//! Calls about the continuous backup: what can be restored, a test restore, and reads of earlier states.
+//! Handlers for the continuous backup: listing restorable time ranges, running a test restore, and reading historical
+//! data.
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,7 +16,7 @@ use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs};
 use crate::types::units::millis;
 
-/// Pairs of one message have about this size.
+/// Approximate total size of the keys and values in each streamed response.
 const MESSAGE_BYTES: usize = 256 << 10;
 
 fn backup(backup: &Arc<OnceLock<Backup>>) -> Result<&Backup, Status> {
@@ -32,7 +33,7 @@ fn failed(error: &BackupError) -> Status {
             Status::out_of_range(error.to_string())
         }
         BackupError::Damaged { .. } => Status::data_loss(error.to_string()),
-        // Another node would say the same.
+        // Use a non-retryable code, because every other node would fail in the same way.
         _ => Status::failed_precondition(error.to_string()),
     }
 }
@@ -76,7 +77,7 @@ pub(super) async fn read_past(
         None => Moment::Newest,
     };
     let past = backup(of)?.read_past(&range, moment).await.map_err(|error| failed(&error))?;
-    // Who lost the right meanwhile gets nothing.
+    // Check permissions again, because they may have been revoked while the backup was being read.
     node.let_in(asker, || Needs::read(range)).map_err(|error| status::from_error(&error))?;
     let mut messages = vec![ReadPastResponse { revision: past.revision, time_ms: past.time_ms, pairs: Vec::new() }];
     let mut bytes = 0;
@@ -92,7 +93,7 @@ pub(super) async fn read_past(
             value: pair.record.value,
             mod_revision: pair.record.mod_revision,
         };
-        messages.last_mut().expect("there is one").pairs.push(pair);
+        messages.last_mut().expect("the list of messages is never empty").pairs.push(pair);
     }
     Ok(stream::iter(messages).map(Ok).boxed())
 }

@@ -1,4 +1,4 @@
-//! Locks and elections: who has each, and who waits.
+//! Lists locks and elections with their holders and waiters.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,19 @@ use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs};
 use crate::types::units::millis;
 
-/// Locks of one answer.
+/// Maximum number of locks in one response.
 const LOCKS_MAX: usize = 1000;
 
-/// Places of one lock: the holder, and those who are next.
+/// Maximum number of queue entries returned per lock, including the holder.
 const PLACES_MAX: usize = 100;
 
-/// Holders are shown up to this length.
+/// Lock holder names longer than this are truncated in the response.
 const HOLDER_BYTES_MAX: usize = 1024;
 
-/// Leases that are looked through before other tasks get their turn.
+/// Number of leases to scan before yielding to other tasks.
 const LEASES_AT_ONCE: usize = 100;
 
-/// Maximum number of locks for which the leader is asked how long their leases still live.
+/// Maximum number of locks for which the remaining lease time is fetched from the leader.
 const REMAINING_MAX: usize = 100;
 
 pub(super) async fn locks(
@@ -43,7 +43,7 @@ pub(super) async fn locks(
     let mut locks: Vec<Lock> = found.into_iter().take(LOCKS_MAX).map(|(name, places)| Lock { name, places }).collect();
     let holders = locks.iter_mut().take(REMAINING_MAX).filter_map(|lock| lock.places.first_mut());
     let asked = holders.map(async |holder| {
-        // Whoever looks gets the rest of the answer all the same.
+        // Ignore errors, because the list of locks is still useful without the remaining lease time.
         if let Ok(Some(time)) = node.lease_time(holder.lease_id, deadline).await {
             holder.remaining_ms = millis(time.remaining);
         }
@@ -52,7 +52,8 @@ pub(super) async fn locks(
     Ok(ListLocksResponse { locks, more })
 }
 
-/// The places of all locks by name, at most [`PLACES_MAX`] for each. A place is a key that ends with the id of its lease: see `queue.rs` in `mokv-client`.
+/// Returns up to [`PLACES_MAX`] queue entries for each lock, keyed by lock name. A key is a queue entry if it ends with
+/// the ID of its own lease (see `queue.rs` in `mokv-client`).
 async fn places(node: &Node, prefix: &str, deadline: Instant) -> Result<BTreeMap<String, Vec<Place>>, Status> {
     let store = node.store();
     let mut locks = BTreeMap::<String, Vec<Place>>::new();

@@ -1,4 +1,5 @@
-//! `mokv.inspect.v1.Inspect`: locks, usage and findings, for people.
+//! The `mokv.inspect.v1.Inspect` service, which gives operators information about locks, space usage, backups and
+//! cluster health.
 
 mod backup;
 mod locks;
@@ -22,11 +23,11 @@ use crate::backup::Backup;
 use crate::node::Node;
 use crate::node::diagnosis::Diagnosis;
 
-/// The service.
+/// Implementation of the `Inspect` gRPC service.
 #[derive(Debug, Clone)]
 pub(super) struct InspectService {
     node: Node,
-    /// Set if the node keeps one.
+    /// The continuous backup. Unset if backups are not configured.
     backup: Arc<OnceLock<Backup>>,
 }
 

@@ -1,4 +1,5 @@
-//! Which keys take the room, by prefix. Reads a consistent view part by part, so writes go on meanwhile.
+//! Reports space usage and request rates by key prefix. The scan reads a consistent view in chunks, so it does not
+//! block writes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -13,13 +14,13 @@ use crate::rpc::call::status;
 use crate::store::access::{Asker, Needs};
 use crate::store::{ChunkLimit, Cursor, KeyRange};
 
-/// Prefixes of an answer, if the caller doesn't say how many.
+/// Default number of prefixes in a usage report.
 const LIMIT: u32 = 100;
 
-/// And at most.
+/// Maximum number of prefixes in a usage report.
 const LIMIT_MAX: u32 = 1000;
 
-/// Maximum number of changes from which the rate of writes is estimated.
+/// Maximum number of recent revisions used to estimate the write rate.
 const CHANGES_MAX: u64 = 100_000;
 
 pub(super) async fn usage(
@@ -37,7 +38,8 @@ pub(super) async fn usage(
     let limit = if limit == 0 { LIMIT } else { limit.min(LIMIT_MAX) } as usize;
     let view = node.store().view(0).map_err(|error| status::no_view(&error))?;
     let mut largest = Largest { limit, heap: BinaryHeap::new() };
-    // Keys directly under the prefix form one group, though others are between them.
+    // Count keys that are not in a subfolder separately in `direct`, because they are interleaved with the subfolders
+    // in key order.
     let (mut direct, mut group) = (Group::new(prefix.into_bytes().into()), None::<Group>);
     let mut left = Some(range.clone());
     while let Some(range) = left {
@@ -73,7 +75,7 @@ pub(super) async fn usage(
     Ok(GetUsageResponse { items: items.collect(), revision: view.revision() })
 }
 
-/// Keys that are counted together. Ordered by what they take.
+/// Total size and key count for one prefix. Groups are ordered by size.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Group {
     bytes: u64,
@@ -92,7 +94,7 @@ impl Group {
     }
 }
 
-/// The largest groups so far.
+/// Keeps the `limit` largest groups seen so far.
 struct Largest {
     limit: usize,
     heap: BinaryHeap<Reverse<Group>>,
@@ -107,14 +109,15 @@ impl Largest {
     }
 }
 
-/// How keys are put together.
+/// Groups keys by their first path segment after a common prefix.
 struct Grouping {
     prefix_bytes: usize,
     delimiter: Vec<u8>,
 }
 
 impl Grouping {
-    /// The prefix of a key up to the first delimiter behind the common one. `None`: the key has none.
+    /// Returns the key up to and including the first delimiter after the common prefix, or `None` if there is no such
+    /// delimiter.
     fn prefix_of(&self, key: &Bytes) -> Option<Bytes> {
         let name = key.get(self.prefix_bytes..)?;
         let at = name.windows(self.delimiter.len()).position(|part| part == self.delimiter)?;
@@ -125,7 +128,7 @@ impl Grouping {
         self.prefix_of(key).unwrap_or_else(|| key.slice(..self.prefix_bytes.min(key.len())))
     }
 
-    /// Reads a second.
+    /// Estimates the reads per second for each prefix from a sample of recent reads.
     fn reads(&self, node: &Node) -> BTreeMap<Bytes, f64> {
         let (keys, rate) = node.read_sample().rates();
         keys.iter().fold(BTreeMap::new(), |mut rates, key| {
@@ -134,7 +137,7 @@ impl Grouping {
         })
     }
 
-    /// Writes a second, from the changes that the node remembers of the last minute.
+    /// Estimates the writes per second for each prefix from the last minute of the change history.
     async fn writes(&self, node: &Node, range: &KeyRange) -> BTreeMap<Bytes, f64> {
         let mut rates = BTreeMap::new();
         let Some((seconds, first)) = node.recent().since() else { return rates };

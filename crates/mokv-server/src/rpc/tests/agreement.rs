@@ -1,4 +1,4 @@
-//! The same operations through calls of their own and through one stream, against two fresh nodes: they agree.
+//! Checks that unary calls and pipelines produce the same results, by running the same operations on two fresh nodes.
 
 use futures_util::TryStreamExt;
 use mokv_proto::api::kv_client::KvClient;
@@ -13,7 +13,7 @@ use tonic_types::StatusExt;
 use super::pipeline::{Stream, of};
 use super::{Running, Setup};
 
-/// What came of an operation, without what depends on the time.
+/// The result of an operation, with time-dependent fields normalized.
 #[derive(Debug, Clone, PartialEq)]
 enum Outcome {
     Answer(OperationResult),
@@ -42,7 +42,8 @@ impl Outcome {
         Self::Failed { code: status.code(), message: status.message().to_owned(), reason }
     }
 
-    /// Operations on different keys have no order, and so no fixed revisions.
+    /// Clears all revisions. They are not deterministic, because pipelined operations on different keys can run in any
+    /// order.
     fn without_revisions(self) -> Self {
         match self {
             Self::Answer(told) => Self::Answer(without_revisions(told)),
@@ -51,7 +52,7 @@ impl Outcome {
     }
 }
 
-/// Every pair in an answer.
+/// Returns all key-value pairs in a result.
 fn pairs(told: &mut OperationResult) -> Vec<&mut api::GetResponse> {
     match told {
         OperationResult::Get(found) => vec![found],
@@ -122,7 +123,8 @@ fn without_txn_revisions(txn: &mut api::TxnResponse) {
     }
 }
 
-/// The ids that a node chose. Operations and answers name them by their place, from 1 on, because they differ on each node.
+/// The session and lease IDs that a node has generated. IDs differ between nodes, so test operations refer to them by
+/// 1-based index.
 #[derive(Default)]
 struct Chosen {
     sessions: Vec<u64>,
@@ -130,7 +132,7 @@ struct Chosen {
 }
 
 impl Chosen {
-    /// The operation for this node.
+    /// Replaces the session and lease indexes in an operation with this node's actual IDs.
     fn put_into(&self, mut operation: Operation) -> Operation {
         let (request_id, lease_id) = match &mut operation {
             Operation::Set(set) => (set.request_id.as_mut(), Some(&mut set.lease_id)),
@@ -154,7 +156,8 @@ impl Chosen {
         operation
     }
 
-    /// The answer of this node as every node would give it.
+    /// Records any new session or lease ID in `outcome`, and normalizes the IDs so that results from different nodes
+    /// can be compared.
     fn take_from(&mut self, operation: &Operation, outcome: Outcome) -> Outcome {
         let Outcome::Answer(mut told) = outcome else { return outcome };
         match (operation, &mut told) {
@@ -201,7 +204,7 @@ async fn call(kv: &mut KvClient<Channel>, operation: Operation) -> Result<Operat
 }
 
 fn key() -> impl Strategy<Value = String> {
-    // The empty one is refused.
+    // Occasionally generate the empty key, which the server rejects.
     prop_oneof![1 => Just(""), 8 => Just("a"), 8 => Just("ab"), 8 => Just("b"), 4 => Just("ö")].prop_map(str::to_owned)
 }
 
@@ -209,7 +212,8 @@ fn value() -> impl Strategy<Value = bytes::Bytes> {
     prop_oneof![Just("1"), Just("2"), Just("-7"), Just("text"), Just("")].prop_map(bytes::Bytes::from)
 }
 
-/// With `exact`: also what depends on the order of all operations, as when they come one by one.
+/// Generates an optional write condition. Nonzero revisions are used only if `exact` is set, because they require
+/// operations to run one at a time.
 fn condition(exact: bool) -> impl Strategy<Value = Option<api::Condition>> {
     use api::condition::Is;
     let is = prop_oneof![
@@ -280,7 +284,7 @@ prop_compose! {
         revision in if exact { (0..20_u64).boxed() } else { Just(0).boxed() },
         consistency in prop_oneof![8 => 0..3_i32, 1 => Just(9)],
     ) -> api::GetRequest {
-        // A local read of a revision that is not there yet waits for it.
+        // Use local reads only for the latest revision, because a local read of a future revision would block.
         let consistency = if local && revision == 0 { 1 } else if consistency == 1 { 0 } else { consistency };
         api::GetRequest { key, consistency, revision, ..Default::default() }
     }
@@ -350,7 +354,8 @@ fn operation(exact: bool) -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Has no order with those around it in a stream, which it may concern.
+/// Generates a lease or session operation. These must be sent on their own, because a pipeline does not order them
+/// relative to other operations.
 fn apart() -> impl Strategy<Value = Operation> {
     let ttl_ms = prop_oneof![5 => Just(1_000_000_u64), 1 => Just(5)];
     prop_oneof![
@@ -364,7 +369,8 @@ fn apart() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Runs messages of operations through a stream and one by one, and compares.
+/// Runs the operations through a pipeline on one node and as unary calls on another, and asserts that the results
+/// match.
 async fn compare_ways(messages: Vec<Vec<Operation>>, exact: bool) {
     let (by_call, by_stream) = (Running::start(Setup::default()).await, Running::start(Setup::default()).await);
     let mut kv = by_call.kv().await;
@@ -392,7 +398,7 @@ async fn compare_ways(messages: Vec<Vec<Operation>>, exact: bool) {
     assert!(called.eq(streamed.map(|pair| seen(of_stream.take_from(&get, pair)))));
 }
 
-/// Every pair of a node.
+/// Lists all key-value pairs on a node.
 async fn all(server: &Running) -> Vec<Outcome> {
     let pairs = server.kv().await.list(api::ListRequest::default()).await.expect("list").into_inner();
     let pairs: Vec<api::GetResponse> = pairs.try_collect().await.expect("pairs");
@@ -405,20 +411,21 @@ fn run(messages: Vec<Vec<Operation>>, exact: bool) {
 }
 
 proptest! {
-    // Each starts two nodes on real disks.
+    // Run only a few cases, because each one starts two nodes on a real disk.
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
-    /// Down to revisions and errors.
+    /// With one operation per message, pipelines and unary calls return identical results, including revisions and
+    /// errors.
     #[test]
-    fn one_by_one_they_agree_on_everything(
+    fn sequential_pipeline_matches_unary_calls(
         operations in prop::collection::vec(prop_oneof![6 => operation(true), 1 => apart()], 1..120),
     ) {
         run(operations.into_iter().map(|operation| vec![operation]).collect(), true);
     }
 
-    /// Many at a time: on everything that does not depend on the order of operations on different keys.
+    /// With many operations per message, pipelines and unary calls return the same results except for revisions.
     #[test]
-    fn many_at_a_time_they_agree_on_each_key(
+    fn batched_pipeline_matches_unary_calls_per_key(
         messages in prop::collection::vec(
             prop_oneof![
                 3 => prop::collection::vec(operation(false), 1..60),

@@ -1,4 +1,4 @@
-//! The cluster service.
+//! Tests for the `Cluster` gRPC service.
 
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::cluster::{
@@ -15,7 +15,7 @@ async fn cluster(server: &Running) -> ClusterClient<Channel> {
 }
 
 #[tokio::test]
-async fn the_status_is_the_nodes() {
+async fn status_reports_node_state() {
     let server = Running::start(Setup { memory_quota: Some(1 << 20), ..Setup::default() }).await;
     server.fill([("a", "1"), ("b", "2")]).await;
     let status = cluster(&server).await.status(StatusRequest {}).await.expect("status").into_inner();
@@ -39,7 +39,7 @@ async fn members_are_listed_with_their_roles() {
 }
 
 #[tokio::test]
-async fn members_that_are_none_are_refused() {
+async fn unknown_and_invalid_members_are_rejected() {
     let server = Running::start(Setup::default()).await;
     let mut cluster = cluster(&server).await;
     let nobody = || "nobody".to_owned();
@@ -67,7 +67,7 @@ async fn members_that_are_none_are_refused() {
 }
 
 #[tokio::test]
-async fn changes_that_can_not_be_made_say_why() {
+async fn failed_membership_changes_report_a_reason() {
     let server = Running::start(Setup::default()).await;
     let mut cluster = cluster(&server).await;
     let unreachable = AddMemberRequest { rpc_addr: "127.0.0.1:1".into(), learner: false };

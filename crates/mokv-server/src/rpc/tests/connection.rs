@@ -1,6 +1,6 @@
-//! What clients of other libraries send: an `:authority` that is none, and compressed messages.
+//! Tests for behavior seen in other gRPC libraries: invalid `:authority` headers and compressed messages.
 //!
-//! Written frame by frame, because no Rust client can be made to send that.
+//! The `:authority` tests write raw HTTP/2 frames, because Rust clients refuse to send an invalid value.
 
 use mokv_proto::api::{GetResponse, SetRequest};
 use prost::Message;
@@ -31,7 +31,7 @@ struct Frame {
     payload: Vec<u8>,
 }
 
-/// An HTTP/2 connection on which a test says what it wants.
+/// An HTTP/2 connection for sending and receiving raw frames.
 struct Connection(TcpStream);
 
 impl Connection {
@@ -39,7 +39,7 @@ impl Connection {
         let mut connection = Self(TcpStream::connect(server.address).await.expect("connect"));
         connection.0.write_all(PREFACE).await.expect("preface");
         connection.send(SETTINGS, 0, 0, &[]).await;
-        // A client may wait for the server's settings before it sends a request.
+        // Wait for the server's SETTINGS frame before sending a request, as some real clients do.
         assert_eq!(connection.receive().await.expect("settings").kind, SETTINGS);
         connection.send(SETTINGS, ACK, 0, &[]).await;
         connection
@@ -53,7 +53,7 @@ impl Connection {
         self.0.write_all(&frame).await.expect("send");
     }
 
-    /// The next frame; `None` at the end of the connection.
+    /// Reads the next frame. Returns `None` if the connection is closed.
     async fn receive(&mut self) -> Option<Frame> {
         let mut head = [0; 9];
         self.0.read_exact(&mut head).await.ok()?;
@@ -64,7 +64,7 @@ impl Connection {
         Some(Frame { kind: head[3], stream, payload })
     }
 
-    /// Asks for the value of a key.
+    /// Sends a `Get` request with the given `:authority`.
     async fn ask(&mut self, authority: &str, stream: u32, key: &str) {
         let headers = [
             (":method", "POST"),
@@ -75,7 +75,7 @@ impl Connection {
             ("te", "trailers"),
         ];
         let block = headers.map(|(name, value)| {
-            // A literal field that is added to the table.
+            // Encode the header as an HPACK literal with incremental indexing.
             let mut field = vec![0x40, name.len() as u8];
             field.extend(name.as_bytes());
             field.push(value.len() as u8);
@@ -90,7 +90,7 @@ impl Connection {
         self.send(DATA, END_STREAM, stream, &message).await;
     }
 
-    /// The value that a request is answered with, or the number of the error that its stream was reset with.
+    /// Waits for the response on `stream`. Returns the value, or the HTTP/2 error code if the stream was reset.
     async fn answer(&mut self, stream: u32) -> Result<Vec<u8>, u32> {
         loop {
             let frame = self.receive().await.expect("the connection lives");
@@ -104,10 +104,10 @@ impl Connection {
         }
     }
 
-    /// The number of the error with which the server ends the connection.
+    /// Waits for a GOAWAY frame and returns its error code.
     async fn end(&mut self) -> u32 {
         loop {
-            let frame = self.receive().await.expect("a last word");
+            let frame = self.receive().await.expect("a GOAWAY frame");
             if frame.kind == GO_AWAY {
                 return number(&frame.payload[4..]);
             }
@@ -133,7 +133,7 @@ async fn any_authority_is_accepted() {
 }
 
 #[tokio::test]
-async fn an_authority_that_is_invalid_only_later_is_refused() {
+async fn invalid_authority_after_a_valid_one_is_rejected() {
     let server = Running::start(Setup::default()).await;
     server.fill([("k", "v")]).await;
     let mut connection = Connection::open(&server).await;
@@ -151,14 +151,14 @@ async fn broken_headers_end_the_connection_whatever_the_authority() {
         let mut connection = Connection::open(&server).await;
         connection.ask(authority, 1, "k").await;
         assert_eq!(connection.answer(1).await, Ok(b"v".to_vec()));
-        // A field of the table that is not there.
+        // Send a header block that refers to a nonexistent HPACK table entry.
         connection.send(HEADERS, END_HEADERS, 3, &[0xff, 0x7f]).await;
         assert_eq!(connection.end().await, PROTOCOL_ERROR, "{authority:?}");
     }
 }
 
 #[tokio::test]
-async fn compressed_requests_get_compressed_answers() {
+async fn compressed_requests_get_compressed_responses() {
     let server = Running::start(Setup::default()).await;
     let value = vec![b'v'; 100_000];
     let mut plain = server.kv().await.accept_compressed(CompressionEncoding::Gzip);
@@ -173,10 +173,10 @@ async fn compressed_requests_get_compressed_answers() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_large_decompressed_is_refused() {
+async fn size_limit_applies_after_decompression() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await.send_compressed(CompressionEncoding::Gzip);
-    // Compressed, it is a few kilobytes.
+    // The 3 MiB value compresses to a few kilobytes, so it exceeds the limit only after decompression.
     let status = kv.set(SetRequest { key: "k".into(), value: vec![0; 3 << 20].into(), ..Default::default() }).await;
     let (code, reason, _) = super::reason(status);
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "REQUEST_TOO_LARGE"));

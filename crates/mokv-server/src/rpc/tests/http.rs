@@ -1,4 +1,4 @@
-//! The metrics port.
+//! Tests for the HTTP server on the metrics port.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -50,7 +50,7 @@ impl Pages {
         Self { grpc, address, stop, served }
     }
 
-    /// The status, the headers and the body of an answer.
+    /// Sends an HTTP request and returns the response's status, headers and body.
     async fn ask(&self, method: &str, path: &str) -> (u16, String, String) {
         Self::ask_over(TcpStream::connect(self.address).await.expect("connect"), method, path).await
     }
@@ -72,7 +72,7 @@ impl Pages {
 
 #[tokio::test]
 #[allow(clippy::disallowed_methods, reason = "certificates are read from files")]
-async fn pages_are_read_over_tls_where_it_is_asked_for() {
+async fn metrics_port_supports_tls() {
     let now = WallClock::System.now().as_secs();
     let dir = tempfile::tempdir().expect("a folder");
     let ca = Created::authority("test", now).expect("an authority");
@@ -85,7 +85,7 @@ async fn pages_are_read_over_tls_where_it_is_asked_for() {
     let tls = ServerTls::new(Files::in_dir(dir.path()).read().expect("files"), options).expect("TLS");
     let pages = Pages::start_with(Setup::default(), Some(Arc::new(tls))).await;
 
-    // As curl and Prometheus come: without a certificate, and for either version of HTTP.
+    // Connect like curl and Prometheus do: without a client certificate, and offering both HTTP/2 and HTTP/1.1.
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.cert.as_bytes()).expect("a certificate")).expect("an authority");
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
@@ -99,7 +99,7 @@ async fn pages_are_read_over_tls_where_it_is_asked_for() {
 }
 
 #[tokio::test]
-async fn metrics_have_what_dashboards_ask_for() {
+async fn metrics_used_by_dashboards_are_exported() {
     let pages = Pages::start(Setup { memory_quota: Some(1000), ..Setup::default() }).await;
     pages.grpc.fill([("a", "1"), ("b", "2")]).await;
     pages.grpc.kv().await.get(get("a")).await.expect("get");
@@ -173,7 +173,7 @@ async fn probes_tell_liveness_from_readiness() {
 }
 
 #[tokio::test]
-async fn the_port_of_grpc_has_the_metrics_too() {
+async fn grpc_port_also_serves_metrics() {
     let grpc = Running::start(Setup::default()).await;
     grpc.fill([("a", "1")]).await;
     let connection = TcpStream::connect(grpc.address).await.expect("connect");
@@ -183,7 +183,7 @@ async fn the_port_of_grpc_has_the_metrics_too() {
 }
 
 #[tokio::test]
-async fn clients_of_grpc_are_told_that_they_want_another_port() {
+async fn grpc_clients_get_a_wrong_port_error() {
     let pages = Pages::start(Setup::default()).await;
     let channel = Endpoint::from_shared(format!("http://{}", pages.address)).expect("an address").connect_lazy();
     let refused = KvClient::new(channel).get(get("a")).await.expect_err("no gRPC");
@@ -192,7 +192,7 @@ async fn clients_of_grpc_are_told_that_they_want_another_port() {
 }
 
 #[tokio::test]
-async fn other_questions_are_answered_in_kind() {
+async fn other_paths_and_methods_get_standard_responses() {
     let pages = Pages::start(Setup::default()).await;
     assert!(pages.ask("GET", "/").await.2.contains("/metrics"));
     assert_eq!(pages.ask("GET", "/nonsense").await.0, 404);
@@ -212,7 +212,7 @@ async fn idle_connections_end_when_the_server_stops() {
     idle.read_exact(&mut first).await.expect("an answer");
     pages.stop.send(()).expect("running");
     pages.served.await.expect("served");
-    // Not only when it has been idle for too long.
+    // The connection must close promptly, well before the idle timeout.
     let mut rest = Vec::new();
     let ended = timeout(Duration::from_secs(5), idle.read_to_end(&mut rest)).await;
     ended.expect("at once").expect("an orderly end");

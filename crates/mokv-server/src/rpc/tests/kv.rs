@@ -1,4 +1,4 @@
-//! Reads, writes, and what is refused.
+//! Tests for basic reads and writes, and for request validation.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ async fn keys_and_values_have_their_limits() {
     let mut kv = server.kv().await;
     let (longest, too_long) = ("k".repeat(16), "k".repeat(17));
 
-    kv.set(set(&longest, vec![0; 1 << 20])).await.expect("the largest pair there may be");
+    kv.set(set(&longest, vec![0; 1 << 20])).await.expect("set a maximum-size pair");
     assert_eq!(kv.get(get(&longest)).await.expect("get").into_inner().value.len(), 1 << 20);
     for key in ["", &too_long] {
         assert_invalid(kv.get(get(key)).await, "key");
@@ -69,11 +69,11 @@ async fn keys_and_values_have_their_limits() {
 
     let (code, reason, _) = reason(kv.set(set("k", vec![0; 2 << 20])).await);
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "REQUEST_TOO_LARGE"));
-    assert_eq!(server.node.store().stats().revision, 1, "what is refused has no effect");
+    assert_eq!(server.node.store().stats().revision, 1, "rejected writes should have no effect");
 }
 
 #[tokio::test]
-async fn a_key_that_is_no_text_is_refused() {
+async fn non_utf8_key_is_rejected() {
     #[derive(Clone, PartialEq, Message)]
     struct RawGet {
         #[prost(bytes = "vec", tag = "1")]
@@ -89,7 +89,7 @@ async fn a_key_that_is_no_text_is_refused() {
 }
 
 #[tokio::test]
-async fn a_read_is_as_fresh_as_asked() {
+async fn read_honors_min_revision() {
     let mut setup = Setup::default();
     setup.limits.request_timeout = Duration::from_millis(50);
     let server = Running::start(setup).await;
@@ -125,7 +125,7 @@ async fn without_a_leader_only_local_reads_are_answered() {
 }
 
 #[tokio::test]
-async fn an_answer_comes_before_the_callers_deadline() {
+async fn server_responds_before_the_client_deadline() {
     let mut setup = Setup::leaderless();
     setup.limits.request_timeout = Duration::from_secs(60);
     let server = Running::start(setup).await;
@@ -135,7 +135,7 @@ async fn an_answer_comes_before_the_callers_deadline() {
     let mut request = Request::new(get("k"));
     request.set_timeout(timeout);
     let began = Instant::now();
-    // Had the client given up by itself, there would be no reason.
+    // The error must come from the server. A client-side timeout would not include a reason code.
     let (code, reason, _) = reason(kv.get(request).await);
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "NO_LEADER"));
     assert!(began.elapsed() < timeout, "{:?}", began.elapsed());
@@ -165,7 +165,7 @@ async fn a_repeated_write_takes_effect_once() {
 }
 
 #[tokio::test]
-async fn a_request_id_makes_sense_or_is_refused() {
+async fn invalid_request_id_is_rejected() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     for ((client_id, sequence, first_unanswered), field) in [
@@ -204,7 +204,7 @@ async fn values_are_never_in_messages() {
 }
 
 #[tokio::test]
-async fn servers_are_the_members() {
+async fn get_servers_lists_the_members() {
     let server = Running::start(Setup::default()).await;
     let servers = server.kv().await.get_servers(()).await.expect("servers").into_inner().servers;
     let member = &server.node.membership().members()[0];

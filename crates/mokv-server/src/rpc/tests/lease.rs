@@ -1,4 +1,4 @@
-//! Leases and times to live, as clients see them.
+//! Tests for leases and key TTLs through the gRPC API.
 
 use std::time::Duration;
 
@@ -25,12 +25,12 @@ fn of_lease(lease_id: u64) -> GetLeaseRequest {
     GetLeaseRequest { lease_id, keys: true, ..Default::default() }
 }
 
-/// Waits until a key is gone, and says for how long.
+/// Polls until the key no longer exists, and returns the time waited.
 async fn gone(kv: &mut KvClient<Channel>, key: &str) -> Duration {
     let began = Instant::now();
     loop {
         match kv.get(get(key)).await {
-            Ok(_) => assert!(began.elapsed() < Duration::from_secs(20), "{key} stays"),
+            Ok(_) => assert!(began.elapsed() < Duration::from_secs(20), "{key} did not expire"),
             Err(status) => {
                 assert_eq!(status.code(), Code::NotFound, "{status}");
                 return began.elapsed();
@@ -40,7 +40,7 @@ async fn gone(kv: &mut KvClient<Channel>, key: &str) -> Duration {
 }
 
 #[tokio::test]
-async fn keys_end_with_their_lease() {
+async fn revoking_a_lease_deletes_its_keys() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let minute = Duration::from_secs(60);
@@ -80,7 +80,7 @@ async fn keys_end_with_their_lease() {
 }
 
 #[tokio::test]
-async fn what_no_lease_can_be_is_refused() {
+async fn invalid_lease_requests_are_rejected() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let of = |ttl_ms| GrantLeaseRequest { ttl_ms, lease_id: 0, request_id: None };
@@ -131,11 +131,11 @@ async fn a_stream_of_keep_alives_ends_with_the_server() {
     server.stop.send(()).expect("running");
     let (code, reason, _) = reason(answers.message().await);
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
-    server.served.await.expect("task").expect("nothing is left to wait for");
+    server.served.await.expect("task").expect("clean shutdown");
 }
 
 #[tokio::test]
-async fn a_key_lives_as_long_as_it_was_told_to() {
+async fn key_expires_after_its_ttl() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let began = Instant::now();
@@ -143,14 +143,14 @@ async fn a_key_lives_as_long_as_it_was_told_to() {
     kv.set(api::SetRequest { ttl_ms: 500, ..set("k", "v") }).await.expect("set");
     let left = kv.get(get("k")).await.expect("get").into_inner().ttl_ms;
     assert!((1..=500).contains(&left), "{left}");
-    // Whatever else is written, and whoever reads.
+    // Neither reads nor a write with `keep_ttl` prevent the key from expiring.
     kv.set(api::SetRequest { keep_ttl: true, ..set("k", "w") }).await.expect("set");
     gone(&mut kv, "k").await;
     assert!(began.elapsed() >= ttl, "{:?}", began.elapsed());
 
     kv.set(api::SetRequest { ttl_ms: 500, ..set("k", "v") }).await.expect("set");
     kv.set(set("k", "w")).await.expect("set");
-    assert_eq!(kv.get(get("k")).await.expect("get").into_inner().ttl_ms, 0, "a set without one takes it away");
+    assert_eq!(kv.get(get("k")).await.expect("get").into_inner().ttl_ms, 0, "a plain set clears the TTL");
     let touch = api::SetRequest { keep_value: true, ttl_ms: 60_000, ..set("k", "") };
     assert!(kv.set(touch.clone()).await.expect("set").into_inner().ok);
     let found = kv.get(get("k")).await.expect("get").into_inner();

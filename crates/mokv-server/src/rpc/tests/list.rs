@@ -1,4 +1,4 @@
-//! Lists: what they hold, and what becomes of their views.
+//! Tests that `List` returns the right keys and releases its read view.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn an_empty_message_lists_every_pair() {
     let server = Running::start(Setup::default()).await;
     server.fill(PAIRS).await;
 
-    // As a client of the original contract does it.
+    // Send an empty request message, like a client built for the original API.
     let mut grpc = tonic::client::Grpc::new(server.channel().await);
     grpc.ready().await.expect("ready");
     let codec = ProstCodec::<(), GetResponse>::default();
@@ -61,7 +61,7 @@ async fn an_empty_store_lists_nothing() {
 }
 
 #[tokio::test]
-async fn ranges_are_cut_as_asked() {
+async fn list_honors_bounds_and_limit() {
     let server = Running::start(Setup::default()).await;
     server.fill(PAIRS).await;
     let mut kv = server.kv().await;
@@ -99,7 +99,7 @@ async fn values_can_be_left_out() {
 }
 
 #[tokio::test]
-async fn bounds_that_make_no_sense_are_refused() {
+async fn invalid_bounds_are_rejected() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let long = "k".repeat(18);
@@ -124,7 +124,8 @@ async fn a_list_waits_for_its_leader_and_its_revision() {
     assert_eq!(reason(kv.list(ahead).await).1, "REVISION_NOT_REACHED");
 }
 
-/// More MiB than the transport's buffers hold, so that a list can't be finished while nobody reads it.
+/// Size of the test data in MiB. It exceeds the transport's buffers, so a list cannot finish unless the client reads
+/// it.
 const LARGE: usize = 16;
 
 async fn fill_large(kv: &mut KvClient<Channel>) {
@@ -140,7 +141,7 @@ async fn all_views_released(server: &Running) {
 }
 
 #[tokio::test]
-async fn a_list_shows_one_revision_and_lets_go_of_it() {
+async fn list_reads_one_revision_and_releases_its_view() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     fill_large(&mut kv).await;

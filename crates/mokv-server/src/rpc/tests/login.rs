@@ -1,4 +1,4 @@
-//! Log-ins while another client guesses passwords.
+//! Tests that logins still succeed while another client is brute-forcing a password.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ async fn with_user(node: &Node) {
     let deadline = Instant::now() + Duration::from_secs(30);
     let hash = node.hash_password("secret".into(), deadline).await.expect("a hash");
     let add = || node.change_rules(&Asker::Node, |rules| rules.add_user("alice", Some(hash.clone()), &[]), deadline);
-    // Permissions can be changed as soon as the new cluster has reached its feature level.
+    // Retry, because a new cluster rejects permission changes until it has raised its feature level.
     while let Err(error) = add().await {
         assert!(matches!(error, RequestError::Refused(_)) && Instant::now() < deadline, "{error}");
         sleep(Duration::from_millis(10)).await;
@@ -22,7 +22,7 @@ async fn with_user(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_guesses_passwords_keeps_no_other_address_waiting() {
+async fn password_guessing_does_not_delay_other_addresses() {
     let (node, _dir) = Setup::default().node().await;
     with_user(&node).await;
     let address = |text: &str| Some(text.parse::<IpAddr>().expect("an address"));
@@ -33,7 +33,7 @@ async fn whoever_guesses_passwords_keeps_no_other_address_waiting() {
     let guesses: Vec<_> = (0..500).map(|_| node.tasks().spawn(log_in("wrong", address("10.0.0.1")))).collect();
     log_in("wrong", address("10.0.0.3")).await.expect_err("another password");
     let right = timeout(Duration::from_secs(5), log_in("secret", address("10.0.0.2"))).await;
-    right.expect("no guess of somebody else is waited for").expect("logged in");
-    assert!(guesses.iter().filter(|guess| guess.is_finished()).count() < 100, "the guesses were over by then");
+    right.expect("login should not wait for another client's attempts").expect("logged in");
+    assert!(guesses.iter().filter(|guess| guess.is_finished()).count() < 100, "most guesses should be pending");
     guesses.iter().for_each(tokio::task::JoinHandle::abort);
 }

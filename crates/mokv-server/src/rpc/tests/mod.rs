@@ -1,4 +1,4 @@
-//! The services over the wire: a real client on a loopback connection.
+//! Tests the RPC services with a real client over a loopback connection.
 
 mod agreement;
 mod cluster;
@@ -38,9 +38,9 @@ use crate::node::{Environment, Limits, Node, NodeOptions, Readiness};
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
 
-/// What a test needs its node to be.
+/// Configuration of a test node.
 struct Setup {
-    /// Whether the node forms a cluster of its own; otherwise it has no leader.
+    /// If true, the node forms a single-node cluster. If false, it never has a leader.
     leads: bool,
     limits: Limits,
     memory_quota: Option<u64>,
@@ -61,14 +61,14 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// A node without a leader, which gives up soon.
+    /// Returns the configuration for a node with no leader and a short request timeout.
     fn leaderless() -> Self {
         let mut setup = Self { leads: false, ..Self::default() };
         setup.limits.request_timeout = Duration::from_millis(50);
         setup
     }
 
-    /// A node of its own, on a disk of its own, and ready if it leads.
+    /// Starts a node in a temporary directory. If `leads` is set, waits until the node is ready.
     async fn node(self) -> (Node, TempDir) {
         let dir = TempDir::new().expect("directory");
         let options = NodeOptions {
@@ -101,7 +101,7 @@ impl Setup {
     }
 }
 
-/// A running gRPC server over a node.
+/// A test node with a running gRPC server.
 struct Running {
     node: Node,
     address: SocketAddr,
@@ -140,7 +140,7 @@ impl Running {
         KvClient::new(self.channel().await)
     }
 
-    /// Writes pairs, in this order: the first has revision 1.
+    /// Writes the key-value pairs in order. In an empty store, the first pair gets revision 1.
     async fn fill<'a>(&self, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) {
         let mut kv = self.kv().await;
         for (key, value) in pairs {
@@ -161,7 +161,7 @@ fn delete(key: &str) -> api::DeleteRequest {
     api::DeleteRequest { key: key.into(), request_id: None, ..Default::default() }
 }
 
-/// The code, the reason and all details of an error of ours.
+/// Asserts that `result` is a mökv error, and returns its code, reason and details.
 #[track_caller]
 fn reason<T: std::fmt::Debug>(result: Result<T, Status>) -> (Code, String, ErrorDetails) {
     let status = result.expect_err("an error");
@@ -171,7 +171,7 @@ fn reason<T: std::fmt::Debug>(result: Result<T, Status>) -> (Code, String, Error
     (status.code(), info.reason.clone(), details)
 }
 
-/// Asserts that a request was refused because of this field.
+/// Asserts that the request was rejected because `field` is invalid.
 #[track_caller]
 fn assert_invalid<T: std::fmt::Debug>(result: Result<T, Status>, field: &str) {
     let (code, reason, details) = reason(result);
@@ -180,7 +180,7 @@ fn assert_invalid<T: std::fmt::Debug>(result: Result<T, Status>, field: &str) {
     assert_eq!(violations.iter().map(|violation| violation.field.as_str()).collect::<Vec<_>>(), [field]);
 }
 
-/// The samples of a metrics page by name and labels, after checking its form.
+/// Validates and parses a metrics page. Returns the samples, keyed by metric name and labels.
 fn samples(page: &str) -> BTreeMap<String, f64> {
     let mut samples = BTreeMap::new();
     let mut family = "";

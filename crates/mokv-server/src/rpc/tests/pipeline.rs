@@ -1,4 +1,4 @@
-//! Many operations over one stream: what comes of each, in which order, and when the stream ends.
+//! Tests for the `Pipeline` call: results, ordering, limits and stream termination.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use super::{Running, Setup, delete, get, reason, set};
 use crate::rpc::kv::operations::Operations;
 use crate::rpc::kv::pipeline;
 
-/// A stream that is open.
+/// The client side of an open pipeline stream.
 pub(super) struct Stream {
     requests: mpsc::Sender<PipelineRequest>,
     answers: Streaming<api::PipelineResponse>,
@@ -37,7 +37,7 @@ impl Stream {
         Self { requests, answers, last_number: 0 }
     }
 
-    /// Sends operations as one message. Returns the number of the first; those that follow have the next ones.
+    /// Numbers the operations consecutively and sends them in one message. Returns the first number.
     async fn send(&mut self, operations: impl IntoIterator<Item = PipelineOperation>) -> u64 {
         let first = self.last_number + 1;
         let numbered = operations.into_iter().map(|operation| {
@@ -49,7 +49,7 @@ impl Stream {
         first
     }
 
-    /// The next results, in the order in which they come.
+    /// Receives the next `count` results in arrival order.
     async fn results(&mut self, count: usize) -> Vec<PipelineResult> {
         let mut results = Vec::new();
         while results.len() < count {
@@ -61,7 +61,7 @@ impl Stream {
         results
     }
 
-    /// Sends operations as one message, and has what came of each.
+    /// Sends the operations in one message and returns their results in request order.
     pub(super) async fn run(
         &mut self,
         operations: impl IntoIterator<Item = PipelineOperation>,
@@ -107,7 +107,7 @@ fn error(told: &OperationResult) -> (Code, String) {
 }
 
 #[tokio::test]
-async fn every_operation_is_answered_under_its_number() {
+async fn results_carry_their_operation_number() {
     let server = Running::start(Setup::default()).await;
     let mut stream = Stream::open(&mut server.kv().await).await;
     let range = || api::DeleteRangeRequest { prefix: "a".into(), ..Default::default() };
@@ -170,9 +170,9 @@ async fn every_operation_is_answered_under_its_number() {
     assert_eq!(error(&unknown[0]), (Code::Unimplemented, "UNIMPLEMENTED".into()));
 }
 
-/// They are proposed together, and each has an end of its own.
+/// Writes in the same message are proposed together, but each one succeeds or fails independently.
 #[tokio::test]
-async fn writes_of_one_message_end_each_for_itself() {
+async fn batched_writes_succeed_or_fail_independently() {
     use api::condition::Is;
     let server = Running::start(Setup::default()).await;
     let mut stream = Stream::open(&mut server.kv().await).await;
@@ -212,7 +212,7 @@ async fn writes_of_one_message_end_each_for_itself() {
     assert_eq!(error(no_session).0, Code::Aborted);
     assert_eq!((deleted.existed, missing.existed, sum.value), (true, false, 6));
 
-    // What only frees memory is let in beyond the quota, whatever comes with it.
+    // When the store is over its quota, a delete still succeeds even if it is batched with a rejected write.
     let full = Running::start(Setup { memory_quota: Some(1), ..Setup::default() }).await;
     let mut stream = Stream::open(&mut full.kv().await).await;
     stream.run(sets("a", [1])).await;
@@ -225,7 +225,8 @@ async fn writes_of_one_message_end_each_for_itself() {
 async fn operations_on_one_key_take_effect_in_their_order() {
     let server = Running::start(Setup::default()).await;
     let mut stream = Stream::open(&mut server.kv().await).await;
-    // Each read is to see the write before it and not the one behind it; other keys go in between.
+    // Each read of `k` must see the preceding write but not the following one. Operations on other keys are
+    // interleaved.
     let mut operations = Vec::new();
     for value in 0..100 {
         operations.extend(sets("k", [value]));
@@ -252,7 +253,7 @@ async fn operations_on_one_key_take_effect_in_their_order() {
 }
 
 #[tokio::test]
-async fn what_touches_many_keys_keeps_its_place() {
+async fn multi_key_operations_run_in_order() {
     let server = Running::start(Setup::default()).await;
     let mut stream = Stream::open(&mut server.kv().await).await;
     let mut operations = Vec::new();
@@ -275,7 +276,7 @@ async fn what_touches_many_keys_keeps_its_place() {
     }
 }
 
-/// An operation that may wait for nobody answers though one before it on the same key does not.
+/// An unordered operation completes even while an earlier operation on the same key is blocked.
 #[tokio::test]
 async fn an_unordered_operation_waits_for_no_other() {
     let server = Running::start(Setup::leaderless()).await;
@@ -286,7 +287,7 @@ async fn an_unordered_operation_waits_for_no_other() {
     let unordered = PipelineOperation { unordered: true, ..within(minute, local("k")) };
     stream.send([ordered, unordered]).await;
     let results = stream.results(3).await;
-    // Local reads don't need the leader that the write waits for.
+    // The unordered local read finishes first, because the write is still waiting for a leader.
     assert_eq!(results[0].number, 3, "{results:?}");
     assert_eq!(error(results[0].result.as_ref().expect("a result")), (Code::NotFound, "NOT_FOUND".into()));
 }
@@ -324,7 +325,7 @@ async fn each_operation_has_its_own_deadline() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_given_up_ends() {
+async fn stream_ends_at_the_client_deadline() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let (requests, sent) = mpsc::channel(16);
@@ -347,11 +348,11 @@ async fn a_stream_ends_with_its_requests() {
     while let Some(answer) = answers.message().await.expect("an orderly end") {
         answered += answer.results.len();
     }
-    assert_eq!(answered, 100, "what was sent is answered");
+    assert_eq!(answered, 100, "every operation should get a result");
 }
 
 #[tokio::test]
-async fn a_message_that_is_none_ends_the_stream() {
+async fn malformed_message_ends_the_stream() {
     #[derive(Clone, PartialEq, Message)]
     struct RawRequest {
         #[prost(bytes = "vec", tag = "1")]
@@ -370,30 +371,30 @@ async fn a_message_that_is_none_ends_the_stream() {
 }
 
 #[tokio::test]
-async fn a_server_that_stops_answers_what_it_took_and_ends_the_stream() {
+async fn shutdown_finishes_accepted_operations() {
     let server = Running::start(Setup::default()).await;
     let mut stream = Stream::open(&mut server.kv().await).await;
     let count = 200;
     stream.send(sets("k", 0..count)).await;
-    // It has taken the message when the first result is there.
+    // Wait for the first result, which proves that the server has read the message.
     let mut answered = stream.answers.message().await.expect("answers").expect("one").results.len();
     server.stop.send(()).expect("running");
     let end = loop {
         match stream.answers.message().await {
-            Ok(answer) => answered += answer.expect("it does not end as if all was well").results.len(),
+            Ok(answer) => answered += answer.expect("the stream should end with an error").results.len(),
             Err(status) => break status,
         }
     };
     assert_eq!(answered as u64, count);
     let (code, reason, details) = reason::<()>(Err(end));
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
-    assert!(details.retry_info().is_some(), "what was not answered had no effect");
-    server.served.await.expect("task").expect("nothing is left to wait for");
+    assert!(details.retry_info().is_some(), "the shutdown error should be retryable");
+    server.served.await.expect("task").expect("clean shutdown");
 }
 
-/// Not more is under way than allowed, whatever is sent, and no message is lost for it.
+/// The server stops reading requests at the in-flight limit, but eventually processes all of them.
 #[tokio::test]
-async fn what_is_too_much_waits() {
+async fn in_flight_operations_are_limited() {
     const MESSAGES: usize = 30;
     const OPERATIONS: usize = 1000;
     let server = Running::start(Setup::leaderless()).await;
@@ -419,7 +420,7 @@ async fn what_is_too_much_waits() {
 }
 
 #[tokio::test]
-async fn large_requests_wait_for_their_bytes() {
+async fn in_flight_bytes_are_limited() {
     let server = Running::start(Setup::leaderless()).await;
     let (taken, messages_taken) = watch::channel(0);
     let requests = stream::iter(0..20_u64).map(move |number| {
@@ -436,20 +437,20 @@ async fn large_requests_wait_for_their_bytes() {
     assert_eq!(answered, 20);
 }
 
-/// Values that were read fill no memory while the caller takes none of them.
+/// Large results are spread over several messages to stay within the client's message size limit.
 #[tokio::test]
-async fn large_answers_come_in_messages_that_a_client_takes() {
+async fn large_results_fit_the_client_message_limit() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     kv.set(set("k", vec![7; 1 << 20])).await.expect("set");
     let mut stream = Stream::open(&mut kv).await;
-    // A client takes messages of up to 4 MiB.
+    // Read 32 MiB in total, far more than the client's 4 MiB message size limit.
     let told = stream.run((0..32).map(|_| linearizable("k"))).await;
     assert!(told.iter().all(|told| matches!(told, OperationResult::Get(found) if found.value.len() == 1 << 20)));
 }
 
 #[tokio::test]
-async fn an_answer_says_how_fresh_it_is() {
+async fn response_reports_its_consistency() {
     let server = Running::start(Setup::default()).await;
     server.fill([("k", "v")]).await;
     let mut stream = Stream::open(&mut server.kv().await).await;

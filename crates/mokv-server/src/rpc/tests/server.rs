@@ -1,4 +1,4 @@
-//! What is true of the port as a whole: health, reflection, counting, panics, stopping.
+//! Tests for server-wide behavior: health checks, reflection, metrics, panic handling and shutdown.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -22,7 +22,7 @@ use super::{Running, Setup, get, reason, samples, set};
 use crate::rpc::CLUSTER;
 use crate::store::features::FEATURE_LEVEL;
 
-/// A service whose handler is broken.
+/// A gRPC service whose handler always panics.
 #[derive(Clone)]
 struct Broken;
 
@@ -45,7 +45,7 @@ impl tonic::codegen::Service<HttpRequest<Body>> for Broken {
 }
 
 #[tokio::test]
-async fn a_panic_is_an_answer_and_the_connection_lives() {
+async fn handler_panic_returns_an_error_and_keeps_the_connection() {
     let server = Running::start_with(Setup::default(), Broken).await;
     let channel = server.channel().await;
     let mut grpc = tonic::client::Grpc::new(channel.clone());
@@ -101,11 +101,11 @@ async fn health_is_watched_until_the_server_stops() {
     for mut statuses in watches {
         assert!(statuses.message().await.expect("an orderly end").is_none());
     }
-    server.served.await.expect("task").expect("nothing is left to wait for");
+    server.served.await.expect("task").expect("clean shutdown");
 }
 
 #[tokio::test]
-async fn stopping_lets_calls_that_are_under_way_end() {
+async fn shutdown_waits_for_in_flight_calls() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     for n in 0..8 {
@@ -156,7 +156,7 @@ async fn reflection_lists_the_public_services() {
 }
 
 #[tokio::test]
-async fn calls_are_counted_by_their_end() {
+async fn calls_are_counted_by_status_code() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     kv.set(set("k", "v")).await.expect("set");
@@ -179,13 +179,13 @@ async fn calls_are_counted_by_their_end() {
 }
 
 #[tokio::test]
-async fn a_client_that_speaks_no_http_is_cut() {
+async fn non_http_client_is_disconnected() {
     use tokio::io::AsyncWriteExt;
     let server = Running::start(Setup::default()).await;
     let mut connection = TcpStream::connect(server.address).await.expect("connect");
     connection.write_all(b"nonsense\r\n\r\n").await.expect("write");
     let mut answer = Vec::new();
-    // It ends one way or another, and the server goes on.
+    // The server may close or reset the connection. Either way, it must keep serving other clients.
     drop(connection.read_to_end(&mut answer).await);
     server.fill([("k", "v")]).await;
 }
@@ -201,7 +201,7 @@ async fn a_call_for_another_cluster_has_no_effect() {
     };
     let ours = server.node.data_dir().identity().cluster_id.expect("a cluster");
     let answer = kv.set(naming(&ours)).await.expect("set");
-    assert_eq!(answer.metadata().get(CLUSTER).expect("every answer names it"), ours.as_str());
+    assert_eq!(answer.metadata().get(CLUSTER).expect("cluster ID header"), ours.as_str());
     let refused = kv.set(naming("another")).await;
     assert_eq!(refused.as_ref().expect_err("refused").metadata().get(CLUSTER).expect("refusals, too"), ours.as_str());
     let (code, reason, details) = reason(refused);
@@ -211,7 +211,7 @@ async fn a_call_for_another_cluster_has_no_effect() {
 }
 
 #[tokio::test]
-async fn who_means_a_cluster_is_not_served_by_a_node_without_one() {
+async fn node_without_a_cluster_rejects_requests_with_a_cluster_id() {
     let server = Running::start(Setup::leaderless()).await;
     let mut request = Request::new(get("k"));
     request.metadata_mut().insert(CLUSTER, "some".parse().expect("text"));
@@ -219,9 +219,10 @@ async fn who_means_a_cluster_is_not_served_by_a_node_without_one() {
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
 }
 
-/// After a restore, a new leader must not grant an id that a client already has.
+/// Session and lease IDs must not be sequential. Otherwise, after a restore from backup, the leader could reissue an ID
+/// that a client still holds.
 #[tokio::test]
-async fn ids_of_sessions_and_leases_do_not_come_in_a_row() {
+async fn session_and_lease_ids_are_not_sequential() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let mut progress = server.node.store().progress();

@@ -1,4 +1,4 @@
-//! Conditions, previous values, numbers, ranges and transactions, as clients see them.
+//! Tests for conditional writes, previous values, increments, range operations and transactions.
 
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{
@@ -26,7 +26,7 @@ async fn value(kv: &mut KvClient<Channel>, key: &str) -> Option<String> {
 }
 
 #[tokio::test]
-async fn a_write_waits_on_its_condition() {
+async fn write_applies_only_if_its_condition_holds() {
     use api::condition::Is;
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
@@ -50,7 +50,7 @@ async fn a_write_waits_on_its_condition() {
 }
 
 #[tokio::test]
-async fn what_was_there_before_is_told_on_request() {
+async fn previous_value_is_returned_on_request() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let with = |value: &'static str| api::SetRequest { return_previous: true, ..set("k", value) };
@@ -65,7 +65,7 @@ async fn what_was_there_before_is_told_on_request() {
 }
 
 #[tokio::test]
-async fn numbers_are_added_to() {
+async fn increment_adds_to_numeric_values() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let add = |key: &str, delta| IncrementRequest { key: key.into(), delta, ..Default::default() };
@@ -110,7 +110,7 @@ async fn ranges_are_counted_and_deleted() {
 }
 
 #[tokio::test]
-async fn a_transaction_does_one_of_two_things_at_once() {
+async fn transaction_runs_one_branch_atomically() {
     let server = Running::start(Setup::default()).await;
     server.fill([("a", "1"), ("b", "2")]).await;
     let mut kv = server.kv().await;
@@ -155,7 +155,7 @@ async fn a_transaction_does_one_of_two_things_at_once() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_makes_no_sense_changes_nothing() {
+async fn invalid_transaction_has_no_effect() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let twice = TxnRequest { then: vec![op(txn_op::Op::Set(set("a", "1"))); 2], ..Default::default() };
@@ -172,7 +172,7 @@ async fn a_transaction_that_makes_no_sense_changes_nothing() {
 }
 
 #[tokio::test]
-async fn older_revisions_are_read_while_they_are_remembered() {
+async fn retained_revisions_can_be_read() {
     let server = Running::start(Setup::default()).await;
     server.fill([("k", "1"), ("k", "2"), ("l", "3")]).await;
     let mut kv = server.kv().await;

@@ -1,6 +1,6 @@
-//! Watches: what they tell, when they end, what they cost.
+//! Tests for watch events, watch termination and the resource usage of watches.
 
-// What was measured, and between a test and its server.
+// Allow printing, which is used to report measurements and to communicate with a server subprocess.
 #![allow(clippy::print_stderr, clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -21,11 +21,11 @@ use crate::environment::process::ProcessStats;
 
 type Stream = Streaming<WatchResponse>;
 
-/// What takes so long on a busy machine will not come.
+/// Timeout for expected events. It is generous so that tests also pass on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 async fn soon<F: Future>(what: F) -> F::Output {
-    timeout(PATIENCE, what).await.expect("it comes")
+    timeout(PATIENCE, what).await.expect("timed out")
 }
 
 fn watch(prefix: &str) -> WatchRequest {
@@ -40,7 +40,7 @@ async fn answer(stream: &mut Stream) -> WatchResponse {
     soon(stream.message()).await.expect("answer").expect("no end")
 }
 
-/// Begins a watch and takes the first answer, which has nothing but a revision.
+/// Starts a watch and reads its initial empty response. Returns the start revision and the stream.
 async fn begun(kv: &mut KvClient<Channel>, request: WatchRequest) -> (u64, Stream) {
     let mut stream = begin(kv, request).await;
     let first = answer(&mut stream).await;
@@ -48,7 +48,7 @@ async fn begun(kv: &mut KvClient<Channel>, request: WatchRequest) -> (u64, Strea
     (first.revision, stream)
 }
 
-/// The next events: kind, key, revision, value.
+/// Reads the next response and returns its events as `(kind, key, revision, value)`.
 async fn events(stream: &mut Stream) -> Vec<(Kind, String, u64, String)> {
     let answer = answer(stream).await;
     assert!(answer.pairs.is_empty());
@@ -76,12 +76,12 @@ fn gone(key: &str, revision: u64) -> (Kind, String, u64, String) {
     (Kind::Delete, key.into(), revision, String::new())
 }
 
-/// How a watch ends.
+/// Drains a watch stream and returns the error that ends it.
 async fn end(mut stream: Stream) -> Status {
     loop {
         match soon(stream.message()).await {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("a watch has no end of its own"),
+            Ok(None) => panic!("the watch ended without an error"),
             Err(status) => return status,
         }
     }
@@ -94,7 +94,7 @@ fn oldest(status: Status) -> u64 {
 }
 
 #[tokio::test]
-async fn a_watch_tells_what_changes() {
+async fn watch_reports_changes() {
     let server = Running::start(Setup::default()).await;
     server.fill([("a/1", "old"), ("b", "old")]).await;
     let mut kv = server.kv().await;
@@ -110,7 +110,7 @@ async fn a_watch_tells_what_changes() {
 }
 
 #[tokio::test]
-async fn an_event_has_what_was_asked_for() {
+async fn events_honor_watch_options() {
     let server = Running::start(Setup::default()).await;
     server.fill([("k", "1"), ("k", "2"), ("k", "3")]).await;
     let mut kv = server.kv().await;
@@ -166,7 +166,7 @@ async fn an_event_has_what_was_asked_for() {
 }
 
 #[tokio::test]
-async fn a_watch_begins_where_it_is_asked_to() {
+async fn watch_honors_start_revision() {
     let server = Running::start(Setup::default()).await;
     server.fill([("a", "1"), ("b", "2"), ("a", "3")]).await;
     let mut kv = server.kv().await;
@@ -179,12 +179,12 @@ async fn a_watch_begins_where_it_is_asked_to() {
     for value in ["4", "5", "6"] {
         kv.set(set("a", value)).await.expect("set");
     }
-    assert_eq!(events(&mut later).await, [put("a", 6, "6")], "nothing was said of what had not happened");
+    assert_eq!(events(&mut later).await, [put("a", 6, "6")], "no progress expected before the start revision");
     assert_eq!(events_until(&mut all, 6).await, [put("a", 4, "4"), put("a", 5, "5"), put("a", 6, "6")]);
 }
 
 #[tokio::test]
-async fn a_watch_makes_sense_or_is_refused() {
+async fn invalid_watch_is_rejected() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let key = WatchRequest { key: "k".into(), ..Default::default() };
@@ -205,7 +205,7 @@ async fn a_watch_makes_sense_or_is_refused() {
 }
 
 #[tokio::test]
-async fn a_watch_begins_as_fresh_as_asked() {
+async fn only_local_watches_start_without_a_leader() {
     let server = Running::start(Setup::leaderless()).await;
     let mut kv = server.kv().await;
     let (code, reason, _) = reason(kv.watch(watch("")).await);
@@ -213,9 +213,9 @@ async fn a_watch_begins_as_fresh_as_asked() {
     begun(&mut kv, WatchRequest { consistency: api::Consistency::Local.into(), ..watch("") }).await;
 }
 
-/// The list is more than fits on its way, and what it shows changes meanwhile.
+/// Modifies keys while a large initial list is still being sent, and checks that no change is missed.
 #[tokio::test]
-async fn between_a_list_and_its_changes_nothing_is_lost() {
+async fn changes_during_the_initial_list_are_not_lost() {
     const LONG: usize = 80_000;
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
@@ -247,9 +247,9 @@ async fn between_a_list_and_its_changes_nothing_is_lost() {
     assert_eq!(server.node.store().stats().pins, 0);
 }
 
-/// Many changes of one write come together, or say that they don't.
+/// The events of one revision arrive either in a single response, or in several responses linked by the `more` flag.
 #[tokio::test]
-async fn a_revision_is_whole_unless_it_says_otherwise() {
+async fn partial_revisions_set_the_more_flag() {
     const KEYS: usize = 2500;
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
@@ -282,7 +282,8 @@ async fn a_revision_is_whole_unless_it_says_otherwise() {
     }
     assert_eq!(deleted, KEYS);
 
-    // Its part of the revision ends long before the revision does.
+    // The `others` watch covers only some of the deleted keys. It still receives a final empty response that marks the
+    // end of the revision.
     let parts = [answer(&mut others).await, answer(&mut others).await, answer(&mut others).await];
     let told: Vec<_> = parts.iter().map(|part| (part.revision, part.events.len(), part.more)).collect();
     assert_eq!(told, [(deletion, 100, true), (deletion, 100, true), (deletion, 0, false)]);
@@ -293,7 +294,7 @@ async fn a_revision_is_whole_unless_it_says_otherwise() {
 }
 
 #[tokio::test]
-async fn a_list_of_nothing_is_a_list() {
+async fn initial_list_may_be_empty() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let request = WatchRequest { list_first: true, ..watch("") };
@@ -304,24 +305,24 @@ async fn a_list_of_nothing_is_a_list() {
 }
 
 #[tokio::test]
-async fn what_is_forgotten_cannot_be_watched() {
+async fn compacted_revision_cannot_be_watched() {
     let server = Running::start(Setup { history_bytes: 2000, ..Setup::default() }).await;
     let mut kv = server.kv().await;
     for n in 0..100 {
         kv.set(set("k", n.to_string())).await.expect("set");
     }
     let from = |start_revision| WatchRequest { start_revision, ..watch("") };
-    let oldest = oldest(kv.watch(from(1)).await.expect_err("forgotten"));
+    let oldest = oldest(kv.watch(from(1)).await.expect_err("compacted"));
     assert!((80..100).contains(&oldest), "{oldest}");
-    kv.watch(from(oldest - 1)).await.expect_err("forgotten");
+    kv.watch(from(oldest - 1)).await.expect_err("compacted");
     let (_, mut stream) = begun(&mut kv, from(oldest)).await;
     let revisions: Vec<u64> = events_until(&mut stream, 100).await.into_iter().map(|event| event.2).collect();
     assert_eq!(revisions, (oldest..=100).collect::<Vec<u64>>());
 }
 
-/// Each key that goes is more than the node remembers otherwise.
+/// A range delete that is larger than the history limit is still delivered in full, and does not cancel any watch.
 #[tokio::test]
-async fn a_large_deletion_comes_whole_and_ends_no_watch() {
+async fn large_delete_is_delivered_without_cancelling_watches() {
     const KEYS: usize = 5000;
     let server = Running::start(Setup { history_bytes: 20_000, ..Setup::default() }).await;
     let mut kv = server.kv().await;
@@ -344,14 +345,15 @@ async fn a_large_deletion_comes_whole_and_ends_no_watch() {
     }
     let began = Instant::now();
     while server.node.status().history.bytes > 20_000 {
-        assert!(began.elapsed() < PATIENCE, "what was read is not kept for ever");
+        assert!(began.elapsed() < PATIENCE, "the history should shrink to its limit");
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// More than the windows of a connection take, and than the node remembers.
+/// A client that stops reading must not slow down writers or other watchers. Once it falls behind the retained history,
+/// its watch fails with a compaction error.
 #[tokio::test]
-async fn one_who_does_not_read_is_no_burden_and_is_told() {
+async fn stalled_watcher_is_cancelled_without_blocking_others() {
     let server = Running::start(Setup { history_bytes: 1 << 20, ..Setup::default() }).await;
     let (mut slow, mut kv) = (server.kv().await, server.kv().await);
     let (_, slow) = begun(&mut slow, watch("")).await;
@@ -380,7 +382,7 @@ async fn one_who_does_not_read_is_no_burden_and_is_told() {
 }
 
 #[tokio::test]
-async fn progress_is_told_while_nothing_happens() {
+async fn idle_watch_gets_progress_notifications() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let request = WatchRequest { progress_interval_ms: 100, ..watch("a/") };
@@ -413,7 +415,7 @@ async fn progress_is_told_while_nothing_happens() {
     let (_, mut silent) = begun(&mut kv, watch("a/")).await;
     answer(&mut stream).await;
     answer(&mut stream).await;
-    assert!(timeout(Duration::ZERO, silent.message()).await.is_err(), "nobody asked for it");
+    assert!(timeout(Duration::ZERO, silent.message()).await.is_err(), "unexpected progress notification");
 }
 
 #[tokio::test]
@@ -436,7 +438,7 @@ async fn no_watchers(server: &Running) {
 }
 
 #[tokio::test]
-async fn one_who_goes_away_is_forgotten() {
+async fn dropped_watch_is_unregistered() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let (_, waiting) = begun(&mut kv, watch("")).await;
@@ -472,7 +474,7 @@ async fn a_node_that_is_killed_ends_its_watches() {
     assert_eq!(ended, Err(crate::node::watches::WatchError::Stopping));
 }
 
-/// A hundred on each connection, all of one prefix, while writes go on.
+/// Runs 1,000 watches on the same prefix, spread over 10 connections, during concurrent writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_watchers_see_each_revision_once() {
     const WRITES: u64 = 500;
@@ -516,7 +518,7 @@ async fn a_thousand_watchers_see_each_revision_once() {
 }
 
 #[tokio::test]
-async fn events_say_how_a_key_ends() {
+async fn events_include_lease_and_ttl() {
     let server = Running::start(Setup::default()).await;
     let mut kv = server.kv().await;
     let grant = api::GrantLeaseRequest { ttl_ms: 60_000, ..Default::default() };
@@ -535,7 +537,8 @@ async fn events_say_how_a_key_ends() {
     assert_eq!(events[1].previous.as_ref().map(|before| before.lease_id), Some(lease_id));
 }
 
-/// What the server's side costs, measured in a process of its own.
+/// Measures the memory and CPU used by idle watches. The server runs in a subprocess, so that the client's usage is not
+/// counted.
 #[tokio::test]
 async fn ten_thousand_idle_watches_cost_little() {
     const IDLE: Duration = Duration::from_secs(3);
@@ -587,7 +590,8 @@ async fn ten_thousand_idle_watches_cost_little() {
     eprintln!("{report}");
 }
 
-/// Says where it listens, then what it uses for each line that it reads.
+/// Server subprocess for the idle watch test. Prints its address, then prints its memory and CPU usage for each line
+/// read from stdin.
 #[tokio::test]
 #[ignore = "the server of ten_thousand_idle_watches_cost_little"]
 async fn serve_idle_watches() {

@@ -1,4 +1,4 @@
-//! Whoever sent an HTTP request, as the gRPC services see them.
+//! Authenticates HTTP clients and makes gRPC calls on their behalf.
 
 use std::task::{Context, Poll};
 
@@ -24,21 +24,22 @@ use crate::rpc::call::caller::{Admission, admit};
 use crate::rpc::call::status;
 use crate::rpc::port::open_connections::ConnectionInfo;
 
-/// Names the span of the caller (W3C Trace Context).
+/// The W3C Trace Context header that identifies the client's span.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Calls the gRPC services in the name of the sender of an HTTP request: over the same connection, and with the same token.
+/// Calls the gRPC services in-process on behalf of an HTTP client, using that client's connection identity and token.
 #[derive(Debug, Clone)]
 pub(super) struct Caller<S> {
     grpc: S,
     connection: Option<ConnectionInfo>,
     authorization: Option<HeaderValue>,
-    /// The span of the request that this call belongs to.
+    /// The HTTP request's `traceparent` header, forwarded with each gRPC call.
     traceparent: Option<HeaderValue>,
 }
 
 impl<S: Services> Caller<S> {
-    /// The sender of a request, who logs in if the request has a name and a password, as with `curl -u`.
+    /// Creates a caller from the request's `Authorization` header or session cookie. Basic credentials, as sent by
+    /// `curl -u`, are exchanged for a token.
     pub(super) async fn of(grpc: S, web: &Web, head: &Parts) -> Result<Self, Problem> {
         let mut caller = Self::unknown(grpc, head);
         caller.authorization = match head.headers.get(AUTHORIZATION) {
@@ -54,18 +55,18 @@ impl<S: Services> Caller<S> {
         Ok(caller)
     }
 
-    /// The sender of a request, who has not said who they are.
+    /// Creates a caller that has no auth token.
     pub(super) fn unknown(grpc: S, head: &Parts) -> Self {
         let traceparent = head.headers.get(TRACEPARENT).cloned();
         Self { grpc, connection: head.extensions.get().cloned(), authorization: None, traceparent }
     }
 
-    /// The token of the sender.
+    /// Returns the `Authorization` header value that carries the caller's token.
     pub(super) fn authorization(&self) -> Option<&HeaderValue> {
         self.authorization.as_ref()
     }
 
-    /// Whether the request had neither a password nor a token.
+    /// Returns `true` if the request contained neither a password nor a token.
     pub(super) fn is_stranger(&self) -> bool {
         self.authorization.is_none()
     }
@@ -86,7 +87,7 @@ impl<S: Services> Caller<S> {
         InspectClient::new(self.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Reads the body of a request that becomes a call of `path`, if the caller may make such calls.
+    /// Checks that the caller may call the gRPC method at `path`, then reads the request body.
     pub(super) async fn body(&self, node: &Node, path: &str, body: Body) -> Result<Bytes, Problem> {
         self.check(node, path).await?;
         let limits = node.limits();
@@ -139,13 +140,13 @@ impl<S: Services> Service<Request<Body>> for Caller<S> {
     }
 }
 
-/// What `curl -u` sends.
+/// HTTP Basic credentials, as sent by `curl -u`.
 enum Credentials {
     Password {
         user: String,
         password: String,
     },
-    /// `TOKEN:` or `:TOKEN`.
+    /// A token sent as either the user name or the password, with the other field left empty.
     Token(String),
 }
 
@@ -165,7 +166,7 @@ pub(super) fn bearer(token: &str) -> Result<HeaderValue, Problem> {
     HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| Problem::invalid("the token is not ASCII text"))
 }
 
-/// Reads a body of at most `bytes_max`. It has to arrive within the time of a request.
+/// Reads a request body. Fails if it exceeds `bytes_max` or does not arrive within the request timeout.
 pub(super) async fn read_body(body: Body, bytes_max: usize, node: &Node) -> Result<Bytes, Problem> {
     let too_large = || {
         let detail = format!("the body is larger than {bytes_max} bytes");
@@ -183,7 +184,8 @@ pub(super) async fn read_body(body: Body, bytes_max: usize, node: &Node) -> Resu
     Ok(body.map_err(|_| too_large())?.to_bytes())
 }
 
-/// Browsers send bodies of other types for pages of any site, without asking whether they may.
+/// Requires the content type `application/json`. This prevents CSRF, because browsers let any site send form or plain
+/// text bodies without a CORS preflight.
 pub(super) fn check_is_json(headers: &HeaderMap) -> Result<(), Problem> {
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     match kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")) {

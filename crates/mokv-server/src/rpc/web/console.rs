@@ -1,4 +1,4 @@
-//! The web console at `/ui/`: files of the folder `ui`, as they are. They read and write through `/v1/`, as everybody can.
+//! Serves the web console's static files at `/ui/`. The console accesses data only through the public `/v1/` API.
 
 use tonic::body::Body;
 use tonic::codegen::http::header::{
@@ -12,7 +12,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Name, type and content.
+/// The console's embedded files as `(name, content type, content)`.
 const FILES: &[(&str, &str, &str)] = &[
     ("", HTML, include_str!("ui/index.html")),
     ("style.css", CSS, include_str!("ui/style.css")),
@@ -42,17 +42,17 @@ const FILES: &[(&str, &str, &str)] = &[
     ("watch.js", SCRIPT, include_str!("ui/watch.js")),
 ];
 
-/// The pages load nothing from elsewhere, run no script that is not a file of theirs, and are shown in no frame.
+/// The console's Content Security Policy. It blocks external resources, inline scripts and framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The answer to a request below `/ui`.
+/// Serves a console file. `path` is the part of the request path after `/ui`.
 pub(super) fn answer(method: &Method, path: &str) -> Response<Body> {
     if !matches!(*method, Method::GET | Method::HEAD) {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "this is for reading: GET\n");
+        return text(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "method not allowed: use GET or HEAD\n");
     }
     let Some(name) = path.strip_prefix('/') else {
-        // Without the slash, relative links would lead elsewhere.
+        // Redirect `/ui` to `/ui/`, because relative links need the trailing slash.
         let mut moved = text(StatusCode::FOUND, "text/plain", "ui/\n");
         moved.headers_mut().insert(LOCATION, HeaderValue::from_static("ui/"));
         return moved;

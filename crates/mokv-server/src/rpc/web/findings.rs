@@ -1,4 +1,4 @@
-//! `GET /v1/findings`: how the nodes are, what is wrong, and what they have noted.
+//! Handles `GET /v1/findings`, which returns detected problems, the status of each node, and recent events.
 
 use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{DiagnoseRequest, Event, Finding, NodeReport};

@@ -1,4 +1,4 @@
-//! `GET /v1/history/KEY`: the changes of a key that the node remembers, the newest first.
+//! Handles `GET /v1/history/KEY`, which returns a key's retained changes, newest first.
 
 use std::collections::VecDeque;
 
@@ -14,10 +14,11 @@ use super::parameters::{Parameters, key_of_path};
 use super::problem::Problem;
 use super::{Services, Web, json, respond};
 
-/// How soon a node says that there is nothing more.
+/// Progress interval of the watch that reads the history. It is short because a progress notification may be the only
+/// sign that there are no more changes.
 const SILENCE_MS: u64 = 100;
 
-/// Maximum number of changes in an answer without `limit`.
+/// Default limit on the number of changes in a response.
 const LIMIT: u64 = 100;
 
 pub(super) async fn of_key<S: Services>(
@@ -34,7 +35,7 @@ pub(super) async fn of_key<S: Services>(
     };
     let key = key_of_path(path)?;
     let last = last_change(caller, &key).await?;
-    // The newest changes, with the size of each.
+    // The most recent changes, each paired with the size of its value.
     let mut changes = VecDeque::<(usize, Value)>::new();
     let (mut bytes, bytes_max) = (0, web.node.limits().answer_bytes_max());
     let (mut from, mut more) = (1, false);
@@ -49,7 +50,8 @@ pub(super) async fn of_key<S: Services>(
         };
         match caller.kv().watch(asked).await {
             Ok(watch) => break watch.into_inner(),
-            // It may be forgotten while this asks.
+            // If the start revision has been compacted, retry from the oldest available one. This can happen
+            // repeatedly, because compaction continues between attempts.
             Err(status) => from = oldest(&status).filter(|oldest| *oldest > from).ok_or(status)?,
         }
     };
@@ -71,7 +73,7 @@ pub(super) async fn of_key<S: Services>(
     Ok(respond(&json!({ "changes": changes, "more": more, "oldest_revision": from })))
 }
 
-/// The revision up to which the key may have changed.
+/// Returns the key's last modification revision, or the current store revision if the key does not exist.
 async fn last_change<S: Services>(caller: &Caller<S>, key: &str) -> Result<u64, Problem> {
     match caller.kv().get(GetRequest { key: key.to_owned(), ..GetRequest::default() }).await {
         Ok(found) => Ok(found.into_inner().mod_revision),
@@ -82,7 +84,7 @@ async fn last_change<S: Services>(caller: &Caller<S>, key: &str) -> Result<u64, 
     }
 }
 
-/// The oldest revision that the node remembers, if that is why it refused.
+/// Returns the oldest available revision if `status` is a compaction error.
 fn oldest(status: &Status) -> Option<u64> {
     let problem = Problem::from(status.clone());
     problem.figure("oldest").filter(|_| problem.status() == StatusCode::GONE)

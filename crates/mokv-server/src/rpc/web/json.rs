@@ -1,5 +1,7 @@
-//! Keys and values in JSON, with the names of `mokv get -o json`. What is not UTF-8 stands in base64, under a name of its own. Ids are text,
-//! because JavaScript rounds numbers of 64 bits.
+//! Converts responses to JSON, using the same field names as `mokv get -o json`.
+//!
+//! Data that is not UTF-8 is base64-encoded in a field with the suffix `_base64`. IDs are strings, because JavaScript
+//! cannot represent all 64-bit integers exactly.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -9,7 +11,7 @@ use mokv_proto::api::{
 };
 use serde_json::{Map, Value, json};
 
-/// Names of a field for text, and for bytes that are none.
+/// Pairs of JSON field names: one for UTF-8 text and one for base64-encoded binary data.
 const NAMES: [(&str, &str); 5] = [
     ("key", "key_base64"),
     ("value", "value_base64"),
@@ -18,7 +20,7 @@ const NAMES: [(&str, &str); 5] = [
     ("end", "end_base64"),
 ];
 
-/// A field for bytes: `name`, or `name_base64`.
+/// Encodes bytes as a JSON field. Uses `name` if the bytes are valid UTF-8, and `<name>_base64` otherwise.
 pub(super) fn bytes(name: &str, bytes: &[u8]) -> (&'static str, Value) {
     let (text, base64) = NAMES.iter().find(|(text, _)| *text == name).copied().unwrap_or(NAMES[1]);
     match std::str::from_utf8(bytes) {
@@ -27,7 +29,7 @@ pub(super) fn bytes(name: &str, bytes: &[u8]) -> (&'static str, Value) {
     }
 }
 
-/// The bytes of a key.
+/// Returns the key as bytes, whether or not it is valid UTF-8.
 pub(super) fn key_of(pair: &GetResponse) -> &[u8] {
     if pair.key_bytes.is_empty() { pair.key.as_bytes() } else { &pair.key_bytes }
 }
@@ -53,7 +55,7 @@ pub(super) fn pair(pair: &GetResponse, with_value: bool) -> Value {
     Value::Object(fields)
 }
 
-/// A change, as watches and histories have it. `type` is `put` or `delete`.
+/// Converts a watch or history event to JSON. The `type` field is either `put` or `delete`.
 pub(super) fn change(event: &WatchEvent, with_values: bool) -> Value {
     let is_deletion = event.kind() == Kind::Delete;
     let mut fields = pair(event.pair.as_ref().unwrap_or(&GetResponse::default()), with_values && !is_deletion);
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_stays_text_and_ids_are_text() {
+    fn binary_data_is_base64_and_ids_are_strings() {
         let found = GetResponse {
             key: "a".into(),
             value: vec![0xff].into(),

@@ -1,4 +1,5 @@
-//! One key: `GET`, `PUT` and `DELETE` of `/v1/kv/KEY`, with raw values. A key's ETag is the revision of its last write.
+//! Handles `GET`, `PUT` and `DELETE` on `/v1/kv/KEY`. The body is the raw value, and the ETag is the revision of the
+//! key's last write.
 
 use http_body_util::Full;
 use mokv_proto::api::condition::Is;
@@ -22,7 +23,8 @@ const VERSION: HeaderName = HeaderName::from_static("mokv-version");
 const LEASE: HeaderName = HeaderName::from_static("mokv-lease");
 const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
 
-/// Makes a write that is sent again take effect once: `CLIENT/SEQUENCE/FIRST`, as the message `RequestId`.
+/// Header with the request ID that makes a retried write idempotent. The format is `CLIENT/SEQUENCE/FIRST`, matching
+/// the fields of `RequestId`.
 const REQUEST: HeaderName = HeaderName::from_static("mokv-request");
 
 pub(super) async fn answer<S: Services>(
@@ -35,7 +37,7 @@ pub(super) async fn answer<S: Services>(
     of_key(caller, web, key_of_path(path)?, head, body).await
 }
 
-/// A request about the key `key`. Its query may have `key=`, too.
+/// Handles a request for a single key, which was given either in the path or in the `key` query parameter.
 pub(super) async fn of_key<S: Services>(
     caller: &Caller<S>,
     web: &Web,
@@ -51,12 +53,12 @@ pub(super) async fn of_key<S: Services>(
     }
 }
 
-/// The freshness that parameters ask for.
+/// Parses the `consistency` query parameter. The default is linearizable.
 pub(super) fn consistency(parameters: &Parameters) -> Result<Consistency, Problem> {
     match parameters.text("consistency")? {
         None | Some("linearizable") => Ok(Consistency::Linearizable),
         Some("local") => Ok(Consistency::Local),
-        Some(other) => Err(Problem::invalid(format!("consistency is linearizable or local, not {other}"))),
+        Some(other) => Err(Problem::invalid(format!("consistency must be linearizable or local, not {other}"))),
     }
 }
 
@@ -81,7 +83,7 @@ async fn get<S: Services>(caller: &Caller<S>, key: String, head: &Parts) -> Resu
         let mut response = Response::new(Body::new(Full::new(found.value.clone())));
         let kind = if is_text { "text/plain; charset=utf-8" } else { "application/octet-stream" };
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-        // A browser that is sent here shows the value, and runs nothing of it.
+        // Sandbox the response, so that a browser never runs scripts contained in a stored value.
         response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
         response
     };
@@ -89,11 +91,11 @@ async fn get<S: Services>(caller: &Caller<S>, key: String, head: &Parts) -> Resu
     Ok(response)
 }
 
-/// Sets the headers with the metadata of a pair.
+/// Adds the key's metadata to the response headers.
 fn describe(headers: &mut HeaderMap, found: &GetResponse) {
     headers.insert(ETAG, etag(found.mod_revision));
     headers.insert(REVISION, found.revision.into());
-    // Proxies that compress weaken or drop ETags.
+    // Repeat the ETag's revision in a separate header, because compressing proxies may weaken or drop ETags.
     headers.insert(MOD_REVISION, found.mod_revision.into());
     headers.insert(CREATE_REVISION, found.create_revision.into());
     headers.insert(VERSION, found.version.into());
@@ -150,7 +152,8 @@ async fn delete<S: Services>(caller: &Caller<S>, key: String, head: &Parts) -> R
     Ok(response)
 }
 
-/// The condition of a write did not hold. `mod_revision` is what the key has now: 0 if it has no value.
+/// Returns the 412 error for a failed conditional write. `mod_revision` is the key's current revision, or 0 if the key
+/// does not exist.
 fn not_met(mod_revision: u64) -> Problem {
     let now = match mod_revision {
         0 => "the key has no value".to_owned(),
@@ -165,10 +168,10 @@ fn etag(mod_revision: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{mod_revision}\"")).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
-/// The ETags of a condition.
+/// The parsed value of an `If-Match` or `If-None-Match` header.
 #[derive(Debug, PartialEq)]
 enum Tags {
-    /// `*`
+    /// The wildcard `*`, which matches any revision.
     Any,
     These(Vec<u64>),
 }
@@ -189,12 +192,12 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem>
         return Ok(Some(Tags::Any));
     }
     let revision = |tag: &str| {
-        // Proxies that compress make ETags weak.
+        // Accept weak ETags (`W/`), because proxies add that prefix when they compress a response.
         let quoted = tag.trim().strip_prefix("W/").unwrap_or(tag.trim());
         quoted.strip_prefix('"').and_then(|tag| tag.strip_suffix('"')).unwrap_or(quoted).parse().ok()
     };
     let revisions = text.split(',').map(revision).collect::<Option<Vec<u64>>>();
-    let wrong = || Problem::invalid(format!("{name} has to be * or the ETag of an answer, such as \"41\", not {text}"));
+    let wrong = || Problem::invalid(format!("{name} must be * or an ETag such as \"41\", not {text}"));
     revisions.map(|revisions| Some(Tags::These(revisions))).ok_or_else(wrong)
 }
 
@@ -205,7 +208,8 @@ fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
         (Some(Tags::These(revisions)), None) if revisions.len() == 1 => Is::ModRevision(revisions[0]),
         (None, Some(Tags::Any)) => Is::Absent(true),
         _ => {
-            let known = "a write has one condition: If-Match: \"41\", If-Match: * or If-None-Match: *";
+            let known =
+                "a write accepts only one of these conditions: If-Match: \"41\", If-Match: * or If-None-Match: *";
             return Err(Problem::invalid(known));
         }
     };
@@ -221,8 +225,8 @@ fn request_id(headers: &HeaderMap) -> Result<Option<RequestId>, Problem> {
             Ok(Some(RequestId { client_id, sequence, first_unanswered }))
         }
         _ => Err(Problem::invalid(
-            "mokv-request has to be CLIENT/SEQUENCE/FIRST: the client_id that POST /v1/sessions returned, the number of this request, and \
-             the lowest number that was not answered yet",
+            "mokv-request must be CLIENT/SEQUENCE/FIRST: the client_id that POST /v1/sessions returned, the number of this request, and \
+             the lowest request number that is still awaiting a response",
         )),
     }
 }
@@ -249,13 +253,13 @@ mod tests {
         for (fields, expected) in table {
             assert_eq!(condition(&fields), Ok(expected), "{fields:?}");
         }
-        condition(&[(IF_MATCH, "\"a\"")]).expect_err("no ETag of ours");
+        condition(&[(IF_MATCH, "\"a\"")]).expect_err("ETag is not a revision");
         condition(&[(IF_MATCH, "\"1\""), (IF_NONE_MATCH, "*")]).expect_err("two conditions");
-        condition(&[(IF_NONE_MATCH, "\"1\"")]).expect_err("only reads have it");
+        condition(&[(IF_NONE_MATCH, "\"1\"")]).expect_err("only valid for reads");
     }
 
     #[test]
-    fn repeated_writes_are_recognised() {
+    fn request_id_header_is_parsed() {
         let id = request_id(&headers(&[(REQUEST, "7/3/2")])).expect("an id").expect("an id");
         assert_eq!((id.client_id, id.sequence, id.first_unanswered), (7, 3, 2));
         request_id(&headers(&[(REQUEST, "7/3")])).expect_err("too short");

@@ -1,4 +1,4 @@
-//! Who calls: passwords are exchanged for tokens, which browsers keep in a cookie.
+//! HTTP login. A password is exchanged for a token, which browsers store in a cookie.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -19,21 +19,22 @@ use super::{Services, Web, json, not_allowed, respond};
 use crate::node::Node;
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 
-/// How long a checked password is remembered. Checking one takes tens of milliseconds on purpose.
+/// Time to cache a successful password check. Without the cache, every request would spend tens of milliseconds hashing
+/// the password.
 const REMEMBERED: Duration = Duration::from_secs(30);
 
-/// Tokens that are remembered at one time.
+/// Maximum number of tokens in the login cache.
 const REMEMBERED_MAX: usize = 1024;
 
-/// Length of the part of the cluster's id in the name of the cookie.
+/// Number of characters of the cluster ID to include in the cookie name.
 const CLUSTER_CHARS: usize = 8;
 
-/// Tokens that were issued for passwords lately. The key is a digest of user and password.
+/// Cache of recently issued tokens, keyed by a digest of the user name and password.
 #[derive(Debug, Default)]
 pub(super) struct Logins(Mutex<BTreeMap<Vec<u8>, (HeaderValue, Instant)>>);
 
 impl Logins {
-    /// The authorization of a user, for a password that came with a request.
+    /// Exchanges a user name and password for a bearer token, using the cache if possible.
     pub(super) async fn log_in<S: Services>(
         &self,
         caller: &Caller<S>,
@@ -58,7 +59,7 @@ impl Logins {
         Ok(authorization)
     }
 
-    /// The authorization in the console's cookie.
+    /// Returns the token from the console's session cookie as an `Authorization` header value.
     pub(super) fn cookie(&self, headers: &HeaderMap, node: &Node) -> Option<HeaderValue> {
         let name = cookie_name(node);
         let cookies = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
@@ -68,13 +69,14 @@ impl Logins {
     }
 }
 
-/// Browsers send a cookie to all ports of a host, and so to nodes of other clusters.
+/// Returns the name of the session cookie. It includes the cluster ID, because browsers share cookies across ports and
+/// several clusters may run on one host.
 fn cookie_name(node: &Node) -> String {
     let cluster_id = node.data_dir().identity().cluster_id.unwrap_or_default();
     format!("mokv-{}", cluster_id.chars().take(CLUSTER_CHARS).collect::<String>())
 }
 
-/// `POST /v1/login` with `{"user": ..., "password": ...}`: answers with a cookie.
+/// Handles `POST /v1/login`. Expects `{"user": ..., "password": ...}` and sets the session cookie.
 pub(super) async fn log_in<S: Services>(
     grpc: S,
     web: &Web,
@@ -90,7 +92,9 @@ pub(super) async fn log_in<S: Services>(
     let body: Value = serde_json::from_slice(&body).map_err(|error| Problem::invalid(error.to_string()))?;
     let text = |name: &str| body[name].as_str().map(str::to_owned);
     let (Some(user), Some(password)) = (text("user"), text("password")) else {
-        return Err(Problem::invalid("a log-in is {\"user\": \"NAME\", \"password\": \"PASSWORD\"}"));
+        return Err(Problem::invalid(
+            "the login request body must be {\"user\": \"NAME\", \"password\": \"PASSWORD\"}",
+        ));
     };
     let answer = caller.auth().log_in(LogInRequest { user, password }).await?.into_inner();
     let seconds = answer.ttl_ms / 1000;
@@ -105,7 +109,7 @@ pub(super) fn log_out(web: &Web) -> Response<Body> {
     response
 }
 
-/// Scripts can't read it, and browsers send it only for pages of this site, over TLS.
+/// Sets the session cookie. It is hidden from scripts and is sent only with same-site requests over TLS.
 fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u64) {
     let name = cookie_name(&web.node);
     let cookie = format!("{name}={token}; Path=/; Max-Age={seconds}; HttpOnly; Secure; SameSite=Strict");
@@ -114,11 +118,11 @@ fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u6
     }
 }
 
-/// `GET /v1/me`
+/// Handles `GET /v1/me`, which returns the caller's user name, roles and permissions.
 pub(super) async fn who_am_i<S: Services>(caller: &Caller<S>, web: &Web) -> Result<Response<Body>, Problem> {
     let me = match web.node.store().has_permissions() {
         true => caller.auth().who_am_i(WhoAmIRequest {}).await?.into_inner(),
-        // This works without a leader, too.
+        // Skip the lookup when permissions are disabled, so that the request also works without a leader.
         false => WhoAmIResponse::default(),
     };
     let mode = match me.mode() {

@@ -1,4 +1,4 @@
-//! HTTP on the port of gRPC: `/v1/...` for people with `curl` and for the console at `/ui/`, and etcd's JSON.
+//! The HTTP endpoints on the gRPC port: the `/v1/` API, the web console at `/ui/`, and etcd's JSON gateway.
 //!
 //! | path | |
 //! |---|---|
@@ -9,8 +9,8 @@
 //! | `/livez`, `/readyz` | as on the metrics port |
 //! | `/v3/...`, `/version`, `/health`, `/metrics` | [`gateway`](super::etcd::gateway) |
 //!
-//! Each request becomes calls of the gRPC services in the name of its caller ([`caller`]), so permissions, limits, metrics and the audit log are
-//! the same for all APIs.
+//! Each HTTP request is translated into gRPC calls made on the client's behalf (see [`caller`]). All APIs therefore
+//! share the same permission checks, limits, metrics and audit log.
 
 mod caller;
 mod console;
@@ -52,11 +52,11 @@ use super::etcd::gateway;
 use super::metrics::http::Pages;
 use crate::node::Node;
 
-/// Prefix of the content type of every gRPC request. A web page of another site can't send such requests: browsers ask for permission with
-/// a preflight request first, which is refused.
+/// The content type prefix that identifies gRPC requests. They need no origin check, because this content type triggers
+/// a CORS preflight, which the server rejects.
 const GRPC: &[u8] = b"application/grpc";
 
-/// What `curl` gets at `/`.
+/// The plain-text list of endpoints that is served at `/`.
 const INDEX: &str = "\
 mökv
 
@@ -71,7 +71,7 @@ mökv
 /metrics              metrics for Prometheus
 ";
 
-/// What the HTTP API needs beside the gRPC services.
+/// State shared by the HTTP handlers.
 #[derive(Debug)]
 struct Web {
     node: Node,
@@ -80,7 +80,7 @@ struct Web {
     logins: Logins,
 }
 
-/// Sends gRPC requests to the services, and answers all others.
+/// Routes gRPC requests to the gRPC services and all other requests to the HTTP handlers.
 #[derive(Debug, Clone)]
 pub(super) struct Front<S> {
     grpc: S,
@@ -94,7 +94,7 @@ impl<S> Front<S> {
     }
 }
 
-/// The gRPC services, as requests reach them.
+/// Trait alias for the service that handles all gRPC requests.
 pub(super) trait Services:
     Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + Sync + 'static
 {
@@ -148,7 +148,7 @@ async fn answer<S: Services>(grpc: S, web: Arc<Web>, request: Request<Body>) -> 
     }
 }
 
-/// The request with the token of its sender, who may have sent a password or the console's cookie.
+/// Converts the request's Basic credentials or session cookie to a bearer token in the `Authorization` header.
 async fn with_token<S: Services>(grpc: &S, web: &Web, request: Request<Body>) -> Result<Request<Body>, Problem> {
     let (mut head, body) = request.into_parts();
     if let Some(token) = Caller::of(grpc.clone(), web, &head).await?.authorization() {
@@ -157,7 +157,7 @@ async fn with_token<S: Services>(grpc: &S, web: &Web, request: Request<Body>) ->
     Ok(Request::from_parts(head, body))
 }
 
-/// Browsers see the console, others what there is.
+/// Handles `/`. Redirects browsers to the console, and returns a list of endpoints to other clients.
 fn index(request: &Request<Body>, has_console: bool) -> Response<Body> {
     let wants_html = request.headers().get(ACCEPT).is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"));
     let mut response = text(StatusCode::OK, "text/plain; charset=utf-8", INDEX);
@@ -240,7 +240,7 @@ async fn answer_caller<S: Services>(
     }
 }
 
-/// The same answer without its body. Its headers say how long that would be.
+/// Strips the response body for a `HEAD` request, and sets `Content-Length` to the length of that body.
 fn without_body(mut response: Response<Body>) -> Response<Body> {
     if let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
@@ -249,11 +249,11 @@ fn without_body(mut response: Response<Body>) -> Response<Body> {
 }
 
 fn unknown_path() -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "UNKNOWN_PATH", "there is no such path: GET / lists them")
+    Problem::new(StatusCode::NOT_FOUND, "UNKNOWN_PATH", "unknown path: GET / lists the available endpoints")
 }
 
 fn not_allowed(methods: &'static str) -> Problem {
-    let detail = format!("this path takes {methods}");
+    let detail = format!("method not allowed: this path supports {methods}");
     Problem::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", detail)
         .with_header(ALLOW, HeaderValue::from_static(methods))
 }

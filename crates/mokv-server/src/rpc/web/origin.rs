@@ -1,8 +1,8 @@
-//! Which web pages may use the HTTP API, and under which names nodes are reached.
+//! Validates the `Origin` and `Host` headers to protect the HTTP API from malicious web pages.
 //!
-//! Browsers let a page read only what comes from its own origin, and say which origin a request is for. That is not enough while permissions are
-//! off: a page can make its own name lead to a node (DNS rebinding), and is then of the same origin. So nodes answer only to names that no
-//! stranger can own.
+//! The origin check alone is not enough while permissions are disabled. An attacker can point their own domain at a
+//! node (DNS rebinding), which makes their page same-origin. In that mode, the node therefore accepts only private host
+//! names, member addresses and explicitly configured names.
 
 use std::net::IpAddr;
 
@@ -18,10 +18,10 @@ use tonic::codegen::http::{Response, StatusCode, Uri};
 use super::problem::Problem;
 use crate::node::Node;
 
-/// Ends of names that only the owner of a network gives.
+/// Domain suffixes used on private networks. An outside attacker cannot register names under them.
 const PRIVATE: [&str; 8] = [".localhost", ".svc", ".local", ".internal", ".lan", ".home.arpa", ".test", ".intranet"];
 
-/// Origins that the setting `http-origins` lists.
+/// The origins allowed by the `http-origins` setting.
 #[derive(Debug)]
 pub(super) struct Origins(Vec<Uri>);
 
@@ -30,8 +30,8 @@ impl Origins {
         Self(listed.iter().filter_map(|origin| origin.parse().ok()).collect())
     }
 
-    /// Refuses requests of other sites' pages, and those to a name that may be a stranger's. Returns the origin if its pages may read the answer
-    /// although they are from elsewhere.
+    /// Rejects requests from an unlisted origin or to an untrusted host name. For an allowed cross-origin request,
+    /// returns the origin to put in the CORS headers.
     pub(super) fn check(&self, head: &Parts, node: &Node) -> Result<Option<HeaderValue>, Problem> {
         let meant = authority_of(head)?;
         if let Some(meant) = &meant
@@ -42,7 +42,7 @@ impl Origins {
                 StatusCode::MISDIRECTED_REQUEST,
                 "UNKNOWN_HOST",
                 format!(
-                    "this node does not know that it is called {}. If it is, add http://{meant} to the setting http-origins",
+                    "unrecognized host name {}. To allow it, add http://{meant} to the http-origins setting",
                     meant.host()
                 ),
             ));
@@ -62,7 +62,7 @@ impl Origins {
             false => Err(Problem::new(
                 StatusCode::FORBIDDEN,
                 "FOREIGN_ORIGIN",
-                "pages of other sites may not use this store, unless the setting http-origins lists them",
+                "cross-origin requests are not allowed unless the origin is listed in the http-origins setting",
             )),
         }
     }
@@ -77,20 +77,21 @@ impl Origins {
     }
 }
 
-/// Whether a host name is safe from DNS rebinding: an IP address, a name without dots, or a name of a private network.
+/// Returns whether a host is safe from DNS rebinding. This is true for IP addresses, names without a dot, and names in
+/// a private domain.
 fn is_private(host: &str) -> bool {
     let bare = host.trim_matches(['[', ']']);
     bare.parse::<IpAddr>().is_ok() || !host.contains('.') || PRIVATE.iter().any(|end| host.ends_with(end))
 }
 
-/// For whom a request is. HTTP/2 has no header `host`: it is part of the URI.
+/// Returns the request's target host and port from the `Host` header, or from the URI for HTTP/2.
 fn authority_of(head: &Parts) -> Result<Option<Authority>, Problem> {
     let Some(host) = head.headers.get(HOST) else { return Ok(head.uri.authority().cloned()) };
     let authority = host.to_str().ok().and_then(|host| host.parse().ok());
-    authority.map(Some).ok_or_else(|| Problem::invalid("the header Host has no valid host name"))
+    authority.map(Some).ok_or_else(|| Problem::invalid("the Host header does not contain a valid host name"))
 }
 
-/// The answer to a browser that asks whether a page may send a request.
+/// Builds the response to a CORS preflight request.
 pub(super) fn preflight() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -101,7 +102,7 @@ pub(super) fn preflight() -> Response<Body> {
     response
 }
 
-/// Lets pages of a listed origin read the answer.
+/// Adds the CORS headers that allow `origin` to read the response.
 pub(super) fn allow(response: &mut Response<Body>, origin: HeaderValue) {
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_strangers_can_own_are_not_ours() {
+    fn public_domains_are_not_trusted() {
         for ours in ["127.0.0.1", "[::1]", "localhost", "mokv", "mokv-0.mokv.default.svc.cluster.local", "db.lan"] {
             assert!(is_private(ours), "{ours}");
         }

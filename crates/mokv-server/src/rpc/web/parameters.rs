@@ -1,4 +1,4 @@
-//! The path and the query of a request, decoded once and never changed otherwise.
+//! Parses request paths and query strings. Values are percent-decoded exactly once and are not normalized.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,27 +8,30 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use super::problem::Problem;
 use crate::types::units::{millis, parse_duration};
 
-/// What stands for itself in a query.
+/// The characters to percent-encode in a query value: everything except letters, digits and `-_.~/`.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-/// The parameters of a query.
+/// The decoded parameters of a query string.
 #[derive(Debug, Default)]
 pub(super) struct Parameters(BTreeMap<String, Vec<u8>>);
 
 impl Parameters {
-    /// Refuses names that are not `known`, so that a typing error does not change what a request means.
+    /// Parses a query string. Rejects parameters that are not in `known`, so that a typo cannot silently change the
+    /// meaning of a request.
     pub(super) fn parse(query: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
         let mut parameters = BTreeMap::new();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let Some(name) = known.iter().find(|known| **known == name) else {
                 let known = known.join(", ");
-                return Err(Problem::invalid(format!("there is no parameter {name} here; there are {known}")));
+                return Err(Problem::invalid(format!(
+                    "this endpoint has no parameter {name}; valid parameters are {known}"
+                )));
             };
-            // Forms write a space as a plus.
+            // Decode `+` as a space, following the HTML form encoding.
             let value = percent_decode_str(&value.replace('+', " ")).collect();
             if parameters.insert((*name).to_owned(), value).is_some() {
-                return Err(Problem::invalid(format!("the parameter {name} is there twice")));
+                return Err(Problem::invalid(format!("the parameter {name} was given twice")));
             }
         }
         Ok(Self(parameters))
@@ -43,33 +46,34 @@ impl Parameters {
         text.map_err(|_| Problem::invalid(format!("{name} is not UTF-8")))
     }
 
-    /// Whether a switch is on: `values`, `values=1` and `values=true`.
+    /// Parses a boolean parameter. `name`, `name=1` and `name=true` all mean true.
     pub(super) fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.text(name)? {
             None | Some("0" | "false") => Ok(false),
             Some("" | "1" | "true") => Ok(true),
-            Some(other) => Err(Problem::invalid(format!("{name} is 1 or 0, not {other}"))),
+            Some(other) => Err(Problem::invalid(format!("{name} must be 1 or 0, not {other}"))),
         }
     }
 
     pub(super) fn number(&self, name: &str) -> Result<u64, Problem> {
         let Some(text) = self.text(name)? else { return Ok(0) };
-        text.parse().map_err(|_| Problem::invalid(format!("{name} has to be a whole number, not {text}")))
+        text.parse().map_err(|_| Problem::invalid(format!("{name} must be a whole number, not {text}")))
     }
 
-    /// A duration such as `30s` in milliseconds, and 0 if it is missing. To gRPC, 0 means no limit, so a duration of 0 is refused, and one below
-    /// a millisecond is rounded up.
+    /// Parses a duration such as `30s` into milliseconds. Returns 0 if the parameter is missing.
+    ///
+    /// The gRPC API treats 0 as "no limit", so an explicit zero is rejected and values below 1 ms are rounded up.
     pub(super) fn millis(&self, name: &str) -> Result<u64, Problem> {
         let Some(text) = self.text(name)? else { return Ok(0) };
         match parse_duration(text) {
-            Ok(Duration::ZERO) => Err(Problem::invalid(format!("{name} has to be longer than 0"))),
+            Ok(Duration::ZERO) => Err(Problem::invalid(format!("{name} must be longer than 0"))),
             Ok(duration) => Ok(millis(duration).max(1)),
             Err(error) => Err(Problem::invalid(format!("{name}: {error}"))),
         }
     }
 }
 
-/// The key at the end of a path: everything behind the last part of the path that is ours.
+/// Percent-decodes the key in a URL path. The route prefix must already have been removed.
 pub(super) fn key_of_path(path: &str) -> Result<String, Problem> {
     let key = percent_decode_str(path).decode_utf8().map_err(|_| {
         Problem::invalid("the key is not UTF-8: such keys can be read and written through /v3/kv/range and /v3/kv/put")
@@ -77,7 +81,7 @@ pub(super) fn key_of_path(path: &str) -> Result<String, Problem> {
     Ok(key.into_owned())
 }
 
-/// A query that asks for these parameters.
+/// Builds a percent-encoded query string, including the leading `?`.
 pub(super) fn query(parameters: &[(&str, &str)]) -> String {
     let parts = parameters.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, PLAIN)));
     format!("?{}", parts.collect::<Vec<_>>().join("&"))
@@ -99,13 +103,13 @@ mod tests {
             let refused = parse(bad).expect_err(bad).to_json()["detail"].to_string();
             assert!(refused.contains(why), "{refused}");
         }
-        parse("ttl=0s").expect("parameters").millis("ttl").expect_err("it would live for ever");
+        parse("ttl=0s").expect("parameters").millis("ttl").expect_err("a zero TTL should be rejected");
         parse("limit=-1").expect("parameters").number("limit").expect_err("no number");
         parse("values=yes").expect("parameters").flag("values").expect_err("no switch");
     }
 
     #[test]
-    fn a_query_says_what_was_asked() {
+    fn query_string_round_trips() {
         let query = query(&[("prefix", "a b/&=+ü"), ("limit", "2")]);
         assert_eq!(query, "?prefix=a%20b/%26%3D%2B%C3%BC&limit=2");
         let again = Parameters::parse(Some(&query[1..]), &["prefix", "limit"]).expect("parameters");
@@ -113,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_what_stands_in_the_path() {
+    fn key_in_path_is_decoded_but_not_normalized() {
         assert_eq!(key_of_path("a//b%2Fc%20/..").expect("a key"), "a//b/c /..");
         key_of_path("%FF").expect_err("no UTF-8");
     }

@@ -1,4 +1,5 @@
-//! Errors as `application/problem+json` (RFC 9457), with the reason that gRPC's clients get, and whether a write took effect.
+//! HTTP error responses in the `application/problem+json` format (RFC 9457). They include the same reason code as gRPC
+//! errors, and state whether a failed write may have taken effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,27 +14,27 @@ use tonic_types::StatusExt;
 use super::text;
 use crate::rpc::call::caller::PLAIN_REFUSED;
 
-/// Why a request was not answered with what it asked for.
+/// An error response of the HTTP API.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Problem {
     status: StatusCode,
     reason: String,
     detail: String,
-    /// Figures, such as the oldest revision that is remembered.
+    /// Metadata from the gRPC error, such as the oldest available revision.
     figures: BTreeMap<String, String>,
-    /// Whether a write took effect; not said of reads.
+    /// The effect of a failed write, either `none` or `unknown`. Omitted for reads.
     effect: Option<&'static str>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Problem {
-    /// A request that had no effect.
+    /// Creates an error for a request that had no effect.
     pub(super) fn new(status: StatusCode, reason: &str, detail: impl Into<String>) -> Self {
         let (reason, detail) = (reason.to_owned(), detail.into());
         Self { status, reason, detail, figures: BTreeMap::new(), effect: Some("none"), headers: Vec::new() }
     }
 
-    /// The request itself is wrong.
+    /// Creates a 400 Bad Request error.
     pub(super) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "INVALID", detail)
     }
@@ -43,10 +44,11 @@ impl Problem {
         self
     }
 
-    /// The same, with advice for those who use HTTP, if the sender has not said who they are.
+    /// Replaces an authentication error's message with instructions for HTTP clients. Used when the request had no
+    /// credentials.
     pub(super) fn of_stranger(mut self) -> Self {
         if self.status == StatusCode::UNAUTHORIZED && self.detail.contains(PLAIN_REFUSED) {
-            // Not 401: browsers would then ask for a password, and send it unencrypted.
+            // Return 403 instead of 401, so that browsers do not prompt for a password and send it unencrypted.
             return Self::new(
                 StatusCode::FORBIDDEN,
                 "NEEDS_TLS",
@@ -54,12 +56,12 @@ impl Problem {
             );
         }
         if self.status == StatusCode::UNAUTHORIZED {
-            self.detail = "log in: with curl -u USER:PASSWORD, or with the header Authorization: Bearer TOKEN".into();
+            self.detail = "authentication required: log in with curl -u USER:PASSWORD, or send the header Authorization: Bearer TOKEN".into();
         }
         self
     }
 
-    /// The same, of a request that changes nothing.
+    /// Removes the `effect` field, which does not apply to read requests.
     pub(super) fn of_read(mut self) -> Self {
         self.effect = None;
         self
@@ -69,7 +71,7 @@ impl Problem {
         self.status
     }
 
-    /// A figure of the gRPC error.
+    /// Returns a numeric value from the error's metadata.
     pub(super) fn figure(&self, name: &str) -> Option<u64> {
         self.figures.get(name)?.parse().ok()
     }
@@ -110,7 +112,7 @@ impl From<Status> for Problem {
         }
         let after = details.retry_info().and_then(|info| info.retry_delay);
         if let Some(after) = after.or((http == StatusCode::SERVICE_UNAVAILABLE).then_some(Duration::ZERO)) {
-            // The header has whole seconds.
+            // `Retry-After` only supports whole seconds, so use at least 1.
             problem.headers.push((RETRY_AFTER, after.as_secs().max(1).into()));
         }
         problem
@@ -148,7 +150,7 @@ mod tests {
     use crate::types::error::RequestError;
 
     #[test]
-    fn each_error_has_its_status_and_says_whether_a_write_took_effect() {
+    fn errors_map_to_http_status_and_effect() {
         let waited = Duration::from_secs(1);
         let table = [
             (RequestError::NoLeader { waited }, 503, "none", true),

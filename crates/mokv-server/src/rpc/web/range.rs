@@ -1,4 +1,4 @@
-//! Ranges of keys: `/v1/kv?prefix=P`. All pages of a list show the same revision.
+//! Lists and deletes key ranges via `/v1/kv?prefix=P`. All pages of a listing are read at the same revision.
 
 use mokv_proto::api::{BrowseRequest, CountRequest, DeleteRangeRequest};
 use serde_json::json;
@@ -11,7 +11,7 @@ use super::parameters::{Parameters, query};
 use super::problem::Problem;
 use super::{Services, Web, json, kv, not_allowed, respond};
 
-/// What a `GET` takes.
+/// The query parameters accepted when listing keys.
 const LIST: [&str; 8] = ["prefix", "delimiter", "after", "limit", "values", "revision", "consistency", "min_revision"];
 
 pub(super) async fn answer<S: Services>(
@@ -22,7 +22,8 @@ pub(super) async fn answer<S: Services>(
 ) -> Result<Response<Body>, Problem> {
     let text = head.uri.query().unwrap_or_default();
     if text.split('&').any(|part| part.starts_with("key=")) {
-        // Clients resolve dots in paths themselves, so not every key can stand in one.
+        // Accept a single key as a query parameter. Keys like `a/../b` cannot be sent in the path, because HTTP clients
+        // normalize it.
         let known = ["key", "revision", "consistency", "min_revision", "max_staleness", "ttl", "lease", "keep_ttl"];
         let key = Parameters::parse(Some(text), &known)?.text("key")?.unwrap_or_default().to_owned();
         return kv::of_key(caller, web, key, head, body).await;
@@ -30,7 +31,7 @@ pub(super) async fn answer<S: Services>(
     match head.method {
         Method::GET | Method::HEAD => list(caller, text).await,
         Method::DELETE => delete(caller, text).await,
-        Method::PUT => Err(Problem::invalid("which key? PUT /v1/kv/KEY")),
+        Method::PUT => Err(Problem::invalid("the key is missing: use PUT /v1/kv/KEY")),
         _ => Err(not_allowed("GET, HEAD, DELETE")),
     }
 }
@@ -68,7 +69,7 @@ async fn list<S: Services>(caller: &Caller<S>, text: &str) -> Result<Response<Bo
     Ok(respond(&answer))
 }
 
-/// The query of the next page: the same, from `after` on, at the revision of this page.
+/// Builds the query string for the next page by replacing the `after` and `revision` parameters in `text`.
 fn next(text: &str, after: &[u8], revision: u64) -> String {
     let is_kept = |part: &&str| !["after", "revision"].contains(&part.split('=').next().unwrap_or_default());
     let mut parts: Vec<String> =
@@ -85,7 +86,9 @@ async fn delete<S: Services>(caller: &Caller<S>, text: &str) -> Result<Response<
     let (prefix, start, end) = (text("prefix")?, text("start")?, text("end")?);
     let all = parameters.flag("all")?;
     if prefix.is_empty() && start.is_empty() && end.is_empty() && !all {
-        return Err(Problem::invalid("say which keys: prefix, start or end, or all=1 for every key"));
+        return Err(Problem::invalid(
+            "specify the keys to delete with prefix, start or end, or use all=1 to delete every key",
+        ));
     }
     if parameters.flag("dry_run")? {
         let count = caller.kv().count(CountRequest { prefix, start, end, ..CountRequest::default() }).await?;
@@ -101,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_page_asks_the_same_at_the_same_revision() {
+    fn next_page_keeps_the_query_and_pins_the_revision() {
         let query = next("prefix=a%2F&limit=2&after=a%2F1&revision=7", b"a/3\xff", 9);
         assert_eq!(query, "?prefix=a%2F&limit=2&after=a%2F3%FF&revision=9");
     }

@@ -1,4 +1,5 @@
-//! What the console and scripts read about the cluster: `GET /v1/status`, `members`, `locks`, `leases`, `usage` and `findings`.
+//! Read-only endpoints under `/v1/` that report on the cluster: `status`, `members`, `locks`, `leases`, `usage` and
+//! `findings`.
 
 use mokv_proto::api::ListLeasesRequest;
 use mokv_proto::cluster::{ListMembersRequest, Member, PeerState, Role, StatusRequest};

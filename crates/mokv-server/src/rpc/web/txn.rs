@@ -1,5 +1,8 @@
-//! `POST /v1/txn`: a transaction as JSON. The fields are those of the message `TxnRequest` in `kv.proto`, with three reliefs: values are text (or
-//! `value_base64`), operators are signs, and `if` and `else` stand for `compare` and `otherwise`.
+//! Handles `POST /v1/txn`. The body is the JSON form of `TxnRequest` in `kv.proto`, with these conveniences:
+//!
+//! - `value` is plain text. Use `value_base64` for binary data.
+//! - Operators can be written as symbols, such as `>` or `!=`.
+//! - `if` and `else` are aliases for `compare` and `otherwise`.
 
 use std::sync::LazyLock;
 
@@ -19,8 +22,8 @@ use super::problem::Problem;
 use super::{Services, Web, json, respond};
 
 static TXN: LazyLock<MessageDescriptor> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(PUBLIC_DESCRIPTORS).expect("descriptors are generated");
-    pool.get_message_by_name("api.TxnRequest").expect("a message of kv.proto")
+    let pool = DescriptorPool::decode(PUBLIC_DESCRIPTORS).expect("generated descriptors should be valid");
+    pool.get_message_by_name("api.TxnRequest").expect("kv.proto should define TxnRequest")
 });
 
 pub(super) async fn run<S: Services>(
@@ -36,7 +39,7 @@ pub(super) async fn run<S: Services>(
     Ok(respond(&json::txn(&answer)))
 }
 
-/// `POST /v1/sessions`: the client id for the header `mokv-request`.
+/// Handles `POST /v1/sessions`. Opens a session and returns the client ID to use in the `mokv-request` header.
 pub(super) async fn open_session<S: Services>(caller: &Caller<S>) -> Result<Response<Body>, Problem> {
     let opened = caller.kv().open_session(OpenSessionRequest {}).await?.into_inner();
     Ok(respond(&json!({ "client_id": opened.client_id.to_string() })))
@@ -48,7 +51,7 @@ fn parse(body: &[u8]) -> Result<TxnRequest, String> {
     TxnRequest::decode(&*message.encode_to_vec()).map_err(|error| error.to_string())
 }
 
-/// The same as protobuf's JSON has it.
+/// Rewrites the HTTP API's shorthand JSON as standard protobuf JSON.
 fn for_proto(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(for_proto).collect(),
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_is_written_as_people_write_it() {
+    fn shorthand_json_is_parsed() {
         let text = br#"{
             "if": [{"key": "a", "operator": ">", "mod_revision": 7}, {"key": "b", "value": "x"}],
             "then": [{"set": {"key": "a", "value": "1", "ttl_ms": 5000}}, {"set": {"key": "b", "value_base64": "/w=="}}],

@@ -1,12 +1,13 @@
-//! `GET /v1/watch`: changes as server-sent events, one for each revision. Its id is the revision, and browsers send the last one when they connect
-//! again, to any node: then the watch goes on after it.
+//! Handles `GET /v1/watch`, which streams changes as server-sent events, one per revision.
+//!
+//! The event ID is the revision. Browsers send the last ID when they reconnect, so the watch can resume on any node.
 //!
 //! | event | data |
 //! |---|---|
-//! | `change` | the writes and deletions of one revision |
-//! | `list` | with `list=1`: what there is when the watch begins |
-//! | `progress` | nothing has happened up to this revision; keeps proxies awake |
-//! | `reset` | changes were missed that no node remembers: a list follows |
+//! | `change` | the puts and deletes of one revision |
+//! | `list` | the keys that exist when the watch starts (with `list=1`) |
+//! | `progress` | no further changes up to this revision; also prevents proxy timeouts |
+//! | `reset` | missed changes are no longer available, so a full list follows |
 
 use std::fmt::Write;
 
@@ -31,10 +32,11 @@ use super::{Services, Web, json};
 use crate::node::{Freshness, Node};
 use crate::rpc::call::status;
 
-/// How often something is sent: proxies close connections that are silent for a minute.
+/// Interval between progress events. They prevent proxies from closing the connection, which typically happens after a
+/// minute of inactivity.
 const PROGRESS_MS: u64 = 15_000;
 
-/// How soon browsers connect again.
+/// Delay before a browser reconnects after losing the event stream.
 const RETRY_MS: u64 = 1_000;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -62,10 +64,11 @@ pub(super) async fn follow<S: Services>(
     };
     let mut watch = Watch { caller: caller.clone(), needs_list: asked.list_first, asked, newest: 0 };
     let opened = match last {
-        // The data was restored or deleted: the revisions that the page knows are not those of this store.
+        // The client's revision is ahead of the cluster, so the data was restored or wiped. Start over with a full
+        // list.
         Some(last) if !has_reached(&web.node, last).await? => None,
         _ => match watch.open().await {
-            // The page has missed changes, and can't know.
+            // The changes that the client missed have been compacted. Start over with a full list.
             Err(problem) if last.is_some() && problem.status() == StatusCode::GONE => None,
             opened => Some(opened?),
         },
@@ -81,19 +84,20 @@ pub(super) async fn follow<S: Services>(
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // nginx passes each event on at once.
+    // Disable nginx's response buffering, so that each event is delivered immediately.
     headers.insert(HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
     Ok(response)
 }
 
-/// The last event that a browser has seen, when it connects again.
+/// Parses the `Last-Event-ID` header, which a browser sends when it reconnects.
 fn last_event(head: &Parts) -> Result<Option<u64>, Problem> {
     let text = head.headers.get(LAST_EVENT_ID).map(|id| id.to_str().unwrap_or("?")).filter(|id| !id.is_empty());
-    let wrong = |_| Problem::invalid("last-event-id has to be the id of an event of this watch: a revision");
+    let wrong = |_| Problem::invalid("last-event-id must be the revision number of a previously received event");
     text.map(str::parse).transpose().map_err(wrong)
 }
 
-/// Whether the cluster has reached a revision. This node may have to catch up first.
+/// Returns whether the cluster has reached `revision`. If this node is behind that revision, waits for it to catch up
+/// with the leader first.
 async fn has_reached(node: &Node, revision: u64) -> Result<bool, Problem> {
     if node.store().revision() < revision {
         let deadline = Instant::now() + node.limits().request_timeout;
@@ -103,20 +107,20 @@ async fn has_reached(node: &Node, revision: u64) -> Result<bool, Problem> {
     Ok(node.store().revision() >= revision)
 }
 
-/// An empty id makes browsers forget theirs.
+/// The event that tells a client to start over. Its empty `id` field clears the browser's last event ID.
 const RESET: &str = "event: reset\nid:\ndata: {}\n\n";
 
 fn frame(text: String) -> Frame<Bytes> {
     Frame::data(text.into())
 }
 
-/// A watch, and how to open it again.
+/// The state of an HTTP watch, including the request needed to restart it.
 struct Watch<S> {
     caller: Caller<S>,
     asked: WatchRequest,
-    /// The revision up to which the page has seen everything.
+    /// The latest revision sent to the client.
     newest: u64,
-    /// Whether the page waits for a list. It gets one if there are no keys, too.
+    /// Whether the client is still waiting for the initial list. A `list` event is sent even if there are no keys.
     needs_list: bool,
 }
 
@@ -141,12 +145,13 @@ impl<S: Services> Watch<S> {
                     watch.newest = watch.newest.max(answer.revision);
                     Some((Ok(frame(text)), Some((watch, answers))))
                 }
-                // The page was too slow, or the node forgot changes that it had not read yet.
+                // The client fell behind and its unread changes were compacted. Send a reset event and start over with
+                // a full list.
                 Err(status) if Problem::from(status.clone()).status() == StatusCode::GONE => {
                     let anew = watch.open_anew().await.ok()?;
                     Some((Ok(frame(RESET.to_owned())), Some((watch, anew))))
                 }
-                // The browser connects again, and hears then what is wrong.
+                // End the stream on any other error. The browser reconnects and receives the error as an HTTP response.
                 Err(_) => None,
             }
         });
@@ -154,10 +159,11 @@ impl<S: Services> Watch<S> {
     }
 }
 
-/// An answer as events. `newest`: the revision of the answer before. `needs_list`: the list is not complete yet.
+/// Formats a watch response as server-sent events. `newest` is the revision of the previous response. `needs_list` is
+/// true until the initial list is complete.
 fn messages(answer: &WatchResponse, with_values: bool, newest: u64, needs_list: bool) -> String {
     let mut text = String::new();
-    // What is not complete has no id: after a break it comes again as a whole.
+    // Omit the event ID for a partial revision or list, so that it is resent in full after a reconnect.
     let id = (!answer.more).then_some(answer.revision);
     let has_list = !answer.pairs.is_empty() || (needs_list && answer.events.is_empty());
     if has_list {
@@ -186,7 +192,7 @@ fn revision_of(event: &WatchEvent) -> u64 {
 }
 
 fn message(text: &mut String, event: &str, id: Option<u64>, data: &Value) {
-    // Writing to a string can't fail. JSON on one line has no line breaks of its own.
+    // Writing to a `String` cannot fail. Compact JSON contains no newlines, so it fits in one `data:` line.
     let _ = match id {
         Some(id) => write!(text, "event: {event}\nid: {id}\ndata: {data}\n\n"),
         None => write!(text, "event: {event}\ndata: {data}\n\n"),
@@ -205,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn each_revision_is_one_event_whose_id_says_that_it_is_complete() {
+    fn only_complete_revisions_get_an_event_id() {
         let answer = |events, revision, more| WatchResponse { revision, events, more, ..WatchResponse::default() };
         let ids = |answer: &WatchResponse| {
             let text = messages(answer, true, 1, false);
@@ -217,7 +223,7 @@ mod tests {
             events.collect::<Vec<_>>()
         };
         assert_eq!(ids(&answer(vec![put("a", 7), put("b", 7), put("a", 8)], 8, false)), ["change 7", "change 8"]);
-        assert_eq!(ids(&answer(vec![put("a", 7), put("a", 8)], 8, true)), ["change 7", "change -"], "8 goes on");
+        assert_eq!(ids(&answer(vec![put("a", 7), put("a", 8)], 8, true)), ["change 7", "change -"], "8 is partial");
         assert_eq!(ids(&answer(vec![put("a", 7)], 9, false)), ["change 7", "progress 9"]);
         assert_eq!(ids(&answer(vec![], 9, false)), ["progress 9"]);
         let list = messages(&answer(vec![], 9, false), true, 1, true);

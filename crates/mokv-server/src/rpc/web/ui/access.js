@@ -1,10 +1,11 @@
-// Who the user is and which keys they may read. The node checks each request itself: here, the answer decides what to show.
+// The current user's identity and permissions. They only control what the UI shows, because the server authorizes every
+// request itself.
 
 import { getJson } from "./api.js";
 
 const encoder = new TextEncoder();
 
-/** A range of keys, from `start` on and before `end`. An empty `end` is the end of all keys. */
+/** A permission for the key range `[start, end)`. An empty `end` means no upper bound. */
 class Permission {
   constructor(permission) {
     const bytesOf = (field) => {
@@ -22,7 +23,7 @@ class Permission {
     return compare(this.start, key) <= 0 && (this.end.length === 0 || compare(key, this.end) < 0);
   }
 
-  /** Where the user can begin to read: a prefix or a single key. Null: other ranges have no link. */
+  /** The prefix or single key that this permission covers, or null for any other kind of range. */
   get root() {
     if (this.text === undefined) return null;
     if (compare(this.end, [...this.start, 0]) === 0) return { key: this.text };
@@ -37,14 +38,14 @@ function compare(one, other) {
   return one.length - other.length;
 }
 
-/** The first key behind all keys with a prefix: the prefix with its last byte raised by one. */
+/** Returns the smallest key that sorts after all keys with the given prefix. */
 function endOfPrefix(prefix) {
   const last = prefix.findLastIndex((byte) => byte < 0xff);
   return last < 0 ? [] : [...prefix.slice(0, last), prefix[last] + 1];
 }
 
 export class Access {
-  /** @param {any} me the answer of `GET /v1/me` */
+  /** @param {any} me the response from `GET /v1/me` */
   constructor(me) {
     this.user = me.user;
     this.mode = me.permissions_are;
@@ -52,7 +53,7 @@ export class Access {
     this.permissions = me.permissions.map((permission) => new Permission(permission));
   }
 
-  /** Of a user that the nodes have not told yet: nothing may be read. */
+  /** Placeholder with no permissions, used until the user's permissions have been loaded. */
   static UNKNOWN = new Access({ permissions_are: "on", user: "", roles: [], permissions: [] });
 
   /** @param {AbortSignal} [signal] */
@@ -68,14 +69,14 @@ export class Access {
     return this.hasAll || this.permissions.some((permission) => permission.write);
   }
 
-  /** The prefixes and keys at which the key tree begins. */
+  /** The prefixes and keys that the user may read. They form the top level of the key browser. */
   get roots() {
     if (this.hasAll) return [{ prefix: "" }];
     const readable = this.permissions.filter((permission) => permission.read);
     return readable.map((permission) => permission.root).filter((root) => root !== null);
   }
 
-  /** The prefix at which the key tree begins. Null: there are several roots. */
+  /** The user's only readable prefix, or null if the permissions do not consist of exactly one prefix. */
   get onlyPrefix() {
     return this.roots.length === 1 ? (this.roots[0].prefix ?? null) : null;
   }

@@ -1,10 +1,10 @@
-// Requests to the node's HTTP API. URLs are relative to this page, which may be served under a path such as /mokv/ui/.
+// Client for the node's HTTP API. URLs are relative, so the console also works under a path such as /mokv/ui/.
 
 const API = new URL("../v1/", document.baseURI);
 
 const TIMEOUT_MS = 15_000;
 
-/** An error of the API (RFC 9457), or of the way to it. `status` is 0 if there was no answer. */
+/** An API error (RFC 9457) or a network error. `status` is 0 if no response was received. */
 export class Problem extends Error {
   constructor(status, reason, detail) {
     super(detail);
@@ -15,7 +15,7 @@ export class Problem extends Error {
 
 let loginRequired = () => {};
 
-/** Calls `callback` when a request is refused because nobody is logged in. */
+/** Registers a callback that runs when a request fails because the user is not logged in. */
 export function onLoginRequired(callback) {
   loginRequired = callback;
 }
@@ -30,10 +30,11 @@ export function apiUrl(path, parameters = {}) {
 }
 
 /**
+ * Sends a request to the API. Throws a `Problem` if the request fails.
  * @param {string} method
  * @param {URL} url from `apiUrl`
  * @param {{ headers?: Record<string, string>, body?: BodyInit, signal?: AbortSignal }} [options]
- * @returns {Promise<Response>} a successful answer; others are thrown as a `Problem`
+ * @returns {Promise<Response>} the successful response
  */
 export async function send(method, url, { headers, body, signal } = {}) {
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
@@ -52,7 +53,10 @@ export async function send(method, url, { headers, body, signal } = {}) {
   throw new Problem(response.status, problem.reason, detail);
 }
 
-/** @returns {Promise<any>} the JSON at a path */
+/**
+ * Sends a GET request to the API.
+ * @returns {Promise<any>} the parsed JSON response
+ */
 export async function getJson(path, parameters, signal) {
   const response = await send("GET", apiUrl(path, parameters), { signal });
   return response.json();

@@ -1,4 +1,4 @@
-// Starts the console: reads who the user is, and shows the screen that the URL names.
+// Entry point of the console. Loads the current user and shows the screen selected by the URL.
 
 import { Access } from "./access.js";
 import { onLoginRequired, postJson } from "./api.js";
@@ -14,7 +14,7 @@ import { currentRoute, mayLeave } from "./route.js";
 import * as usage from "./usage.js";
 import * as watch from "./watch.js";
 
-/** In the order of the navigation. Users without roles see only screens that don't read keys. */
+/** The screens in navigation order. Screens with `readsKeys` are hidden from users who cannot read any keys. */
 const SCREENS = {
   health: { title: "Health", show: health.show, readsKeys: false },
   nodes: { title: "Nodes", show: nodes.show, readsKeys: false },
@@ -24,7 +24,10 @@ const SCREENS = {
   usage: { title: "Usage", show: usage.show, readsKeys: true },
 };
 
-/** Without a leader, nodes don't say who the user is. After this time, the page shows the health of the cluster first. */
+/**
+ * Time to wait for the user's permissions before showing the health screen anyway. Permissions cannot be loaded while
+ * the cluster has no leader.
+ */
 const PATIENCE_MS = 1_000;
 
 const RETRY_MS = 2_000;
@@ -33,9 +36,9 @@ const main = document.getElementById("main");
 const account = document.getElementById("account");
 
 let access = Access.UNKNOWN;
-/** Ends everything that the present user has started. */
+/** Aborts all requests and listeners when the user's session ends. */
 let session = new AbortController();
-/** Ends everything that the present screen has started. */
+/** Aborts the current screen's requests and listeners when the user navigates away. */
 let visit = new AbortController();
 const NOTHING = { name: "", url: "", update: undefined };
 let shown = NOTHING;
@@ -72,13 +75,13 @@ async function loadAccess(signal) {
       access = loaded;
       update(account, access.user && [h("span", access.user), h("button.quiet", { onclick: logOut }, "Log out")]);
     } catch {
-      // The page says what is wrong, as it reads the health of the cluster, too.
+      // Retry silently, because the cluster health poll already shows errors to the user.
       await wait(RETRY_MS);
     }
   }
 }
 
-/** Asks for a log-in. A screen stays as it is behind the form, as it may have unsaved changes. */
+/** Shows the login form. If a session has expired, the form opens in a dialog so that unsaved changes are kept. */
 function logIn() {
   if (access === Access.UNKNOWN) {
     end();

@@ -1,4 +1,4 @@
-// The state of the cluster, as `mokv doctor` sees it. One loop in each tab reads it, for all screens.
+// Polls the cluster diagnostics, the same data that `mokv doctor` shows. All screens share one polling loop.
 
 import { getJson } from "./api.js";
 import { repeat } from "./refresh.js";
@@ -9,7 +9,7 @@ const INTERVAL_MS = 2_000;
  * @typedef {{
  *   findings: any[], nodes: any[], events: any[], voters: number, tolerates: number,
  *   problem: Error | null, read_ms: number,
- * }} Cluster `problem`: why this is not newer than `read_ms`
+ * }} Cluster `read_ms` is the time of the last successful poll. `problem` is set if the latest poll failed.
  */
 
 /** @type {Cluster} */
@@ -20,7 +20,7 @@ let newest = UNKNOWN;
 /** @type {Set<(cluster: Cluster) => void>} */
 const readers = new Set();
 
-/** Calls `reader` with each new state, and at once if one is known. */
+/** Subscribes `reader` to cluster state updates. Calls it immediately if the state is already known. */
 export function onCluster(reader, signal) {
   readers.add(reader);
   signal.addEventListener("abort", () => readers.delete(reader));

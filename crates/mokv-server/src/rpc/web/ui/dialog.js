@@ -1,13 +1,13 @@
-// Dialogs, and commands to copy.
+// Shared UI components: dialogs, notices and copyable shell commands.
 
 import { h } from "./dom.js";
 
 /**
- * Shows a dialog until a button is pressed.
+ * Shows a modal dialog and waits for the user to close it.
  * @param {string} title
  * @param {import("./dom.js").Child} content
- * @param {{ label: string, value: string, class?: string }[]} [buttons] besides `Close` or `Cancel`, which comes first
- * @returns {Promise<string>} the value of the button; empty if the dialog was closed
+ * @param {{ label: string, value: string, class?: string }[]} [buttons] extra buttons, shown after `Cancel`
+ * @returns {Promise<string>} the value of the clicked button, or an empty string if the dialog was dismissed
  */
 export function ask(title, content, buttons = []) {
   const close = h("button", { value: "", autofocus: true }, buttons.length > 0 ? "Cancel" : "Close");
@@ -27,7 +27,7 @@ export function ask(title, content, buttons = []) {
   });
 }
 
-/** A shell command with a button that copies it. */
+/** Renders a shell command with a Copy button. */
 export function command(text) {
   const code = h("code", text);
   const copy = async (event) => {
@@ -39,7 +39,10 @@ export function command(text) {
   return h("div.command", code, h("button", { type: "button", onclick: copy, "aria-label": `Copy ${text}` }, "Copy"));
 }
 
-/** Browsers offer the clipboard only over TLS and on localhost. Elsewhere the text is selected for Ctrl+C. */
+/**
+ * Copies `text` to the clipboard. Falls back to selecting the text, because the clipboard API is available only over
+ * HTTPS and on localhost.
+ */
 async function write(text, code) {
   try {
     await navigator.clipboard.writeText(text);
@@ -50,7 +53,7 @@ async function write(text, code) {
   }
 }
 
-/** An error or a remark in the page. Screen readers read it out. */
+/** Renders an error or status message that screen readers announce. */
 export function notice(text, ...actions) {
   return h("div.notice", { role: "alert" }, h("p", text), actions);
 }

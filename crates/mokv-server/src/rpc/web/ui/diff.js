@@ -1,12 +1,12 @@
-// The difference between two texts, line by line.
+// Computes and renders a line-by-line diff.
 
 import { h } from "./dom.js";
 import { count } from "./format.js";
 
-/** Texts that differ in more lines are shown as one replaced block: comparing them would take too long. */
+/** Maximum edit distance to search for. Larger diffs are too slow to compute and are shown as one replaced block. */
 const EDITS_MAX = 1_000;
 
-/** Equal lines that are shown around a change. */
+/** Number of unchanged lines to show around each change. */
 const CONTEXT = 3;
 
 /** @typedef {{ sign: " " | "-" | "+", text: string }} Line */
@@ -28,10 +28,10 @@ export function compareLines(oldText, newText) {
   ];
 }
 
-/** Myers' algorithm ("An O(ND) Difference Algorithm", 1986). */
+/** Computes the shortest edit script using Myers' algorithm ("An O(ND) Difference Algorithm", 1986). */
 function shortestEdit(before, after) {
   const max = Math.min(before.length + after.length, EDITS_MAX);
-  // The furthest line of `before` that `edits` edits reach on each diagonal. Diagonal 0 is at `max + 1`.
+  // For each diagonal, the furthest line of `before` reached so far. Diagonal 0 is stored at index `max + 1`.
   const reached = new Int32Array(2 * max + 3);
   const earlier = [];
   for (let edits = 0; edits <= max; edits += 1) {
@@ -52,7 +52,7 @@ function isInsertion(reached, at, diagonal, edits) {
   return diagonal === -edits || (diagonal !== edits && reached[at - 1] < reached[at + 1]);
 }
 
-/** Follows the edits from the end of both texts to their beginning. */
+/** Reconstructs the diff by backtracking from the end of both texts. */
 function trace(before, after, earlier, max) {
   const lines = [];
   let [x, y] = [before.length, after.length];

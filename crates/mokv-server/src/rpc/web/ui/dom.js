@@ -1,4 +1,4 @@
-// Creates and updates elements. Text becomes text nodes and is never parsed as HTML, so a key or a value can't add markup.
+// DOM helpers. Strings are always inserted as text nodes, so keys and values cannot inject HTML.
 
 /** @typedef {Node | string | number | null | undefined | false | Child[]} Child */
 
@@ -6,7 +6,7 @@ const HANDLERS = ["onclick", "onsubmit", "oninput", "ontoggle", "onkeydown"];
 
 /**
  * Creates an element: `h("a.quiet", { href: "#keys" }, "Keys")`.
- * @param {string} tag name and classes
+ * @param {string} tag the tag name, optionally followed by `.class` names
  * @param {...(Record<string, any> | Child)} rest attributes and `on...` handlers, then children
  * @returns {any}
  */
@@ -35,8 +35,8 @@ function nodes(children) {
 }
 
 /**
- * Changes the content of `place` to `children`, and keeps the elements that are still right. Focus, selected text and open details
- * survive a refresh. Elements with the attribute `data-key` are found by it, others by their position.
+ * Patches the contents of `place` to match `children`. Existing elements are reused, which preserves focus, text
+ * selection and expanded `<details>`. Elements are matched by their `data-key` attribute, or else by position.
  * @param {Element} place
  * @param {...Child} children
  */
@@ -74,7 +74,7 @@ function updateNode(old, wanted) {
     return;
   }
   for (const { name } of [...old.attributes]) {
-    // The reader decides which details are open.
+    // Keep the `open` attribute, so that a refresh does not collapse a `<details>` that the user has expanded.
     if (!wanted.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   }
   for (const { name, value } of wanted.attributes) {
@@ -85,9 +85,9 @@ function updateNode(old, wanted) {
 }
 
 /**
- * Creates a table. On narrow screens, each row of a table with the class `cards` becomes a block with labelled lines.
+ * Creates a table. With the class `cards`, each row is displayed as a card on narrow screens.
  * @param {string} caption for screen readers
- * @param {string[]} columns titles; one that begins with `#` is of numbers
+ * @param {string[]} columns column titles, where a leading `#` marks a numeric column
  * @param {{ key?: string, cells: Child[], class?: string }[]} rows
  * @param {string} [classes]
  */
@@ -110,7 +110,10 @@ export function table(caption, columns, rows, classes = "") {
   );
 }
 
-/** A part of a whole: a bar, and a text that says the same. @param {number} share from 0 to 1 */
+/**
+ * Renders a progress bar with a text label.
+ * @param {number} share the filled fraction, from 0 to 1
+ */
 export function bar(share, text) {
   const filled = Math.max(0, Math.min(1, share || 0));
   const kind = filled >= 0.9 && "full";

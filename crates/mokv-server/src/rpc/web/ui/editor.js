@@ -1,4 +1,4 @@
-// Edits a value, and creates keys. If others have changed the key meanwhile, the difference is shown before anything is overwritten.
+// Forms for editing values and creating keys. On a write conflict, the user sees a diff before overwriting anything.
 
 import { notice } from "./dialog.js";
 import { showDiff } from "./diff.js";
@@ -7,17 +7,21 @@ import { count, visible } from "./format.js";
 import { describe, isConflict, read, write } from "./pair.js";
 import { guardChanges, linkTo } from "./route.js";
 
-/** The line ends of a text, which a text field changes to \n. Null: they are mixed, so the text can't be edited without damage. */
+/**
+ * Detects the line ending so that it can be restored on save, because a textarea converts all line endings to \n.
+ * Returns null for mixed line endings, which cannot be restored.
+ */
 function lineEndOf(text) {
   if (!text.includes("\r")) return "\n";
   return /\r(?!\n)|(?<!\r)\n/.test(text) ? null : "\r\n";
 }
 
 /**
+ * Shows an editor for a key's value. `context.reopen` restarts the editor with the latest value.
  * @param {Element} place
  * @param {string} key
- * @param {{ revision: number, text: string }} found what is edited; revision 0: the key has no value
- * @param {{ done: () => void, cancel: () => void, reopen: () => void, signal: AbortSignal }} context `reopen` edits the current value
+ * @param {{ revision: number, text: string }} found the value to edit, with revision 0 if the key does not exist
+ * @param {{ done: () => void, cancel: () => void, reopen: () => void, signal: AbortSignal }} context
  * @returns {{ changedByOthers: (revision: number, isDeleted: boolean) => void }}
  */
 export function showEditor(place, key, found, { done, cancel, reopen, signal }) {
@@ -36,7 +40,7 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
 
   const end = (then) => {
     editing.abort();
-    // What is typed now would be lost.
+    // Block input while the editor is closing, because further edits would be lost.
     field.readOnly = true;
     then();
   };
@@ -62,7 +66,7 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
       if (!signal.aborted) news.replaceChildren(notice(problem.message));
       return;
     }
-    // A proxy may have sent the write twice: then the first one caused the conflict.
+    // Treat an identical value as success. A proxy may have retried the write, making it conflict with itself.
     if (theirs.revision !== 0 && theirs.text === text()) end(done);
     else news.replaceChildren(...conflict(theirs));
   };
@@ -107,7 +111,7 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
   guardChanges(unsaved, AbortSignal.any([signal, editing.signal]));
   return {
     changedByOthers(revision, isDeleted) {
-      // The change may be the one that is being saved.
+      // Ignore changes while saving, because the change may be this editor's own write.
       if (revision <= base.revision || isSaving || editing.signal.aborted) return;
       const what = isDeleted
         ? "Others have just deleted this key"
@@ -117,7 +121,7 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
   };
 }
 
-/** A form for a key that has no value yet. */
+/** Shows the form for creating a key. */
 export function showNewKey(place, back, start, { prefix, refresh, signal }) {
   const news = h("div");
   const submit = async (event) => {
@@ -128,7 +132,7 @@ export function showNewKey(place, back, start, { prefix, refresh, signal }) {
     news.replaceChildren();
     try {
       await write(key, value.value, 0, ttl.value.trim());
-      // Nothing is unsaved now.
+      // Clear the field so that navigating away does not trigger the unsaved changes prompt.
       value.value = "";
       refresh();
       location.hash = url;

@@ -1,11 +1,11 @@
-// Numbers, sizes and times as text.
+// Formats numbers, sizes, times and keys for display.
 
-/** `12,345`, or `–` if unknown. */
+/** Formats a number like `12,345`. Returns a dash if the value is unknown. */
 export function count(value) {
   return value === undefined || value === null ? "–" : Math.round(value).toLocaleString("en");
 }
 
-/** A rate, with decimals only while they matter: `0.4`, `1,234`. */
+/** Formats a rate like `0.4` or `1,234`. Only values below 10 get a decimal place. */
 export function rate(value) {
   if (value === undefined || value === null) return "–";
   return value > 0 && value < 10 ? String(Number(value.toFixed(1))) : count(value);
@@ -13,7 +13,7 @@ export function rate(value) {
 
 const SIZES = ["bytes", "KB", "MB", "GB", "TB"];
 
-/** `1.2 KB`, in steps of 1,024. */
+/** Formats a byte count like `1.2 KB`, using powers of 1,024. */
 export function bytes(value) {
   if (value === undefined || value === null) return "–";
   const step = Math.min(SIZES.length - 1, Math.floor(Math.log2(Math.max(1, value)) / 10));
@@ -21,7 +21,7 @@ export function bytes(value) {
   return `${scaled < 10 && step > 0 ? Number(scaled.toFixed(1)) : Math.round(scaled)} ${SIZES[step]}`;
 }
 
-/** `4 ms`, `0.3 s`, `12 s`, `5 min`, `2 h`, `9 days`. */
+/** Formats a duration in a suitable unit, such as `4 ms`, `12 s`, `5 min` or `9 days`. */
 export function duration(ms) {
   if (ms === undefined || ms === null) return "–";
   if (ms < 1) return `${Number(ms.toFixed(1))} ms`;
@@ -37,18 +37,18 @@ export function duration(ms) {
   return `${whole} ${unit}${unit === "day" ? "s" : ""}`;
 }
 
-/** `12:03:10`, in UTC as in the logs of the nodes; with the date, if that is another day. */
+/** Formats a timestamp in UTC to match the server logs. The date is omitted if it is today. */
 export function time(ms) {
   const [date, clock] = new Date(ms).toISOString().split(/[T.]/);
   return date === new Date().toISOString().split("T")[0] ? clock : `${date} ${clock}`;
 }
 
-/** Control characters would be invisible in a key: each becomes its symbol. */
+/** Replaces the control characters in a key with visible Unicode symbols. */
 export function visible(key) {
   return key.replace(/[\u0000-\u001f]/g, (character) => String.fromCharCode(0x2400 + character.charCodeAt(0)));
 }
 
-/** A key or prefix of an answer. Those that aren't UTF-8 arrive in base64. */
+/** Returns a printable name for a key or prefix from an API response. Binary keys are shown with `\xNN` escapes. */
 export function nameOf(item, field = "key") {
   if (item[field] !== undefined) return visible(item[field]);
   const raw = atob(item[`${field}_base64`] ?? "");

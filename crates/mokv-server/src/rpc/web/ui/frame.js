@@ -1,4 +1,4 @@
-// What surrounds each screen: the navigation, and what concerns every screen.
+// Renders the navigation bar and the alerts that appear on every screen.
 
 import { command } from "./dialog.js";
 import { h, update } from "./dom.js";
@@ -8,8 +8,8 @@ const nav = document.getElementById("nav");
 const notices = document.getElementById("notices");
 
 /**
- * @param {[string, { title: string }][]} screens those that the user may see
- * @param {string} shown the name of the present one
+ * @param {[string, { title: string }][]} screens the screens that the user may open
+ * @param {string} shown the name of the current screen
  * @param {import("./access.js").Access} access
  * @param {import("./cluster.js").Cluster} cluster
  */
@@ -38,7 +38,7 @@ export function hideFrame() {
   notices.replaceChildren();
 }
 
-/** Where else the console is, while its node does not answer. */
+/** Lists the other nodes' addresses, so that the user can switch to one if this node is unreachable. */
 function othersOf(nodes) {
   const others = nodes.filter((node) => node.answers !== false && node.rpc_addr !== location.host);
   return others.length > 0 && `Other nodes: ${others.map((node) => node.rpc_addr).join(", ")}.`;

@@ -1,4 +1,4 @@
-// Health: may one more node fail, what needs attention, and what happened.
+// The Health screen, which shows the cluster's fault tolerance, detected problems and recent events.
 
 import { onCluster } from "./cluster.js";
 import { command } from "./dialog.js";
@@ -9,7 +9,7 @@ const SEVERITIES = { critical: "Critical", warning: "Warning", info: "Note" };
 
 const EVENTS_MAX = 50;
 
-/** Nodes that note the same within this time have seen the same event. */
+/** Identical events that different nodes report within this time are merged into one. */
 const SAME_EVENT_MS = 5_000;
 
 export function show(place, _, { signal }) {
@@ -41,7 +41,7 @@ function content(cluster) {
 }
 
 function leaderOf(nodes) {
-  // Without a majority, a node may still call itself the leader.
+  // Require the leader to be ready, because a node that has lost its quorum may still report itself as leader.
   return nodes.find((node) => node.state === "leader" && node.answers !== false && node.ready !== false);
 }
 
@@ -71,7 +71,7 @@ function summary({ nodes, voters }) {
 
 function figures({ nodes, events }) {
   const leader = leaderOf(nodes);
-  // The newest events come first, and each node notes a new leader.
+  // Use the earliest report of this term's election. Every node reports it, and events are sorted newest first.
   const elected = events.findLast((event) => event.kind === "leader" && event.term === leader?.term);
   return [
     ["Leader", leader ? leader.name : "none"],
@@ -102,7 +102,7 @@ function finding({ kind, severity, summary, evidence = [], commands = [] }) {
   );
 }
 
-/** The events, each once, with the names of all nodes that have noted it. */
+/** Merges duplicate events and collects the names of the nodes that reported each one. */
 function merge(events) {
   const merged = [];
   for (const { node, ...event } of events) {

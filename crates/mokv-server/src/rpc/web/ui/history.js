@@ -1,4 +1,4 @@
-// The changes of a key that the nodes remember, and the way back to an earlier value.
+// Shows a key's change history and lets the user restore an earlier value.
 
 import { getJson } from "./api.js";
 import { ask, notice } from "./dialog.js";

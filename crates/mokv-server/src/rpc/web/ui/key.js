@@ -1,4 +1,4 @@
-// One key: its metadata, its value after a click, and its history.
+// The detail pane for a key. It shows the metadata and history, and loads the value on demand.
 
 import { ask, notice } from "./dialog.js";
 import { h, update } from "./dom.js";
@@ -10,7 +10,7 @@ import { follow } from "./stream.js";
 
 /**
  * @param {Element} place
- * @param {Element} back leads to the list on narrow screens
+ * @param {Element} back a link back to the key list, shown on narrow screens
  * @param {string} key
  * @param {{ access: import("./access.js").Access, refresh: () => void, signal: AbortSignal }} context
  */
@@ -48,7 +48,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
   const open = async (toEdit) => {
     try {
       const found = await read(key, undefined, signal);
-      // The facts are those of the value.
+      // Reload the metadata if the value has changed since the metadata was fetched.
       if (found.text === null || found.revision !== pair.revision) await load();
       if (found.text === null || pair === null) return;
       if (toEdit) edit(found);
@@ -108,7 +108,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
   const past = showHistory(key, { current: () => pair, mayWrite, restored, signal });
   const heading = h("h2.key", { tabindex: -1 }, visible(key));
   place.replaceChildren(back, heading, facts, news, value, past);
-  // With a keyboard, the list may be a long way.
+  // Move the focus here, so that keyboard users do not have to tab through the rest of the key list.
   heading.focus();
   await load();
   if (!signal.aborted) follow({ key }, { after: pair?.read_at, onChanges: changed }, signal);

@@ -1,4 +1,4 @@
-// Keys: one level of the tree at a time, and one key beside it.
+// The Keys screen, which shows one level of the key tree next to the details of the selected key.
 
 import { getJson } from "./api.js";
 import { command, notice } from "./dialog.js";
@@ -63,7 +63,7 @@ export function show(place, parameters, { access, signal }) {
 
 async function readPage(prefix, page, access, signal) {
   if (prefix === null) return [toolbar(null, access), rootTable("keys", access)];
-  // The link to a page has the query that the node gave for it.
+  // `page` is the query string that the server returned in the previous page's `next` field.
   const answer = page?.startsWith("?")
     ? await getJson(`kv${page}`, {}, signal)
     : await getJson("kv", { prefix, delimiter: DELIMITER }, signal);
@@ -92,7 +92,7 @@ function toolbar(prefix, access) {
   const go = async (event) => {
     event.preventDefault();
     const text = event.target.elements.target.value;
-    // A key opens; anything else is the beginning of keys.
+    // Open the key if it exists. Otherwise treat the input as a prefix.
     const found = text === "" ? null : await describe(text).catch(() => null);
     const folder = text.slice(0, text.lastIndexOf(DELIMITER) + 1);
     location.hash = found ? linkTo("keys", { prefix: folder, key: text }) : linkTo("keys", { prefix: text });

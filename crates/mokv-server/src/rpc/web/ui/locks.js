@@ -1,4 +1,4 @@
-// Locks: who holds them, and who waits.
+// The Locks screen, which lists each lock's holder and waiters.
 
 import { getJson } from "./api.js";
 import { notice } from "./dialog.js";

@@ -1,10 +1,10 @@
-// The log-in form. The node answers with a cookie that scripts can't read.
+// The login form. On success, the server sets an HttpOnly session cookie.
 
 import { postJson } from "./api.js";
 import { notice } from "./dialog.js";
 import { h } from "./dom.js";
 
-/** Shows the form in `place` until a log-in succeeds, then calls `done`. */
+/** Shows the login form in `place` and calls `done` after a successful login. */
 export function showLogin(place, done) {
   const problem = h("div");
   const submit = async (event) => {

@@ -1,4 +1,4 @@
-// Nodes: who is slow, full or behind.
+// The Nodes screen, which shows each node's state, replication lag and resource usage.
 
 import { onCluster } from "./cluster.js";
 import { ask, command } from "./dialog.js";

@@ -1,23 +1,26 @@
-// Reads and writes one key. Each write names the revision that it replaces, and fails if the key has a newer one.
+// Reads and writes single keys. All writes are conditional and fail if the key has changed since it was read.
 
 import { apiUrl, Problem, send } from "./api.js";
 
-/** Larger values are only for download: they would make the page slow. */
+/** Maximum size of a displayed value. Larger values would slow down the page, so they can only be downloaded. */
 export const SHOWN_BYTES_MAX = 256 * 1024;
 
 /**
  * @typedef {{
  *   key: string, revision: number, read_at: number, created: number, version: number, ttl_ms: number, lease: string | null,
  *   bytes: number, isText: boolean,
- * }} Pair the metadata of a key; `read_at` is the revision of the store
+ * }} Pair A key's metadata. `read_at` is the store revision at the time of the read.
  */
 
-/** The key is a parameter, because browsers would resolve the dots of `a/../b` in a path. */
+/** Returns a value's URL. The key goes in the query string, because browsers would normalize a path like `a/../b`. */
 export function valueUrl(key, revision) {
   return apiUrl("kv", { key, revision });
 }
 
-/** @returns {Promise<Pair | null>} null: the key has no value */
+/**
+ * Fetches a key's metadata without its value.
+ * @returns {Promise<Pair | null>} null if the key does not exist
+ */
 export async function describe(key, signal) {
   let answer;
   try {
@@ -41,8 +44,9 @@ export async function describe(key, signal) {
 }
 
 /**
- * @param {number} [revision] an earlier one
- * @returns {Promise<{ revision: number, body: Blob, text: string | null }>} `text` is null if the page can't show the value
+ * Fetches a key's value. The result's `text` is null if the value is binary or too large to display.
+ * @param {number} [revision] the revision to read, by default the latest
+ * @returns {Promise<{ revision: number, body: Blob, text: string | null }>}
  */
 export async function read(key, revision, signal) {
   const answer = await send("GET", valueUrl(key, revision), { signal });
@@ -50,7 +54,7 @@ export async function read(key, revision, signal) {
   return { revision: Number(answer.headers.get("mokv-mod-revision")), body, text: await textOf(body) };
 }
 
-/** The exact text: a byte order mark stays, and bytes that are no text aren't replaced. */
+/** Decodes a value as UTF-8, keeping any byte order mark. Returns null if the value is invalid UTF-8 or too large. */
 async function textOf(body) {
   if (body.size > SHOWN_BYTES_MAX) return null;
   try {
@@ -65,7 +69,8 @@ function conditionOf(revision) {
 }
 
 /**
- * Writes a value, if the key still has `revision` (0: no value). The ttl and the lease stay, unless `ttl` names a new one.
+ * Writes a value only if the key is still at `revision`, where 0 means that the key must not exist. The existing TTL or
+ * lease is kept unless `ttl` is given.
  * @returns {Promise<number>} the new revision
  */
 export async function write(key, value, revision, ttl = "") {

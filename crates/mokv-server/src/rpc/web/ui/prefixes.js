@@ -1,4 +1,4 @@
-// Links to prefixes: the levels above one, and those at which a user may begin.
+// Prefix navigation: breadcrumbs, and the list of prefixes that the user may read.
 
 import { h, table } from "./dom.js";
 import { visible } from "./format.js";
@@ -24,7 +24,7 @@ export function breadcrumbs(screen, prefix, access) {
   );
 }
 
-/** The prefixes and keys that a user with limited roles may read. */
+/** Renders a table of the prefixes and keys that a restricted user may read. */
 export function rootTable(screen, access) {
   const rows = access.roots.map((root) => {
     const isKey = root.key !== undefined;

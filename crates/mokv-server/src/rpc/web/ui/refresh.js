@@ -5,7 +5,7 @@
  * @param {() => Promise<void>} task
  * @param {number} interval_ms
  * @param {AbortSignal} signal
- * @returns {() => void} runs the task at once
+ * @returns {() => void} a function that runs the task immediately
  */
 export function repeat(task, interval_ms, signal) {
   let timer = 0;
@@ -26,7 +26,7 @@ export function repeat(task, interval_ms, signal) {
   return run;
 }
 
-/** Returns a function that gives each request a signal, and aborts that of the request before: only the newest answer counts. */
+/** Returns a factory for abort signals. Each call aborts the previous signal, so only the latest request completes. */
 export function newest(signal) {
   let previous = new AbortController();
   return () => {

@@ -1,5 +1,5 @@
-// The place in the console is behind the # of the URL: `#keys?prefix=app/&key=app/web`. Browsers don't send that part, so keys stay out of the logs
-// of proxies.
+// Hash-based routing, for example `#keys?prefix=app/&key=app/web`. Browsers do not send the fragment to the server, so
+// page URLs do not leak keys into proxy logs.
 
 /** @typedef {{ screen: string, parameters: URLSearchParams }} Route */
 
@@ -18,7 +18,7 @@ export function linkTo(screen, parameters = {}) {
 
 let unsavedKey = () => null;
 
-/** Registers what to ask before the page changes: a function that returns the key with unsaved changes, or null. */
+/** Registers a check for unsaved changes before navigation. `callback` returns the unsaved key, or null. */
 export function guardChanges(callback, signal) {
   unsavedKey = callback;
   signal.addEventListener("abort", () => {
@@ -26,7 +26,7 @@ export function guardChanges(callback, signal) {
   });
 }
 
-/** Whether the screen may change. Asks if there are unsaved changes. */
+/** Returns whether navigation may proceed. Asks the user to confirm if there are unsaved changes. */
 export function mayLeave() {
   const key = unsavedKey();
   return key === null || confirm(`Discard your changes to ${key}?`);

@@ -1,8 +1,9 @@
-// Follows changes. A tab has one stream at most, and none while it is hidden: browsers allow six HTTP/1 connections to a server, for all tabs.
+// Subscribes to changes using server-sent events. Browsers allow only six HTTP/1 connections per server across all
+// tabs, so each tab opens at most one stream and closes it while hidden.
 
 import { apiUrl, getJson, Problem, send } from "./api.js";
 
-/** After a longer pause, older changes are skipped: a busy store has too many. */
+/** Maximum number of missed revisions to replay when a tab becomes visible again. A larger backlog is skipped. */
 const REVISIONS_MAX = 10_000;
 
 const RETRY_MS = 2_000;
@@ -10,18 +11,20 @@ const RETRY_MS = 2_000;
 let endPrevious = () => {};
 
 /**
+ * Streams the changes in `range`, starting after the revision `after`. If some changes had to be skipped, `onGap` is
+ * called with the last revision received.
  * @param {{ key?: string, prefix?: string }} range
  * @param {{
  *   after?: number,
  *   onChanges: (changes: any[]) => void,
  *   onGap?: (after: number) => void,
  *   onState?: (state: "open" | "waiting", problem?: Error) => void,
- * }} callbacks `after`: the revision from which on all changes are wanted. `onGap`: changes after a revision are missing
+ * }} callbacks
  * @param {AbortSignal} signal ends the stream
  */
 export function follow(range, { after, onChanges, onGap = () => {}, onState = () => {} }, signal) {
   endPrevious();
-  /** The revision up to which all changes were received. Null: the stream begins with the next change. */
+  /** The last fully received revision, or null to start with the next change. */
   let last = after ?? null;
   let source = null;
   let timer = 0;
@@ -41,7 +44,7 @@ export function follow(range, { after, onChanges, onGap = () => {}, onState = ()
     const opened = new EventSource(url);
     source = opened;
     const received = (event) => {
-      // Only the last part of a revision has its id.
+      // Advance `last` only if the event has an ID. The server sends the ID with the final part of each revision.
       if (event.lastEventId !== "") last = Number(event.lastEventId);
       onState("open");
       return JSON.parse(event.data);
@@ -49,7 +52,7 @@ export function follow(range, { after, onChanges, onGap = () => {}, onState = ()
     opened.addEventListener("progress", received);
     opened.addEventListener("change", (event) => onChanges(received(event).changes));
     opened.addEventListener("reset", () => {
-      // A list of all keys would follow, and it may be long.
+      // Reconnect to avoid downloading the full key list that the server sends after a reset.
       skip();
       open();
     });
@@ -58,7 +61,7 @@ export function follow(range, { after, onChanges, onGap = () => {}, onState = ()
       if (opened.readyState === EventSource.CLOSED) timer = setTimeout(explain, RETRY_MS, url);
     };
   };
-  // Browsers don't say why the server refused a stream.
+  // Repeats a failed stream request with `fetch` to get the error, because `EventSource` does not expose it.
   const explain = async (url) => {
     const probe = new AbortController();
     try {

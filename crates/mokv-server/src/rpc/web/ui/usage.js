@@ -1,4 +1,4 @@
-// Usage: which prefixes take the memory and cause the load.
+// The Usage screen, which shows data size and request rates by prefix.
 
 import { getJson } from "./api.js";
 import { notice } from "./dialog.js";

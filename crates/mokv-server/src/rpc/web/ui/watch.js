@@ -1,4 +1,4 @@
-// Watch: what changes now.
+// The Watch screen, which shows a live feed of changes.
 
 import { notice } from "./dialog.js";
 import { h, table } from "./dom.js";
@@ -8,7 +8,7 @@ import { follow } from "./stream.js";
 
 const ROWS_MAX = 500;
 
-/** Changes are shown together, so that many don't slow the page down. */
+/** Interval between renders. Changes are batched so that a high write rate does not slow down the page. */
 const INTERVAL_MS = 200;
 
 const COLUMNS = ["Time (UTC)", "#Revision", "Change", "Key"];
