@@ -1,4 +1,4 @@
-//! Compiles the contracts with protox, so that no `protoc` is needed.
+//! Compiles the `.proto` files with protox, so that the build does not need `protoc`.
 
 use std::env;
 use std::error::Error;
@@ -30,7 +30,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("etcd.bin"), etcd.encode_to_vec())?;
     tonic_prost_build::configure().bytes(".").codec_path("crate::Codec").compile_fds(etcd)?;
 
-    // The internal services keep the library's codec: their streams are few and their messages large.
+    // Use our small-buffer codec for the KV service. The remaining services keep tonic's default codec, because
+    // internal services have few streams and send large messages.
     let kv = protox::compile(KV, [ROOT])?;
     tonic_prost_build::configure().bytes(".").codec_path("crate::Codec").compile_fds(kv)?;
     let others = protox::compile(PUBLIC.iter().chain(INTERNAL).filter(|file| !KV.contains(file)), [ROOT])?;

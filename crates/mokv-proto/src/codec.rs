@@ -1,4 +1,4 @@
-//! How messages of the public service become bytes: as the gRPC library does it, with smaller buffers.
+//! A protobuf codec that works like tonic's default codec but uses smaller buffers.
 
 use std::marker::PhantomData;
 
@@ -6,14 +6,14 @@ use prost::Message;
 use tonic::codec::BufferSettings;
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-/// A buffer is there as long as its call and grows as it has to. The library's 8 KiB would be most of what a watch costs
-/// while nothing happens.
+/// Initial size of a call's encode and decode buffers, which grow on demand. With tonic's default of 8 KiB, these
+/// buffers would dominate the memory use of an idle watch.
 const BUFFER_BYTES: usize = 1 << 10;
 
-/// Messages that are ready are put together up to so many bytes: the library's choice.
+/// Outgoing stream messages are batched until they reach this many bytes. Matches tonic's default.
 const SENT_TOGETHER_BYTES: usize = 32 << 10;
 
-/// The codec of `api.KV`.
+/// Protobuf codec with small initial buffers, used by `api.KV` and the etcd services.
 #[derive(Debug, Clone)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 

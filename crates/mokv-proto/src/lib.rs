@@ -1,11 +1,11 @@
-//! The gRPC contracts of mökv: generated types, and how they become bytes.
+//! Generated types and the codec for mökv's gRPC APIs.
 //!
 //! - [`api`]: the public key-value service, wire-compatible with the original project.
-//! - [`auth`]: who may do what.
-//! - [`cluster`]: operating a cluster.
-//! - [`etcd`]: the contract of etcd v3.
-//! - [`inspect`]: looking into a cluster.
-//! - [`internal`]: what nodes say to each other and write to disk. Not for clients.
+//! - [`auth`]: users, roles and permissions.
+//! - [`cluster`]: cluster administration.
+//! - [`etcd`]: the etcd v3 API.
+//! - [`inspect`]: diagnostics.
+//! - [`internal`]: the peer protocol and on-disk formats. Not intended for clients.
 
 // Generated code is documented in the .proto files.
 #![allow(missing_docs, unreachable_pub)]
@@ -14,12 +14,13 @@ mod codec;
 
 pub use codec::Codec;
 
-/// `api.KV`, the public contract.
+/// The public key-value service, `api.KV`.
 pub mod api {
     tonic::include_proto!("api");
 }
 
-/// The other packages, nested as their names are, because generated code refers to them that way.
+/// The `mokv.*` protobuf packages. The module tree mirrors the package names, because the generated code uses relative
+/// paths.
 mod mokv {
     pub mod auth {
         pub mod v1 {
@@ -48,7 +49,7 @@ pub use mokv::cluster::v1 as cluster;
 pub use mokv::inspect::v1 as inspect;
 pub use mokv::internal::v1 as internal;
 
-/// The contract of etcd v3. Its packages refer to each other by their places.
+/// The etcd v3 API. Its packages must be sibling modules, because the generated code uses relative paths.
 pub mod etcd {
     pub mod etcdserverpb {
         tonic::include_proto!("etcdserverpb");
@@ -67,8 +68,8 @@ pub mod etcd {
     }
 }
 
-/// The descriptors of etcd's services.
+/// Encoded protobuf file descriptors of the etcd services.
 pub const ETCD_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));
 
-/// The descriptors of the public services, for gRPC server reflection.
+/// Encoded protobuf file descriptors of the public services, used for gRPC server reflection.
 pub const PUBLIC_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/public.bin"));
