@@ -1,7 +1,7 @@
-//! The mökv server as a library. `ARCHITECTURE.md` is the map.
+//! The mökv server as a library. See `ARCHITECTURE.md` for an overview.
 //!
-//! The modules are layers, listed here from the top down: each knows only those below it (`tests/layers.rs`). Calls go down; facts
-//! come up, as return values or in a `watch`.
+//! The modules form layers, listed here from top to bottom. A layer may depend only on lower layers, which
+//! `tests/layers.rs` enforces. Lower layers pass information up through return values or `watch` channels.
 //!
 //! | layer | what it is for |
 //! |---|---|
@@ -17,7 +17,7 @@
 //! | [`types`] | values that all know |
 //! | [`environment`] | tasks, time, disks: what a simulator replaces |
 //!
-//! Nothing above [`raft`] names an openraft type.
+//! Only [`raft`] and [`offline`] use openraft types.
 
 pub mod backup;
 pub mod cluster;

@@ -1,19 +1,20 @@
-//! The name of a node that was given none: that of its host, and where another node has that, the node's id behind it.
+//! Default node names. A node uses its hostname, and appends part of its node ID if another node already has that name.
 
 use crate::raft::types::NodeId;
 use crate::server::config::NODE_NAME_CHARS_MAX;
 
-/// Of the id, as much as tells the nodes of a cluster from each other.
+/// Number of hex digits of the node ID to append to the hostname. Eight are enough to be unique within a cluster.
 const ID_DIGITS: usize = 8;
 
-/// The name of the host with the node's id.
+/// Returns the hostname followed by the first digits of the node ID.
 pub(super) fn with_id(host: &str, node_id: NodeId) -> String {
-    // A host name has no other characters than a node's.
+    // Truncate the hostname so that the suffix fits. All hostname characters are valid in a node name.
     let host: String = host.chars().take(NODE_NAME_CHARS_MAX - ID_DIGITS - 1).collect();
     format!("{host}-{:0ID_DIGITS$x}", node_id >> 32)
 }
 
-/// Whether an earlier start of the node made this name out of the host's: then it keeps it.
+/// Returns true if `name` looks like a name that `with_id` generated from `host`. A node keeps such a name across
+/// restarts.
 pub(super) fn is_with_id(name: &str, host: &str) -> bool {
     let (front, id) = name.rsplit_once('-').unwrap_or_default();
     !front.is_empty() && host.starts_with(front) && id.len() == ID_DIGITS && id.chars().all(|c| c.is_ascii_hexdigit())

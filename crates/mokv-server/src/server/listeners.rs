@@ -1,4 +1,4 @@
-//! The ports of a server. `localhost` is an address of IPv4 and one of IPv6: then both are listened to.
+//! Binds the server's ports. If `localhost` resolves to both an IPv4 and an IPv6 address, the server listens on both.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,23 +14,23 @@ use super::RunError;
 use super::config::Config;
 use crate::cluster::join_addrs;
 
-/// How often it is looked whether the ports of an earlier node are closed.
+/// Interval between attempts to bind a port that is still in use after an in-process restart.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// The open ports of a server. Tests bind port 0.
+/// The server's bound TCP listeners. Tests construct this directly so that they can use port 0.
 pub struct Listeners {
-    /// gRPC, public and between nodes.
+    /// Listeners for gRPC calls from clients and other nodes.
     pub rpc: Vec<TcpListener>,
-    /// Metrics and probes.
+    /// Listeners for metrics and health probes.
     pub metrics: Vec<TcpListener>,
 }
 
 impl Listeners {
-    /// Opens the ports that `config` names.
+    /// Binds the gRPC and metrics ports specified in `config`.
     ///
     /// # Errors
     ///
-    /// [`RunError::Listen`].
+    /// Returns [`RunError::Listen`] if a port cannot be bound.
     pub async fn bind(config: &Config) -> Result<Self, RunError> {
         Ok(Self {
             rpc: listen("gRPC", &config.rpc_listen_addr()).await?,
@@ -39,7 +39,8 @@ impl Listeners {
     }
 }
 
-/// Opens all ports. They may still be closing if a node of this process had them until now.
+/// Binds the gossip, gRPC and metrics ports. If a port is in use, retries until the deadline, because old sockets may
+/// still be closing after an in-process restart.
 pub(super) async fn open_ports(config: &Config, until: Instant) -> Result<(GossipPort, Listeners), RunError> {
     loop {
         let opened = async { Ok((listen_to_gossip(config).await?, Listeners::bind(config).await?)) };
@@ -72,8 +73,9 @@ async fn open<L, F: Future<Output = io::Result<L>>>(
     bind_to(&addresses, bind).await.map_err(failed)
 }
 
-/// Binds to the first address that is this machine's. To all, if they are loopback addresses: otherwise a port might be open to a network
-/// that nobody has thought of.
+/// Binds the first of `addresses` that belongs to this machine, or all of them if they are all loopback addresses.
+///
+/// Binding several non-loopback addresses could expose the port to a network that the operator did not intend.
 async fn bind_to<L, F: Future<Output = io::Result<L>>>(
     addresses: &[SocketAddr],
     bind: impl Fn(SocketAddr) -> F,
@@ -81,7 +83,7 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
     let binds_all = addresses.iter().all(|address| address.ip().is_loopback());
     let (mut bound, mut tried) = (Vec::new(), BTreeSet::new());
     let mut foreign = io::Error::new(io::ErrorKind::NotFound, "the name stands for no address");
-    // A name may stand twice for the same one.
+    // Skip duplicates, because the resolver may return the same address twice.
     for address in addresses.iter().filter(|address| tried.insert(**address)) {
         match bind(*address).await {
             Ok(listener) => bound.push(listener),
@@ -95,11 +97,11 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
     if bound.is_empty() { Err(foreign) } else { Ok(bound) }
 }
 
-/// Gossip on each address of a name. Others are told the first.
+/// A gossip transport that listens on one or more addresses. The first address is reported as the local address.
 pub struct GossipPort(Vec<UdpTcp>);
 
 impl GossipPort {
-    /// The one that reaches an address.
+    /// Returns the socket with the same IP version as `to`, falling back to the first socket.
     fn towards(&self, to: SocketAddr) -> &UdpTcp {
         let reaches = |one: &&UdpTcp| one.local_addr().is_ipv4() == to.is_ipv4();
         self.0.iter().find(reaches).unwrap_or(&self.0[0])
@@ -128,13 +130,13 @@ impl Transport for GossipPort {
     }
 }
 
-/// Where somebody listens, for people.
+/// Formats the listeners' addresses as a comma-separated list for log messages.
 pub(super) fn shown(listeners: &[TcpListener]) -> String {
     let addresses = listeners.iter().filter_map(|listener| listener.local_addr().ok());
     addresses.map(|address| address.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// On Linux: other systems have only one loopback address.
+/// These tests run only on Linux, because they need several loopback addresses.
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use std::net::Ipv4Addr;
@@ -148,7 +150,7 @@ mod tests {
     #[tokio::test]
     async fn all_loopback_addresses_of_a_name_are_listened_to_and_one_other() {
         let port = TcpListener::bind(address(91, 0)).await.expect("a port").local_addr().expect("an address").port();
-        // An address for documentation, which no machine has.
+        // 192.0.2.1 is reserved for documentation, so it cannot be bound.
         let foreign = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), port));
         let listen = async |addresses: &[SocketAddr]| bind_to(addresses, TcpListener::bind).await;
         let twice = [address(91, port), address(92, port), address(91, port)];

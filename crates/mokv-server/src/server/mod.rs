@@ -1,8 +1,13 @@
-//! The life of one server process: what is opened in which order, and closed in the reverse.
+//! Startup and shutdown of the server process.
 //!
-//! Stopping: not ready, leadership handed over (requests are still answered meanwhile), no new connections, what is under
-//! way finished, consensus ended, log closed. One grace period bounds it all. Stopping is not leaving: the node stays a
-//! member. A node that has left its cluster stops like that by itself.
+//! A graceful shutdown runs these steps within a single grace period:
+//!
+//! 1. Report that the node is not ready.
+//! 2. Transfer leadership while still serving requests.
+//! 3. Stop accepting connections and finish in-flight requests.
+//! 4. Stop Raft and close the log.
+//!
+//! A stopped node remains a cluster member. A node that leaves its cluster shuts down automatically.
 
 pub mod config;
 mod default_name;
@@ -44,81 +49,84 @@ use crate::raft::log::LogOptions;
 use crate::raft::network::NetworkOptions;
 use crate::rpc;
 
-/// Of the grace period, the part that handing leadership over may take; an election takes as long in the worst case.
+/// Leadership transfer may use up to `1 / HAND_OVER_PART` of the shutdown grace period. Waiting longer would be no
+/// faster than an election.
 const HAND_OVER_PART: u32 = 3;
 
-/// An append that has not reached a follower's disk after so many election timeouts won't help any more.
+/// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
 const APPEND_TIMEOUT_PART: u32 = 2;
 
-/// A node that ended within this process closes its ports in far less.
+/// Maximum time to wait for the old ports to be released after an in-process restart.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What encrypts gossip, beside the certificates.
+/// Name of the file in `tls-dir` that holds the gossip encryption key.
 const GOSSIP_KEY: &str = "gossip.key";
 
-/// Why a server did not start, or stopped.
+/// An error that prevented the server from starting or forced it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// A port could not be opened.
     #[error("can't listen on {address} for {what}: {source}")]
     Listen {
-        /// What the port is for.
+        /// The service that needs the port: gRPC, gossip or metrics.
         what: &'static str,
-        /// Where.
+        /// The address that could not be bound.
         address: String,
-        /// The operating system's answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The random number generator or another service of the operating system failed.
+    /// An operating system facility, such as the random number generator, failed.
     #[error("the operating system failed: {0}")]
     System(#[from] io::Error),
-    /// There are no certificates that the node could use.
+    /// The TLS certificates could not be loaded.
     #[error("TLS: {0}")]
     Tls(String),
-    /// Gossip can't be set up as the configuration says.
+    /// Gossip could not be started with the given configuration.
     #[error("gossip: {0}")]
     Gossip(String),
-    /// The node did not start.
+    /// The node failed to start.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The node may not use its own files.
+    /// Permission was denied, and the data directory contains files owned by another user.
     #[error(
         "{error}. {} belongs to user {owner}, and this process runs as user {user}: chown -R {user} {}",
         .path.display(),
         .dir.display()
     )]
     Permission {
-        /// What failed.
+        /// The underlying permission error.
         error: Box<Self>,
-        /// The first file that is another user's.
+        /// The first file found that is owned by another user.
         path: PathBuf,
-        /// Whose.
+        /// User ID of the file's owner.
         owner: u32,
-        /// Who the process is.
+        /// Effective user ID of this process.
         user: u32,
         /// The data directory.
         dir: PathBuf,
     },
-    /// The node stopped because it could not go on safely: a disk that failed, or a state that can't be explained.
+    /// The node stopped because it could not continue safely, for example after a disk failure or an inconsistency in
+    /// its state.
     #[error("the node stopped because going on would not be safe: {0}")]
     Failed(String),
 }
 
 impl RunError {
-    /// Whether the node never starts again on this data directory, so that a supervisor should not try.
+    /// Returns true if the node can never start with this data directory again, so a supervisor should not restart it.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Node(NodeError::Identity(IdentityError::Left(_) | IdentityError::Refused { .. })))
     }
 }
 
-/// A pod that is deleted by force is replaced at once, while its container may still be ending: wait for it for so long.
+/// Maximum time to wait for a previous pod to release the data directory. Kubernetes replaces a force-deleted pod
+/// immediately, even if its container is still shutting down.
 const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
 
 /// Runs a production server until `shutdown` completes.
 ///
 /// # Errors
 ///
-/// See [`RunError`]. After a clean stop: `Ok`.
+/// Returns a [`RunError`] if the server fails to start or has to stop unexpectedly.
 pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<(), RunError> {
     let mut shutdown = std::pin::pin!(shutdown);
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -143,7 +151,7 @@ pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) 
         }
         if let Some(host_name) = &host_name {
             let known = tasks.scope(DataDir::name_in(&tasks, Arc::new(OsDisk), &config.data_dir)).await;
-            // What is wrong with the directory is said when it is opened.
+            // Ignore read errors here. They are reported later, when the data directory is opened.
             if let Some(name) = known.ok().flatten().filter(|name| default_name::is_with_id(name, host_name)) {
                 config.node_name = name;
             }
@@ -153,7 +161,8 @@ pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) 
             None => None,
         };
         let tls_of_pages = tls.as_ref().filter(|_| config.metrics_tls).map(rpc::Tls::server);
-        // The node starts only when its own address is known: until then other nodes could not reach it.
+        // Wait for the advertised address to resolve, because other nodes cannot reach this node until it does. Serve
+        // health probes in the meantime.
         let waiting = rpc::http::Pages::starting(format!("{} does not resolve yet", config.advertise_gossip_addr));
         let gossip = tokio::select! {
             biased;
@@ -183,7 +192,8 @@ pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) 
                 config.advertise_addr
             );
         }
-        // The leader adds each new node that it sees in gossip.
+        // Keep gossip off while waiting for an operator to re-add this node. Otherwise the leader would discover the
+        // node and add it automatically.
         let gossip = (!waits_to_be_added).then(|| GossipSetup {
             listener: gossip_listener,
             options: gossip,
@@ -298,11 +308,11 @@ async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
     })
 }
 
-/// Reads the key that encrypts gossip. `None` if gossip is not encrypted.
+/// Loads the gossip encryption key. Returns `None` if gossip is not encrypted.
 ///
 /// # Errors
 ///
-/// If the file of the key is missing or has no key.
+/// Fails if the configured key file is missing or does not contain a valid key.
 pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError> {
     match &config.encrypt_key {
         None => match config.tls.as_ref().and_then(|tls| tls.files.dir.as_ref()) {
@@ -317,7 +327,7 @@ pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError>
     }
 }
 
-/// The key of gossip in a file; `None` if there is none.
+/// Reads the gossip encryption key from `path`. Returns `None` if the file does not exist.
 async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
     let failed = |reason: String| RunError::Gossip(format!("{}: {reason}", path.display()));
     match disk::read(&OsDisk, path).await {
@@ -327,18 +337,19 @@ async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
     }
 }
 
-/// How a server ended that did as it was told.
+/// Exit reason of a server that shut down cleanly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExitReason {
-    /// It was stopped.
+    /// A shutdown was requested.
     Stopped,
-    /// It has left its cluster.
+    /// The node left its cluster.
     Left,
-    /// Its cluster had to go, and its directory is that of a new node: it has to be started again.
+    /// The node's cluster was dissolved and its data directory was reset. The server must restart as a new node.
     Dissolved,
-    /// It had left its cluster, and was added to one again: it has to be started again, with gossip.
+    /// The node was added to a cluster again after leaving one. The server must restart with gossip enabled.
     Added,
-    /// It is in no cluster, and another node has its name, which is only that of the host: it has to be started again with this one.
+    /// The node has not joined a cluster yet, and its default name is already taken. The server must restart with the
+    /// given name.
     Renamed(String),
 }
 
@@ -354,60 +365,61 @@ impl ExitReason {
     }
 }
 
-/// How a server takes part in gossip.
+/// Everything that a server needs to start gossip.
 pub struct GossipSetup {
-    /// Its open port.
+    /// The bound gossip sockets.
     pub listener: GossipPort,
-    /// Who it is there, and whom it joins.
+    /// The node's gossip identity and the addresses to join.
     pub options: GossipOptions,
-    /// The other end of the environment' surroundings.
+    /// Publishes gossip updates, which the node receives through `Environment::surroundings`.
     pub feed: GossipPublisher,
-    /// How the membership follows.
+    /// Policy for adding and removing Raft members based on gossip.
     pub policy: Policy,
 }
 
-/// Where and how a node keeps a backup.
+/// Configuration of a node's continuous backup.
 pub struct BackupSetup {
-    /// Where.
+    /// The directory or bucket that stores the backup.
     pub target: Arc<dyn Target>,
-    /// How.
+    /// Upload interval and retention period.
     pub options: BackupOptions,
 }
 
-/// A server that is about to run.
+/// A configured server that has not been started yet.
 pub struct Server {
-    /// How the node behaves.
+    /// Configuration of the node.
     pub options: NodeOptions,
-    /// Its gossip, if it takes part in it.
+    /// Gossip configuration, or `None` to run without gossip.
     pub gossip: Option<GossipSetup>,
-    /// Whether it has left its cluster, and takes part in no gossip until an operator has added it to one again.
+    /// True if the node has left its cluster and must stay out of gossip until an operator adds it again.
     pub waits_to_be_added: bool,
-    /// The node's name, if that is only the host's: it takes another one where there is a node with this one.
+    /// The hostname, if it is being used as the default node name. If set, the node renames itself on a name conflict.
     pub host_name: Option<String>,
-    /// Where it listens.
+    /// The bound gRPC and metrics listeners.
     pub listeners: Listeners,
-    /// The certificates of its gRPC port, if it has TLS.
+    /// TLS configuration of the gRPC port, or `None` for plaintext.
     pub tls: Option<rpc::Tls>,
-    /// Those of its metrics port, if that has TLS.
+    /// TLS configuration of the metrics port, or `None` for plaintext.
     pub tls_of_pages: Option<Arc<ServerTls>>,
-    /// Clients that may be connected at one time.
+    /// Maximum number of concurrent client connections.
     pub connections_max: usize,
-    /// The continuous backup, if there is one.
+    /// Configuration of the continuous backup, or `None` if backups are disabled.
     pub backup: Option<BackupSetup>,
-    /// The backup with which a new cluster begins.
+    /// The backup to initialize a new cluster from, if any.
     pub restore_from: Option<Arc<dyn Target>>,
-    /// How long it goes on serving when it is told to stop, so that load balancers notice.
+    /// Time to keep serving after a shutdown request, so that load balancers can stop routing to the node.
     pub delay: Duration,
-    /// How long stopping may take after that.
+    /// Timeout for the graceful shutdown that follows `delay`.
     pub grace: Duration,
 }
 
 impl Server {
-    /// Runs until `shutdown` completes, or the node has left its cluster. Must be called inside [`Tasks::scope`].
+    /// Runs the server until `shutdown` completes or the node leaves its cluster. Must be called inside
+    /// [`Tasks::scope`].
     ///
     /// # Errors
     ///
-    /// See [`RunError`].
+    /// Returns a [`RunError`] if the node fails to start or has to stop unexpectedly.
     pub async fn run(
         self,
         environment: Environment,
@@ -472,13 +484,14 @@ impl Server {
             stop.send_replace(Stop::Drain);
             let drained = timeout_at(deadline.min(Instant::now() + self.grace / HAND_OVER_PART), clients_gone).await;
             tracing::debug!(complete = drained.is_ok(), "requests drained");
-            // Store the last changes in the backup, unless another node leads by now: then that node stores them.
+            // Flush the remaining changes to the backup. If leadership has been transferred, the new leader uploads
+            // them instead.
             if let Some(backup) = &backup {
                 drop(timeout_at(deadline.min(Instant::now() + self.grace / HAND_OVER_PART), backup.flush()).await);
             }
         }
         stop.send_replace(Stop::Now);
-        // Whoever starts the next server finds the port closed.
+        // Wait for the metrics server to exit, so that its port is free for a restart.
         drop(timeout_at(deadline, page).await);
         if let (Some(gossip), Ok(ExitReason::Left)) = (&gossip, &ended) {
             drop(timeout_at(deadline, gossip.leave()).await);
@@ -492,7 +505,7 @@ impl Server {
     }
 }
 
-/// How far stopping has come.
+/// The current phase of the server's shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stop {
     No,
@@ -501,11 +514,11 @@ enum Stop {
 }
 
 async fn reached(mut stopping: watch::Receiver<Stop>, stage: Stop) {
-    // A sender that is gone has stopped, too.
+    // Ignore the error, because a dropped sender also means that the server has stopped.
     drop(stopping.wait_for(|now| *now >= stage).await);
 }
 
-/// Begins when this node answers: from then on others may call it.
+/// Starts gossip. The node must already be running, because peers may send it requests as soon as they discover it.
 fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip, RunError> {
     let GossipSetup { listener, mut options, feed, policy } = setup;
     if options.advertise.port() == 0 {
@@ -517,7 +530,8 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
     started.map_err(|error| RunError::Gossip(error.to_string()))
 }
 
-/// Completes when a node that has only the name of its host needs another one.
+/// Waits until the node's default name conflicts with another node's, then returns a unique name. Never completes if
+/// `host_name` is `None`.
 async fn new_name(node: &Node, host_name: Option<&str>) -> String {
     match host_name {
         Some(host_name) => {
@@ -528,9 +542,9 @@ async fn new_name(node: &Node, host_name: Option<&str>) -> String {
     }
 }
 
-/// Completes when the node is in a cluster.
+/// Waits until the node belongs to a cluster.
 async fn added(node: &Node) {
-    // The sender lives in the node.
+    // Waiting cannot fail, because `node` keeps the channel's sender alive.
     drop(node.data_dir().watch_cluster_id().wait_for(Option::is_some).await);
 }
 

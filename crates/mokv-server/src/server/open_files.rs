@@ -1,19 +1,19 @@
-//! How many files and sockets the process may have open. Most systems allow few as long as a process does not ask for more.
+//! Raises the process's limit on open file descriptors, which is low by default on most systems.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::rpc;
 
-/// What the node needs for itself: its log, snapshots, gossip, and connections to other nodes.
+/// Number of file descriptors reserved for the log, snapshots, gossip and connections to other nodes.
 const OWN_FILES: u64 = 256;
 
-/// Enough for as many clients as a node takes.
+/// Number of file descriptors needed to serve the maximum number of client connections.
 const ENOUGH_FILES: u64 = rpc::CONNECTIONS_MAX as u64 + OWN_FILES;
 
-/// Raises the limit as far as the system allows. How many clients may be connected then.
+/// Raises the open file limit as far as possible and returns the number of client connections that it allows.
 pub(super) fn prepare() -> usize {
     let limit = getrlimit(Resource::Nofile);
-    // Where that fails the limit stays as it is, and what follows from it is said below.
+    // Failing to raise the limit is not fatal. A warning is logged below if the limit is too low.
     raise(&limit, |limit| setrlimit(Resource::Nofile, limit).is_ok());
     let open_files = getrlimit(Resource::Nofile).current;
     let connections = connections(open_files);
@@ -23,7 +23,8 @@ pub(super) fn prepare() -> usize {
     connections
 }
 
-/// Asks for the most that the process may have, then for what it needs: macOS has no maximum, and refuses a limit of that kind.
+/// Tries to raise the soft limit to the hard limit, and falls back to `ENOUGH_FILES`. The fallback is for macOS, which
+/// reports an unlimited hard limit but rejects an unlimited soft limit.
 fn raise(limit: &Rlimit, set: impl Fn(Rlimit) -> bool) {
     let wanted = [limit.maximum, limit.current.map(|files| files.max(ENOUGH_FILES))];
     wanted.into_iter().any(|current| set(Rlimit { current, maximum: limit.maximum }));
@@ -31,7 +32,7 @@ fn raise(limit: &Rlimit, set: impl Fn(Rlimit) -> bool) {
 
 fn connections(open_files: Option<u64>) -> usize {
     let most = rpc::CONNECTIONS_MAX;
-    // Of a very low limit half is for clients: nothing would be served otherwise.
+    // Give clients at least half of the descriptors, so that the node can serve requests even with a very low limit.
     open_files
         .map_or(most, |files| usize::try_from(files.saturating_sub(OWN_FILES).max(files / 2)).unwrap_or(most))
         .min(most)

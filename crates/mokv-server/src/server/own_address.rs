@@ -1,4 +1,4 @@
-//! The address that others are told: what the node's own name stands for, on this machine and now.
+//! Resolves the node's advertised hostname and detects when its IP address changes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,24 +10,24 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::join_addrs;
 use crate::types::backoff::Backoff;
 
-/// The pauses between two looks for an address: the first, and the longest.
+/// Minimum and maximum backoff between attempts to resolve the advertised address.
 const LOOK_UP_PAUSE_MIN: Duration = Duration::from_millis(100);
 const LOOK_UP_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// How often it is looked whether the name stands for another address by now, as after a move to another network.
+/// Interval for checking whether the advertised hostname resolves to a new address, for example after a network change.
 const LOOK_AGAIN: Duration = Duration::from_secs(15);
 
-/// How long another node may take to accept a connection from a new address.
+/// Timeout for a test connection from this node's new address to another node.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first address that a host and port stand for.
+/// Resolves a `host:port` string and returns the first address.
 pub(super) async fn look_up(address: &str) -> io::Result<SocketAddr> {
     let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("{address} stands for no address"));
     join_addrs::system_lookup(address.to_owned()).await?.into_iter().next().ok_or_else(unknown)
 }
 
-/// As [`look_up`], but goes on until there is an address: a name may become known only after its node was started, as that of a
-/// pod does.
+/// Resolves `address`, retrying until it succeeds. A DNS record may appear only after the node has started, as is the
+/// case for Kubernetes pods.
 pub(super) async fn look_up_patiently(address: &str) -> SocketAddr {
     let mut backoff = Backoff::new(LOOK_UP_PAUSE_MIN, LOOK_UP_PAUSE_MAX);
     let mut is_first = true;
@@ -42,7 +42,8 @@ pub(super) async fn look_up_patiently(address: &str) -> SocketAddr {
     }
 }
 
-/// Says so if others are told an address that means themselves. Debian's installer, for one, gives a machine's name to 127.0.1.1.
+/// Logs a warning if the node advertises a loopback address but joins nodes on other machines. This is common on
+/// Debian, which maps the hostname to 127.0.1.1.
 pub(super) async fn warn_of_loopback(name: &str, advertised: SocketAddr, join_addrs: &[String]) {
     if !advertised.ip().is_loopback() {
         return;
@@ -56,8 +57,10 @@ pub(super) async fn warn_of_loopback(name: &str, advertised: SocketAddr, join_ad
     }
 }
 
-/// Completes when a name has stood for other addresses twice in a row, and others can be reached from the first of them. A machine
-/// that has lost its network for a while may have other addresses left, which are of no use.
+/// Waits until `name` resolves to a new IP address and returns that address.
+///
+/// The address must appear in two consecutive lookups, and other nodes must be reachable from it. This avoids switching
+/// to an unusable address during a temporary network outage.
 pub(super) async fn changed(name: &str, advertised: IpAddr, join_addrs: &[String]) -> IpAddr {
     let mut seen = None;
     loop {
@@ -71,14 +74,16 @@ pub(super) async fn changed(name: &str, advertised: IpAddr, join_addrs: &[String
     }
 }
 
-/// Where a node is that was `advertised` elsewhere: `None` if it is where it was, or nobody knows.
+/// Returns the node's new IP address, or `None` if `found` is empty or still contains the advertised address.
 fn moved(advertised: IpAddr, found: &[SocketAddr]) -> Option<IpAddr> {
     let is_there = found.iter().any(|address| address.ip() == advertised);
     found.first().filter(|_| !is_there).map(SocketAddr::ip)
 }
 
-/// Whether another node accepts a connection from this address of the machine's. A node that knows no other may have any but a loopback
-/// address.
+/// Returns true if another node accepts a connection from the local address `from`. If no other nodes are configured,
+/// only checks that `from` can be bound.
+///
+/// Always returns false for a change between a loopback and a non-loopback address.
 async fn reaches_others(from: IpAddr, advertised: IpAddr, join_addrs: &[String]) -> bool {
     if from.is_loopback() != advertised.is_loopback() {
         return false;

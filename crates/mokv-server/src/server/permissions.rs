@@ -1,4 +1,5 @@
-//! Whose files they are that this process may not use: after a restore by root, most often.
+//! Explains permission errors by looking for files owned by another user. The usual cause is a restore that was run as
+//! root.
 
 #![allow(clippy::disallowed_methods, reason = "it looks at a directory after the node has ended, and reads no file")]
 
@@ -10,10 +11,11 @@ use rustix::process::geteuid;
 
 use super::RunError;
 
-/// Files of a data directory that are looked at: far more than a node has.
+/// Maximum number of files to check for ownership. A normal data directory has far fewer.
 const FILES_MAX: usize = 10_000;
 
-/// The error, with the first file in the data directory that belongs to somebody else, if that may be its cause.
+/// Adds ownership details to a permission error if another user owns a file in `data_dir`. Returns all other errors
+/// unchanged.
 pub(super) fn explained(error: RunError, data_dir: &Path) -> RunError {
     let user = geteuid().as_raw();
     if user == 0 || !error.to_string().contains("Permission denied") {
@@ -25,7 +27,7 @@ pub(super) fn explained(error: RunError, data_dir: &Path) -> RunError {
     }
 }
 
-/// A file or directory that another user owns.
+/// Returns the path and owner of the first file or directory in `dir` that is not owned by `user`.
 fn foreign_file(dir: &Path, user: u32) -> Option<(PathBuf, u32)> {
     let mut left = vec![dir.to_path_buf()];
     for _ in 0..FILES_MAX {

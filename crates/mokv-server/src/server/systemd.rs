@@ -1,7 +1,8 @@
-//! What a node tells the service manager that started it, if one did (`Type=notify`, sd_notify(3)).
+//! Sends status notifications to systemd (`Type=notify`, see sd_notify(3)).
 //!
-//! Ready: the node knows a leader and has caught up, so that a rolling restart of machines waits for each. It stays up after
-//! that, whatever becomes of the cluster: only a watchdog that is not fed restarts it, and that is fed as long as tasks run.
+//! The service reports ready once the node knows the leader and has caught up, so a rolling restart waits for each
+//! node. Later cluster problems do not cause a restart, because the node pings the watchdog for as long as its tasks
+//! are running.
 
 use std::time::Duration;
 
@@ -12,14 +13,14 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::environment::runtime::Tasks;
 use crate::node::Readiness;
 
-/// A service that takes longer to become ready than its manager allows asks for so much more at a time: to wait for other nodes,
-/// or to read a large log, is no failure.
+/// Length of each startup timeout extension requested from systemd. Waiting for other nodes or replaying a large log
+/// can legitimately take a long time.
 const MORE_TIME: Duration = Duration::from_secs(30);
 
-/// What stopping may take beyond the times that are set for it.
+/// Safety margin added to the shutdown timeout that is reported to systemd.
 const STOP_RESERVE: Duration = Duration::from_secs(10);
 
-/// Starts telling. No effect without a service manager.
+/// Spawns tasks that report readiness to systemd and ping its watchdog. Does nothing when not running under systemd.
 pub fn start(tasks: &Tasks, readiness: watch::Receiver<Readiness>) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
@@ -30,7 +31,7 @@ pub fn start(tasks: &Tasks, readiness: watch::Receiver<Readiness>) {
     }
 }
 
-/// Asks for more time while a node starts, which may have a large log to read. Never ends.
+/// Periodically extends systemd's startup timeout, so that the node has time to replay a large log. Never returns.
 pub async fn ask_for_time() {
     let has_manager = std::env::var_os("NOTIFY_SOCKET").is_some();
     loop {
@@ -41,8 +42,9 @@ pub async fn ask_for_time() {
     }
 }
 
-/// The process is about to end, which may take so long. Not for a node that starts again in the same process: its manager would wait
-/// for the end, and then kill it.
+/// Notifies systemd that the process will exit within `at_most`.
+///
+/// Do not call this for an in-process restart. systemd would wait for the process to exit and eventually kill it.
 pub fn stopping(at_most: Duration) {
     tell(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(micros(at_most + STOP_RESERVE))]);
 }

@@ -1,4 +1,4 @@
-//! The certificates of a running server: read at the start, and again when their files change.
+//! Loads the server's TLS certificates at startup and reloads them when the files change.
 
 use std::io;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::environment::runtime::{Tasks, WallClock};
 use crate::rpc::Tls;
 use crate::rpc::peer::GrpcNetwork;
 
-/// How often the files are looked at.
+/// Interval for checking the certificate files for changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Interval at which the log repeats problems with the files.
+/// Interval at which unresolved certificate problems are logged again.
 const TELL_AGAIN: Duration = Duration::from_secs(3600);
 
-/// Reads the certificates, and goes on doing so.
+/// Loads the certificates and spawns a task that reloads them periodically.
 pub(super) async fn start(tasks: &Tasks, config: &TlsConfig) -> Result<Tls, RunError> {
     let contents = read(tasks, &config.files).await.map_err(|error| RunError::Tls(error.to_string()))?;
     let server = ServerTls::new(contents, config.options.clone()).map_err(|error| RunError::Tls(error.to_string()))?;
@@ -29,7 +29,7 @@ pub(super) async fn start(tasks: &Tasks, config: &TlsConfig) -> Result<Tls, RunE
     Ok(tls)
 }
 
-/// How the node reaches others.
+/// Creates the gRPC transport for calls to other nodes, using TLS if it is configured.
 pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
     let Some(tls) = tls else { return GrpcNetwork::default() };
     let fallback = if tls.takes_plain() { Fallback::Plain } else { Fallback::None };
@@ -37,11 +37,11 @@ pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
     GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
 }
 
-/// Checks the files of TLS like a starting node, and returns warnings. Blocks while it reads the files.
+/// Validates the TLS files as a node would at startup, and returns any warnings. Performs blocking I/O.
 ///
 /// # Errors
 ///
-/// If a node would not start with them.
+/// Returns an error if the files would prevent a node from starting.
 pub fn check(config: &TlsConfig) -> Result<Vec<String>, TlsError> {
     let server = ServerTls::new(config.files.read()?, config.options.clone())?;
     let now = WallClock::System.now();
@@ -54,13 +54,13 @@ async fn read(tasks: &Tasks, files: &Files) -> io::Result<Contents> {
     tasks.run_disk("certificates", async move { files.read().map_err(io::Error::other) }).await
 }
 
-/// Reads the files of a running node: see [`Files::read_again`].
+/// Re-reads the TLS files on a disk thread. See [`Files::read_again`].
 async fn read_again(tasks: &Tasks, files: &Files, in_use: Contents) -> io::Result<(Contents, Option<TlsError>)> {
     let files = files.clone();
     tasks.run_disk("certificates", async move { files.read_again(&in_use).map_err(io::Error::other) }).await
 }
 
-/// Problems with the files that were logged, and the time of that.
+/// Tracks which certificate problems have already been logged, to avoid repeating them on every check.
 #[derive(Default)]
 struct LoggedProblems {
     errors: Vec<String>,
@@ -69,10 +69,11 @@ struct LoggedProblems {
 }
 
 impl LoggedProblems {
-    /// Logs new problems, and every hour all of them.
+    /// Logs new problems immediately and repeats unresolved ones once an hour.
     fn tell(&mut self, errors: &[String], warnings: &[String]) {
         let is_due = self.at.is_none_or(|at| at.elapsed() >= TELL_AGAIN);
-        // Numbers change while the problem stays the same, as in "expired 20 seconds ago".
+        // Ignore digits when comparing messages, so that a message like "expired 20 seconds ago" is not treated as new
+        // on every check.
         let without_numbers = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
         let news = |now: &[String], before: &[String]| -> Vec<String> {
             let before: Vec<String> = before.iter().map(without_numbers).collect();

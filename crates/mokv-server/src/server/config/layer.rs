@@ -1,5 +1,7 @@
-//! One source of settings: the flags, the environment, or the file. A layer knows only known settings, and where each of
-//! its values came from; what the values mean is for [`Config`](super::Config) to say.
+//! Reads settings from a single source: command-line flags, environment variables or the config file.
+//!
+//! A layer stores the raw text of each setting and where it was set. [`Config`](super::Config) parses and validates the
+//! values.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,10 +12,12 @@ use super::ConfigError;
 use super::settings::{SETTINGS, Setting};
 use crate::types::units;
 
-/// Variables that begin like ours but are for `mokv`'s client commands, or name the file itself.
+/// `MOKV_*` environment variables that are not server settings. They configure the CLI client or select the config
+/// file.
 const VARIABLES_OF_THE_COMMAND_LINE: &[&str] =
     &["MOKV_CONFIG_FILE", "MOKV_ENDPOINTS", "MOKV_PASSWORD", "MOKV_TIMEOUT", "MOKV_USER"];
-/// Those that `mokv watch`, `mokv lock` and `mokv elect` set for the command that they run: it may be a node.
+/// Environment variables that `mokv watch`, `mokv lock` and `mokv elect` pass to a child process. The server ignores
+/// them, because it may be run as such a child.
 const VARIABLES_OF_THOSE_IT_RUNS: &[&str] = &[
     "MOKV_WATCH_EVENT",
     "MOKV_WATCH_KEY",
@@ -25,34 +29,36 @@ const VARIABLES_OF_THOSE_IT_RUNS: &[&str] = &[
     "MOKV_ELECTION_TOKEN",
 ];
 
-/// Without a value they don't count as not set, in a flag or a file: the variable of a script that was empty by mistake would have a
-/// node begin anew elsewhere, or gossip in the clear.
+/// Settings for which an empty value in a flag or config file is an error. Without this check, an unset shell variable
+/// could make a node start in the wrong directory or gossip unencrypted.
 const NEVER_EMPTY: &[&str] = &["data-dir", "encrypt-key", "encrypt-key-file"];
 
-/// Names further apart than this are not offered as what was meant.
+/// Minimum Jaro-Winkler similarity for a name to appear in a "did you mean" suggestion.
 const NEAR: f64 = 0.75;
 
-/// A variable that differs from a setting's in no more letters is misspelt. Any other one may be somebody else's: platforms and scripts
-/// use such names, too (`MOKV_VERSION`).
+/// Maximum edit distance at which an unknown environment variable is rejected as a misspelled setting. Other unknown
+/// variables only cause a warning, because scripts often define names such as `MOKV_VERSION`.
 const MISSPELT: usize = 2;
 
-/// The settings of one source.
+/// The settings from one configuration source, such as the flags or the config file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Layer {
     values: BTreeMap<&'static str, Value>,
     warnings: Vec<String>,
 }
 
-/// What a source says of one setting.
+/// The unparsed value of a setting and where it was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Value {
     pub(super) text: String,
-    /// For error messages: `--rpc-port`, `MOKV_RPC_PORT`, or a key with its file and line.
+    /// Where the value was set, for error messages. This is a flag, an environment variable, or a key with its file and
+    /// line.
     pub(super) place: String,
 }
 
 impl Layer {
-    /// A setting without a value counts as not set. `place` says where it stands, for error messages.
+    /// Stores a setting's value, along with its location (`place`) for error messages. Empty values are ignored, except
+    /// for the settings in `NEVER_EMPTY`.
     fn insert(&mut self, setting: &'static Setting, text: String, place: String) {
         let text = if text.trim().is_empty() { String::new() } else { text };
         if !text.is_empty() || NEVER_EMPTY.contains(&setting.name) {
@@ -60,14 +66,16 @@ impl Layer {
         }
     }
 
-    /// What is odd, and no reason not to start.
+    /// Returns warnings about configuration problems that do not prevent startup.
     pub(super) fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// Has `~` in paths stand for `home`, and relative ones begin at `base`, where the file is. `find` answers with the true path of
-    /// what a setting may mean, if it exists. Earlier releases took all paths as they were written: what exists under such a one is
-    /// used, with a warning.
+    /// Resolves path settings. Expands `~` to `home` and resolves relative paths against `base`, the config file's
+    /// directory. `find` returns the canonical form of a path if it exists.
+    ///
+    /// Earlier releases used paths exactly as written. For compatibility, if the unresolved path exists, it is kept and
+    /// a warning is recorded.
     #[must_use]
     pub fn with_paths(
         mut self,
@@ -76,7 +84,7 @@ impl Layer {
         find: impl Fn(&Setting, &Path) -> Option<PathBuf>,
     ) -> Self {
         for setting in SETTINGS.iter().filter(|setting| setting.is_path) {
-            // The second is standard output, where that can be meant.
+            // Skip empty values and `-`, which means standard output.
             let is_path = |value: &&mut Value| !["", "-"].contains(&value.text.as_str());
             let Some(value) = self.values.get_mut(setting.name).filter(is_path) else { continue };
             let written = Path::new(&value.text);
@@ -99,7 +107,7 @@ impl Layer {
         self.values.get(name)
     }
 
-    /// What stands in [`SETTINGS`]: the last layer.
+    /// Returns the lowest-priority layer, which holds the default values from [`SETTINGS`].
     pub(super) fn defaults() -> Self {
         let mut layer = Self::default();
         for setting in SETTINGS {
@@ -110,7 +118,7 @@ impl Layer {
         layer
     }
 
-    /// Flags of a command line, with the values that were given.
+    /// Creates a layer from command-line flags and their values.
     pub fn from_flags(flags: impl IntoIterator<Item = (&'static Setting, String)>) -> Self {
         let mut layer = Self::default();
         for (setting, text) in flags {
@@ -119,14 +127,13 @@ impl Layer {
         layer
     }
 
-    /// The `MOKV_*` variables among `variables`. Of one that is no setting, a warning is kept.
+    /// Creates a layer from the `MOKV_*` environment variables. Unknown variables produce a warning.
     ///
-    /// Kubernetes puts variables for each Service into every container: those of a Service called `mokv` begin like ours
-    /// and are passed over.
+    /// Ignores the variables that Kubernetes injects for a Service named `mokv`, which have the same prefix.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Unknown`] if one is almost a setting.
+    /// Returns [`ConfigError::Unknown`] if a variable looks like a misspelled setting.
     pub fn from_env(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
         for (name, text) in variables {
@@ -149,7 +156,7 @@ impl Layer {
                     .push(format!("the environment variable {name} is not a setting of mokv, and has no effect"));
                 continue;
             };
-            // Of both names, the new one counts.
+            // If a setting is given under both its current and its old name, the current name wins.
             if setting.variable() == name || layer.get(setting.name).is_none() {
                 layer.insert(setting, text, name);
             }
@@ -157,17 +164,18 @@ impl Layer {
         Ok(layer)
     }
 
-    /// The settings of a file: one YAML mapping of names to values. `file` is its name, for error messages.
+    /// Creates a layer from a YAML mapping of setting names to values. `file` is the file name to use in error
+    /// messages.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Unknown`] if a key is no setting, [`ConfigError::File`] for everything else that the file may not be.
+    /// Returns [`ConfigError::Unknown`] for an unknown key, and [`ConfigError::File`] if the file is malformed.
     pub fn from_yaml(text: &str, file: &str) -> Result<Self, ConfigError> {
         YamlReader { events: Parser::new_from_str(text), file }.read()
     }
 }
 
-/// Whether Kubernetes made the variable from a Service (`enableServiceLinks`).
+/// Returns true if the variable looks like one that Kubernetes injects for a Service (`enableServiceLinks`).
 fn is_service_link(name: &str, text: &str) -> bool {
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| text.starts_with(scheme));
     let of_one_port =
@@ -176,7 +184,7 @@ fn is_service_link(name: &str, text: &str) -> bool {
 }
 
 fn unknown(kind: &'static str, name: &str, place: &str, known: impl Iterator<Item = String>) -> ConfigError {
-    // What all variables have in common makes none of them near.
+    // Ignore the common `MOKV_` prefix, which would make all variable names look similar.
     let own_part = |name: &str| name.trim_start_matches("MOKV_").to_owned();
     let near = known.map(|known| (strsim::jaro_winkler(&own_part(name), &own_part(&known)), known));
     let nearest =
@@ -184,7 +192,8 @@ fn unknown(kind: &'static str, name: &str, place: &str, known: impl Iterator<Ite
     ConfigError::Unknown { kind, name: name.to_owned(), place: place.to_owned(), nearest }
 }
 
-/// Reads the one shape that a file may have. Scalars stay the text that was written: `node-name: 007` is `007`.
+/// Parses a config file as a flat YAML mapping. Scalars are kept as text, so `node-name: 007` yields `007` instead of
+/// `7`.
 struct YamlReader<'a> {
     events: Parser<'a, StrInput<'a>>,
     file: &'a str,
@@ -197,7 +206,7 @@ impl<'a> YamlReader<'a> {
             match self.next()? {
                 (Event::StreamStart | Event::DocumentStart(_), _) => {}
                 (Event::MappingStart(..), _) => break,
-                // An empty file, or one of comments only.
+                // The file is empty or contains only comments.
                 (Event::StreamEnd, _) => return Ok(layer),
                 (Event::Scalar(text, ..), _) if text.is_empty() || text == "~" => return Ok(layer),
                 (_, span) => return Err(self.wrong(&span, "write one setting a line, like `rpc-port: 8400`")),
@@ -228,7 +237,7 @@ impl<'a> YamlReader<'a> {
             return Err(self.wrong(span, &format!("`{key}` stands here a second time")));
         }
         let text = match self.next()? {
-            // YAML's own word for no value.
+            // In YAML, `~` means null.
             (Event::Scalar(text, ..), _) if text == "~" => String::new(),
             (Event::Scalar(text, ..), _) => text.into_owned(),
             (Event::SequenceStart(..), _) if setting.is_list => self.read_list(key)?,
@@ -271,12 +280,12 @@ impl<'a> YamlReader<'a> {
     }
 }
 
-/// The items of a list as flags, variables and layers have it.
+/// Splits a comma-separated list, trimming whitespace and skipping empty items.
 pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Reads every item of a list as an address.
+/// Parses a comma-separated list of `host:port` addresses.
 pub(super) fn parse_addresses(text: &str) -> Result<Vec<String>, String> {
     split_list(text).map(|item| item.parse().map(|address: units::HostPort| address.to_string())).collect()
 }

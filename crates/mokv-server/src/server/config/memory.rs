@@ -1,46 +1,49 @@
-//! How the memory that a node may use is divided among its parts.
+//! Divides a node's memory budget among the stored data, the change history and the log cache.
 
-/// What a node needs with an empty store: its program, connections, and requests under way.
+/// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
 
-/// Of the whole, the part that past changes and the log's cache may each have.
+/// By default, the change history and the log cache each get at most `1 / CACHE_PART` of the memory budget.
 const CACHE_PART: u64 = 16;
 
-/// For past changes, if nobody says and there is enough.
+/// Default size of the change history in bytes. A small memory budget reduces it.
 const HISTORY: u64 = 64 << 20;
 
-/// The least of each: the largest request should not be forgotten before it was seen.
+/// Minimum size in bytes of the change history and of the log cache. Each should be able to hold the largest request,
+/// so that it is not evicted before it is read.
 const CACHE_MIN: u64 = 4 << 20;
 
-/// The log's cache where there is no budget.
+/// Default size of the log cache in bytes. A small memory budget reduces it.
 const LOG_CACHE: u64 = 64 << 20;
 
-/// A snapshot that is installed stands beside the state that it replaces.
+/// Number of copies of the data that must fit in memory. While a snapshot is being installed, the old and the new state
+/// both exist.
 const STATES: u64 = 2;
 
-/// Bytes for each part.
+/// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// For past changes.
+    /// Maximum size of the change history.
     pub history: u64,
-    /// For the log's newest entries.
+    /// Maximum size of the cache of recent log entries.
     pub log_cache: u64,
-    /// For the stored data; `None`: whatever there is.
+    /// Maximum size of the stored data, or `None` for no limit.
     pub quota: Option<u64>,
 }
 
 impl MemoryPlan {
-    /// `history` and `quota` are what the settings say. What was set stays, whatever the budget; a quota of 0 is none.
+    /// Derives the memory limits from `budget`. Explicit `history` and `quota` values are used as given, even if they
+    /// exceed the budget. A quota of 0 means no limit.
     pub(super) fn new(budget: Option<u64>, history: Option<u64>, quota: Option<u64>) -> Self {
         let cache = budget.map_or(u64::MAX, |budget| (budget / CACHE_PART).max(CACHE_MIN));
         let (history, log_cache) = (history.unwrap_or(HISTORY.min(cache)), LOG_CACHE.min(cache));
-        // Nothing at all would be no store.
+        // Always leave some memory for data, even if the budget is tiny.
         let left = budget.map(|budget| budget.saturating_sub(BASE + history + log_cache).max(CACHE_MIN));
         let quota = quota.or(left.map(|left| left / STATES)).filter(|quota| *quota > 0);
         Self { history, log_cache, quota }
     }
 
-    /// Whether the data may become so large that a snapshot has no place beside it.
+    /// Returns true if installing a snapshot while the store is full could exceed `budget`.
     pub(super) fn is_tight(&self, budget: u64) -> bool {
         let data = self.quota.unwrap_or(u64::MAX).saturating_mul(STATES);
         data.saturating_add(BASE + self.history + self.log_cache) > budget

@@ -1,9 +1,9 @@
-//! The configuration of one server: from the layers (flags before environment before file before defaults) to one
-//! validated [`Config`].
+//! Merges the server's settings into a validated [`Config`]. The order of precedence is flags, environment variables,
+//! config file, defaults.
 //!
-//! It promises that a `Config` it made can be started, as far as that can be known without touching ports or disks, and
-//! that an error says which setting of which layer is wrong and what would be right. Reading the file, the environment
-//! and the command line is left to the binary: nothing here looks at the world.
+//! Validation covers everything that can be checked without opening ports or files. Each error names the invalid
+//! setting, where it was set and what is expected. This module does no I/O. The binary reads the sources and passes
+//! them in.
 
 mod layer;
 mod memory;
@@ -27,220 +27,221 @@ pub use crate::types::units::EncryptKey;
 pub use crate::types::units::parse_duration;
 use crate::types::units::{self, HostPort, parse_bool};
 
-/// Serf's bound on a member's name.
+/// Maximum length of a node name. The limit comes from Serf.
 pub(super) const NODE_NAME_CHARS_MAX: usize = 128;
-/// Below this a busy machine's scheduler alone causes elections.
+/// Minimum heartbeat interval. With a shorter interval, scheduling delays on a busy machine would trigger elections.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// A file of the log has a header and should hold many entries.
+/// Minimum size of a log segment. A segment must have space for its header and many entries.
 const LOG_SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// The largest request should not be forgotten before it was seen.
+/// Minimum value of `history-size`. The history should be able to hold the largest request, so that it is not evicted
+/// before watchers read it.
 const HISTORY_BYTES_MIN: u64 = 4 << 20;
-/// The reference client takes no larger message, nor sends one.
+/// Upper limit for `max-request-bytes`. The reference client cannot send or receive larger messages.
 const MAX_REQUEST_BYTES_MAX: u64 = 8 << 20;
-/// Less has no room for a key and a value.
+/// Lower limit for `max-request-bytes`. Allows for 1 KiB of overhead plus a one-byte key and a one-byte value.
 const MAX_REQUEST_BYTES_MIN: u64 = (1 << 10) + 2;
-/// More nodes than this in a cluster are a mistake.
+/// Upper limit for settings that specify a number of nodes. A larger value is almost certainly a mistake.
 const NODES_MAX: usize = 64;
 
-/// Operations of a transaction at most: the store stands still while one is applied, for some milliseconds with so many.
+/// Upper limit for `max-txn-ops`. Applying a transaction of this size blocks the store for several milliseconds.
 const TXN_OPERATIONS_MAX: usize = 10_000;
-/// Longer times are mistakes of the unit.
+/// Upper limit for most duration settings. A longer value probably has the wrong unit.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The shortest interval between two uploads. Shorter ones would cost money and gain nothing.
+/// Minimum interval between backup uploads. More frequent uploads would add cost without a real benefit.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The longest time for which a backup is kept. To keep one for longer, copy it elsewhere.
+/// Maximum backup retention period. To keep a backup for longer, copy it elsewhere.
 const BACKUP_KEEP_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A node may be away for weeks and is still expected back.
+/// Upper limit for `remove-failed-after`. The limit is high because a node may legitimately be offline for weeks.
 const FAILED_GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Everything that a server is told, checked.
+/// The validated configuration of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Where the node keeps everything that it keeps.
+    /// Directory for all of the node's persistent data.
     pub data_dir: PathBuf,
-    /// The node's name, for people.
+    /// Human-readable name of the node.
     pub node_name: String,
-    /// Whether that is only the name of the host: then the node may change it.
+    /// Whether the node name defaulted to the hostname. If so, the node may rename itself to resolve a name conflict.
     pub has_default_name: bool,
-    /// The host on which gossip, gRPC and metrics listen; `0.0.0.0` is every one.
+    /// Host to bind the gossip, gRPC and metrics listeners to. `0.0.0.0` means all interfaces.
     pub bind_host: String,
-    /// The port of gossip.
+    /// Port to listen on for gossip.
     pub gossip_port: u16,
-    /// The port of gRPC.
+    /// Port to listen on for gRPC.
     pub rpc_port: u16,
-    /// The port of metrics and probes.
+    /// Port that serves metrics and health probes.
     pub metrics_port: u16,
-    /// Where other nodes reach this node's gRPC, host:port.
+    /// The gRPC address advertised to other nodes, as `host:port`.
     pub advertise_addr: String,
-    /// Where other nodes reach this node's gossip, host:port.
+    /// The gossip address advertised to other nodes, as `host:port`.
     pub advertise_gossip_addr: String,
-    /// Gossip addresses to join through, host:port each.
+    /// Gossip addresses (`host:port`) of the nodes to contact when joining.
     pub retry_join: Vec<String>,
-    /// How the node comes into a cluster if the data directory is empty.
+    /// Determines whether a node with an empty data directory forms a new cluster or joins an existing one.
     pub mode: Mode,
-    /// Whether a node that has left its cluster joins again as a new one, without what it had.
+    /// Whether a node that has left its cluster deletes its data and rejoins as a new node.
     pub rejoin_after_leave: bool,
-    /// UID of the pod in which the node runs, on Kubernetes.
+    /// UID of the Kubernetes pod that the node runs in, if any.
     pub pod_uid: Option<String>,
-    /// Members that vote, at most.
+    /// Maximum number of voting members.
     pub max_voters: usize,
-    /// How long a member may be gone before it is removed. `None`: for ever.
+    /// Time after which an unreachable member is removed. `None` disables automatic removal.
     pub failed_grace: Option<Duration>,
-    /// What gossip is encrypted with, or the file that has it. `None`: it is not.
+    /// Source of the gossip encryption key, if one is configured explicitly.
     pub encrypt_key: Option<KeySource>,
-    /// TLS, if it is switched on.
+    /// TLS settings, or `None` if TLS is disabled.
     pub tls: Option<TlsConfig>,
-    /// Whether the metrics port has TLS, too.
+    /// Whether the metrics port uses TLS.
     pub metrics_tls: bool,
-    /// Whether a new cluster begins with permissions on.
+    /// Whether a new cluster starts with permissions enabled.
     pub auth: bool,
-    /// Where the audit log goes, if not to the log: a file, or `-` for standard output.
+    /// Path of the audit log, or `-` for standard output. If `None`, audit events go to the regular log.
     pub audit_log: Option<PathBuf>,
-    /// Whether it has writes, too.
+    /// Whether writes are recorded in the audit log.
     pub audit_writes: bool,
-    /// A level or a filter of the log lines. Not checked here.
+    /// Log level or `tracing` filter. This module does not validate it.
     pub log_level: String,
-    /// What the parts of the node may use.
+    /// Memory limits for the stored data, the change history and the log cache.
     pub memory: MemoryPlan,
-    /// What all of them may use together.
+    /// Total memory that the process may use, in bytes.
     pub memory_budget: Option<u64>,
-    /// How often a leader tells its followers that it lives.
+    /// Interval at which the leader sends heartbeats to its followers.
     pub heartbeat_interval: Duration,
-    /// Lower bound of the random part of the time without a leader after which a follower stands for election.
+    /// Lower bound of the random delay before a follower that has lost its leader starts an election.
     pub election_timeout_min: Duration,
-    /// Upper bound of the same, and the time for which a follower trusts its leader.
+    /// Upper bound of the random election delay. Also the time for which a follower considers the leader alive after a
+    /// heartbeat.
     pub election_timeout_max: Duration,
-    /// Whether the node was told to answer reads for its lease, which no node does any more.
+    /// Whether the deprecated `lease-reads` setting is enabled. Its only effect is a warning at startup.
     pub lease_reads: bool,
-    /// Bytes of log since the last snapshot that bring the next one.
+    /// Number of bytes that must be appended to the log before the next snapshot is taken.
     pub snapshot_log_bytes: u64,
-    /// The size of one file of the log.
+    /// Size of each log segment file in bytes.
     pub log_segment_bytes: u64,
-    /// Where a continuous backup is kept, if there is one.
+    /// Directory or bucket URL for the continuous backup, or `None` if backups are disabled.
     pub backup_to: Option<String>,
-    /// The continuous backup with which a new cluster begins.
+    /// Location of a continuous backup to initialize a new cluster from.
     pub restore_from: Option<String>,
-    /// Keys for both.
+    /// Directory with the credentials and encryption key for `backup_to` and `restore_from`.
     pub backup_secrets: Option<PathBuf>,
-    /// How it is kept.
+    /// Upload interval and retention period of the continuous backup.
     pub backup: BackupOptions,
-    /// How long a request may wait in the server at most.
+    /// Maximum time that a request may wait in the server.
     pub request_timeout: Duration,
-    /// How long stopping may take.
+    /// Timeout for a graceful shutdown.
     pub shutdown_grace: Duration,
-    /// How long a node that is told to stop goes on serving.
+    /// Time for which the node keeps serving requests after it receives a shutdown signal.
     pub shutdown_delay: Duration,
-    /// The longest key.
+    /// Maximum size of a key in bytes.
     pub max_key_bytes: usize,
-    /// The longest value.
+    /// Maximum size of a value in bytes.
     pub max_value_bytes: usize,
-    /// The largest request.
+    /// Maximum size of a request in bytes.
     pub max_request_bytes: usize,
-    /// Operations of a transaction.
+    /// Maximum number of operations in a transaction.
     pub max_txn_ops: usize,
-    /// See [`NodeOptions`](crate::node::NodeOptions::http_origins).
+    /// Web origins that may use the HTTP API. See [`NodeOptions`](crate::node::NodeOptions::http_origins).
     pub http_origins: Vec<String>,
-    /// Whether there is a web console.
+    /// Whether the web console is enabled.
     pub ui: bool,
-    /// What is to be said of the settings once there is a log.
+    /// Configuration warnings to emit once logging has been initialized.
     pub warnings: Vec<String>,
 }
 
-/// What a node is told of TLS.
+/// The TLS settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// Where the certificates are.
+    /// Paths of the certificate and key files.
     pub files: Files,
-    /// Whether plain connections may do what they could without TLS.
+    /// Whether plaintext connections are still served as if TLS were disabled (`tls-mode: prefer`).
     pub takes_plain: bool,
-    /// The rest.
+    /// Options for verifying the certificates of other nodes.
     pub options: ServerTlsOptions,
 }
 
-/// Where the key of gossip is.
+/// Source of the gossip encryption key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
-    /// In the configuration.
+    /// The key is given directly in the configuration.
     Given(EncryptKey),
-    /// In this file, which has to be read with [`EncryptKey`]'s `FromStr`.
+    /// The key is stored in a file. Parse the contents as an [`EncryptKey`].
     File(PathBuf),
 }
 
-/// What a setting comes to.
+/// The effective value of a setting after all configuration sources have been merged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Effective {
-    /// Its name.
+    /// Name of the setting.
     pub name: &'static str,
-    /// Its value, or nothing.
+    /// Value of the setting, or an empty string if it is unset.
     pub value: String,
-    /// Where that stands.
+    /// The flag, environment variable or config file line that set the value, or `default`.
     pub source: String,
 }
 
-/// What the machine says, where the configuration does not.
+/// Information about the host, used to derive default settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
-    /// The machine's name.
+    /// Hostname of the machine.
     pub hostname: String,
-    /// The memory that the process may use before it is ended.
+    /// Memory limit in bytes above which the operating system kills the process.
     pub memory_limit: Option<u64>,
     /// The user's home directory.
     pub home: Option<PathBuf>,
-    /// `$XDG_STATE_HOME`.
+    /// Value of `$XDG_STATE_HOME`, if set.
     pub xdg_state_home: Option<PathBuf>,
-    /// Where a user without a home keeps data, as in a container.
+    /// Fallback data directory for a user without a home directory, as is common in containers.
     pub shared_state_dir: Option<PathBuf>,
     /// Whether the process runs as root.
     pub is_root: bool,
 }
 
 impl Host {
-    /// Where programs of this user keep what must survive a restart, in a directory of `mokv`'s own. `None` if the user
-    /// has no home.
+    /// Returns the directory for the current user's persistent mökv state, or `None` if the user has no home directory.
     pub fn state_dir(&self) -> Option<PathBuf> {
         if self.is_root {
             return Some("/var/lib/mokv".into());
         }
-        // The XDG specification has relative paths ignored.
+        // The XDG specification requires relative paths to be ignored.
         let xdg = self.xdg_state_home.clone().filter(|path| path.is_absolute());
         let base = xdg.or_else(|| self.home.as_ref().map(|home| home.join(".local/state")))?;
         Some(base.join("mokv"))
     }
 }
 
-/// Why there is no configuration. Nothing was started.
+/// An error in the server configuration, detected before startup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// A name is no setting. Correct or remove it.
+    /// A config key or environment variable does not match any setting.
     #[error("unknown {kind} `{name}` in {place}{}", nearest.as_ref().map(|near| format!(": did you mean `{near}`?")).unwrap_or_default())]
     Unknown {
-        /// What the name is: a key or an environment variable.
+        /// Either "key" or "environment variable".
         kind: &'static str,
-        /// The name.
+        /// The unrecognized name.
         name: String,
-        /// Where it stands.
+        /// Where the name was found, such as a file and line number.
         place: String,
-        /// The known name that is most like it, if one is.
+        /// The most similar valid name, if there is a close match.
         nearest: Option<String>,
     },
-    /// The file is no list of settings. Correct the line.
+    /// The config file is malformed.
     #[error("{file} line {line}: {reason}")]
     File {
-        /// The file.
+        /// Name of the config file.
         file: String,
-        /// The line, from 1.
+        /// Line number of the error, starting at 1.
         line: usize,
-        /// What is wrong.
+        /// Description of the error.
         reason: String,
     },
-    /// A value can't be what it is. Correct it.
+    /// A setting has an invalid value.
     #[error("{place}: {reason}")]
     Invalid {
-        /// Where it stands.
+        /// The flag, environment variable or config file line that set the value.
         place: String,
-        /// What is wrong, and what would be right.
+        /// Explains why the value is invalid and how to fix it.
         reason: String,
     },
     /// The home directory is unknown, so there is no default for `data-dir`.
@@ -249,11 +250,12 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Makes a configuration from layers, the most important one first. The defaults are added as the last.
+    /// Builds a configuration from `layers`, ordered from highest to lowest priority. Unset settings get their default
+    /// values.
     ///
     /// # Errors
     ///
-    /// See [`ConfigError`].
+    /// Returns a [`ConfigError`] if a setting is missing, is invalid or conflicts with another setting.
     pub fn from_layers(layers: &[Layer], host: &Host) -> Result<Self, ConfigError> {
         let defaults = Layer::defaults();
         let settings = Layers { layers, defaults: &defaults };
@@ -334,7 +336,8 @@ impl Config {
         Ok(config)
     }
 
-    /// What each setting of these layers, from which this was made, comes to.
+    /// Returns the effective value and source of every setting. `layers` must be the layers that this configuration was
+    /// built from.
     pub fn settings(&self, layers: &[Layer]) -> Vec<Effective> {
         let settings = SETTINGS.iter().map(|setting| {
             let name = setting.name;
@@ -349,7 +352,7 @@ impl Config {
         settings.collect()
     }
 
-    /// The value of a setting that has no default of its own.
+    /// Returns the computed value of a setting that has no fixed default.
     fn derived(&self, name: &str) -> String {
         match name {
             "data-dir" => self.data_dir.display().to_string(),
@@ -364,22 +367,22 @@ impl Config {
         }
     }
 
-    /// Where gossip listens, host:port.
+    /// Returns the listen address for gossip, as `host:port`.
     pub fn gossip_listen_addr(&self) -> String {
         HostPort { host: self.bind_host.clone(), port: self.gossip_port }.to_string()
     }
 
-    /// Where gRPC listens, host:port.
+    /// Returns the listen address for gRPC, as `host:port`.
     pub fn rpc_listen_addr(&self) -> String {
         HostPort { host: self.bind_host.clone(), port: self.rpc_port }.to_string()
     }
 
-    /// Where metrics and probes listen, host:port.
+    /// Returns the listen address for metrics and health probes, as `host:port`.
     pub fn metrics_listen_addr(&self) -> String {
         HostPort { host: self.bind_host.clone(), port: self.metrics_port }.to_string()
     }
 
-    /// What no setting can say alone.
+    /// Validates the node name and checks for conflicts between settings.
     fn check(&self, settings: &Layers<'_>) -> Result<(), ConfigError> {
         if let Err(reason) = parse_node_name(&self.node_name) {
             return Err(settings.invalid("node-name", reason));
@@ -415,19 +418,21 @@ impl Config {
 
 fn data_dir(settings: &Layers<'_>, host: &Host, node_name: &str) -> Result<PathBuf, ConfigError> {
     let given = settings.optional("data-dir", |text| Ok(PathBuf::from(text)))?;
-    // A machine has one root, and most often one node of its own; a user may try several.
+    // Give each node of a regular user its own subdirectory, because users often run several nodes for testing. Root
+    // usually runs only one node per machine.
     let default = || host.state_dir().map(|dir| if host.is_root { dir } else { dir.join(node_name) });
     given.or_else(default).or_else(|| host.shared_state_dir.clone()).ok_or(ConfigError::NoDataDir)
 }
 
-/// Whether a node of this name may form a cluster.
+/// Returns true if the `bootstrap-nodes` setting allows this node to form a new cluster.
 fn may_bootstrap(settings: &Layers<'_>, node_name: &str) -> Result<bool, ConfigError> {
     let parse = |text: &str| layer::split_list(text).map(parse_node_name).collect::<Result<Vec<_>, _>>();
     let names = settings.optional("bootstrap-nodes", parse)?;
     Ok(names.is_none_or(|names| names.iter().any(|name| name == node_name)))
 }
 
-/// Some of a limit is for what nobody counts.
+/// Returns the memory budget. Defaults to 90% of the process's memory limit, which leaves headroom for untracked
+/// allocations.
 fn memory_budget(settings: &Layers<'_>, host: &Host) -> Result<Option<u64>, ConfigError> {
     let given = settings.optional("memory-budget", units::parse_size)?;
     Ok(given.or(host.memory_limit.map(|limit| limit / 10 * 9)).filter(|budget| *budget > 0))
@@ -445,7 +450,7 @@ fn mode(settings: &Layers<'_>) -> Result<Mode, ConfigError> {
     }
 }
 
-/// Origins of web pages: `https://mokv.example.com`, without a path.
+/// Parses a comma-separated list of web origins, such as `https://mokv.example.com`. An origin must not have a path.
 fn origins(text: &str) -> Result<Vec<String>, String> {
     let check = |origin: &str| {
         let uri = origin.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
@@ -462,7 +467,7 @@ fn txn_operations(text: &str) -> Result<usize, String> {
     number.ok_or_else(|| format!("{text:?} is no number of operations: write one from 1 to {TXN_OPERATIONS_MAX}"))
 }
 
-/// A number of nodes.
+/// Parses a node count between `min` and `NODES_MAX`.
 fn count(text: &str, min: usize) -> Result<usize, String> {
     let number = text.parse().ok().filter(|number| (min..=NODES_MAX).contains(number));
     number.ok_or_else(|| format!("{text:?} is no number of nodes: write one from {min} to {NODES_MAX}"))
@@ -562,11 +567,11 @@ fn is_wildcard(host: &str) -> bool {
     host.is_empty() || host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
 }
 
-/// The name of a node.
+/// Validates a node name.
 ///
 /// # Errors
 ///
-/// Says what a name may be.
+/// Returns an error if the name is empty, is too long or contains invalid characters.
 pub fn parse_node_name(name: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     match (1..=NODE_NAME_CHARS_MAX).contains(&name.len()) && name.chars().all(allowed) {
@@ -577,7 +582,7 @@ pub fn parse_node_name(name: &str) -> Result<String, String> {
     }
 }
 
-/// All layers, as one.
+/// A merged view of the configuration layers. The first layer that defines a setting wins.
 struct Layers<'a> {
     layers: &'a [Layer],
     defaults: &'a Layer,
@@ -615,7 +620,8 @@ impl Layers<'_> {
         })
     }
 
-    /// One of which other programs have milliseconds: it needs a unit.
+    /// Parses a duration that must have an explicit unit. A bare number would be read as seconds, whereas similar tools
+    /// use milliseconds for these settings.
     fn short_duration(&self, name: &str, min: Duration) -> Result<Duration, ConfigError> {
         self.required(name, |text| match text.trim().parse::<f64>() {
             Ok(_) => Err(format!("{text:?} has no unit: write {0}ms or {0}s", text.trim())),
@@ -628,7 +634,7 @@ impl Layers<'_> {
         self.required(name, |text| size_within(text, min, max))
     }
 
-    /// A limit on a part of a request, which leaves `bytes_max` for it.
+    /// Parses a key or value size limit, which must be between 1 and `bytes_max`.
     fn bound(&self, name: &str, bytes_max: usize) -> Result<Option<usize>, ConfigError> {
         self.optional(name, |text| {
             let bytes = usize::try_from(units::parse_size(text)?).unwrap_or(usize::MAX);

@@ -1,44 +1,45 @@
-//! The table of settings. Flags, environment variables and keys of the file are all made from it, and so are the
-//! defaults: what stands here is what `--help` says and what the parsers read.
+//! The table of server settings. Flags, environment variables, config file keys, defaults and `--help` output are all
+//! generated from it.
 
-/// One setting of the server.
+/// Definition of a server setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Setting {
-    /// The key in the file; with `--` before it the flag.
+    /// Name of the setting, used as both the config file key and the long flag.
     pub name: &'static str,
-    /// Its name in commit `ccf250a`, which is still read.
+    /// Name of the setting in release `ccf250a`, still accepted as an alias.
     pub old_name: Option<&'static str>,
-    /// What a value is, for the help text.
+    /// Placeholder for the value in the help text, such as `PORT`.
     pub value_name: &'static str,
-    /// What is used when nobody says. `None`: worked out from other settings or from the host, as `help` says.
+    /// The default value. `None` if there is no default, or if it is derived from other settings or the host.
     pub default: Option<&'static str>,
-    /// One sentence for people.
+    /// Description shown by `--help`.
     pub help: &'static str,
-    /// Whether the value is true or false, so that the flag may stand without one.
+    /// Whether the setting is a boolean, whose flag may be given without a value.
     pub is_switch: bool,
-    /// Whether the value is a list: commas in flags and variables, a sequence in the file.
+    /// Whether the value is a list. Lists are comma-separated in flags and environment variables, and YAML sequences in
+    /// the config file.
     pub is_list: bool,
     /// Whether the value is the path of a file or directory.
     pub is_path: bool,
 }
 
 impl Setting {
-    /// The environment variable: `MOKV_RPC_PORT` for `rpc-port`.
+    /// Returns the name of the setting's environment variable, such as `MOKV_RPC_PORT` for `rpc-port`.
     pub fn variable(&self) -> String {
         variable(self.name)
     }
 
-    /// The same, and that of its old name.
+    /// Returns the environment variables for the setting's current name and its old name, if any.
     pub(super) fn variables(&self) -> impl Iterator<Item = String> {
         [Some(self.name), self.old_name].into_iter().flatten().map(variable)
     }
 
-    /// The setting of this name, or of this old one.
+    /// Looks up a setting by its current or old name.
     pub fn named(name: &str) -> Option<&'static Self> {
         SETTINGS.iter().find(|setting| setting.name == name || setting.old_name == Some(name))
     }
 
-    /// The setting of this environment variable, or of this old one.
+    /// Looks up a setting by the current or old name of its environment variable.
     pub(super) fn of_variable(name: &str) -> Option<&'static Self> {
         let is_old = |setting: &Self| setting.old_name.is_some_and(|old| variable(old) == name);
         SETTINGS.iter().find(|setting| setting.variable() == name || is_old(setting))
@@ -78,7 +79,7 @@ const fn value(
     Setting { name, old_name: None, value_name, default, help, is_switch: false, is_list: false, is_path: false }
 }
 
-/// Every setting, in the order in which help lists them.
+/// All server settings, in the order that `--help` lists them.
 pub const SETTINGS: &[Setting] = &[
     value(
         "data-dir",

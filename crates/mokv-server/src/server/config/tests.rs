@@ -93,7 +93,7 @@ fn every_setting_of_the_table_is_read_and_checked() {
 fn the_example_is_valid_and_names_the_defaults() {
     let example = include_str!("../../../../../deploy/systemd/mokv.yaml");
     let config = |text: &str| Config::from_layers(&[yaml(text).expect("yaml")], &host()).expect("config");
-    // Its comments are sentences; what can be switched on has no space behind the #.
+    // Uncomment the example's optional settings. Unlike prose comments, they have no space after the `#`.
     let switched_on: Vec<_> = example
         .lines()
         .map(|line| line.strip_prefix('#').filter(|rest| !rest.is_empty() && !rest.starts_with(' ')).unwrap_or(line))
@@ -144,7 +144,7 @@ fn variables_of_clients_and_of_kubernetes_are_passed_over() {
         ("MOKV_SERVICE_PORT_GRPC", "8400"),
         ("MOKV_PORT", "tcp://10.0.0.1:8400"),
         ("MOKV_PORT_8400_TCP_ADDR", "10.0.0.1"),
-        // A Service called mokv-metrics.
+        // Kubernetes sets this variable for a Service named `mokv-metrics`.
         ("MOKV_METRICS_PORT", "tcp://10.0.0.1:4000"),
     ];
     assert_eq!(env(&variables), Ok(Layer::default()));
@@ -314,7 +314,7 @@ fn every_setting_has_a_variable_that_counts() {
 fn paths_in_a_file_begin_where_the_file_is() {
     let with_paths = |text: &str, existing: &[&str]| {
         let home = Some(Path::new("/home/ann"));
-        // As if the working directory were /.
+        // Resolve paths as if the working directory were `/`.
         let find = |_: &Setting, path: &Path| existing.contains(&path.to_str()?).then(|| Path::new("/").join(path));
         let layer = yaml(text).expect("file").with_paths(Path::new("/etc/mokv"), home, find);
         let config = Config::from_layers(&[layer], &host()).expect("config");
