@@ -1,4 +1,4 @@
-//! Backups in buckets: S3 and what speaks its protocol, Google Cloud Storage, Azure.
+//! Object storage backends for backups: S3 and compatible services, Google Cloud Storage, and Azure.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -29,16 +29,17 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::target::{Target, TargetError, TargetFuture};
 
-/// A request may take so long, with its answer: an object has some megabytes.
+/// Timeout for one HTTP request, including the response body. It must allow for objects of several megabytes.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
 
-/// How long a failed request is repeated. After that, the next interval tries again.
+/// Maximum time to spend retrying a failed request. After that, the operation fails and the next backup cycle tries
+/// again.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// The URLs that mean a bucket.
+/// URL schemes of the supported object stores.
 pub(super) const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
-/// A folder in a bucket.
+/// A backup target that stores objects under a path prefix in a bucket.
 pub(super) struct Bucket {
     url: String,
     store: Arc<dyn ObjectStore>,
@@ -52,9 +53,10 @@ impl fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Opens a bucket. `variables` are those that the clouds' own tools read, such as `AWS_ACCESS_KEY_ID`. `ca` has further authorities in PEM.
+    /// Opens the bucket at `url`. `variables` holds the provider's standard environment variables, such as
+    /// `AWS_ACCESS_KEY_ID`. `ca` holds additional CA certificates in PEM format.
     ///
-    /// Without keys, the libraries ask the machine's metadata service for them, as on a cloud's own machines.
+    /// If no credentials are given, they are fetched from the cloud's instance metadata service.
     pub(super) fn open(url: &str, variables: &BTreeMap<String, String>, ca: Option<&[u8]>) -> Result<Self, String> {
         let failed = |error: object_store::Error| format!("{url}: {error}");
         let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url} is no URL"))?;
@@ -113,7 +115,7 @@ impl Bucket {
     }
 }
 
-/// An error with its causes, each once.
+/// Formats an error with its chain of causes, skipping causes that are already part of the message.
 fn in_full(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -179,10 +181,11 @@ impl Target for Bucket {
     }
 }
 
-/// The authorities of the machine, and further ones.
+/// Builds a TLS configuration that trusts the system's root certificates and the certificates in `ca`.
 fn tls(ca: Option<&[u8]>) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
-    // Certificates that can't be read are skipped. Without any authority, https:// fails with an error.
+    // Skip system certificates that cannot be parsed. If no trusted roots remain, HTTPS requests fail later with an
+    // error.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     for certificate in ca.into_iter().flat_map(CertificateDer::pem_slice_iter) {
         let added = certificate
@@ -193,7 +196,7 @@ fn tls(ca: Option<&[u8]>) -> Result<ClientConfig, String> {
     Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Makes connections for the libraries of the clouds.
+/// Creates HTTP clients with our TLS configuration for the `object_store` crate.
 #[derive(Debug)]
 struct Connector {
     tls: Arc<ClientConfig>,

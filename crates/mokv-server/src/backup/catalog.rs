@@ -1,4 +1,5 @@
-//! What can be restored from a backup, and what of it is too old to keep: decided by the names of its objects alone.
+//! An index of a backup's objects. It uses only the object names to determine what can be restored and what has
+//! expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,69 +8,70 @@ use crate::environment::mutants::mutant;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// How many old snapshots may be deleted after each new one. This limits the damage if a leader's clock is years ahead.
+/// Maximum number of old snapshots to delete after each new snapshot. This limits the damage if the leader's clock
+/// jumps far ahead.
 const EXPIRED_MAX: usize = 2;
 
-/// The newest snapshots that always stay.
+/// Number of most recent snapshots that are always kept, regardless of their age.
 const KEPT: usize = 2;
 
-/// A moment to restore.
+/// The point in time to restore to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
-    /// The last one.
+    /// The latest state in the backup.
     Newest,
-    /// This time of day, in milliseconds since 1970, by the clocks of the leaders.
+    /// The state at this Unix time in milliseconds, according to the leader's clock.
     Time(u64),
     /// The state right after this revision.
     Revision(u64),
 }
 
-/// The end of something that can be restored.
+/// The latest point that can be restored from a snapshot and the log entries that follow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct End {
-    /// The last log entry.
+    /// Index of the last log entry.
     pub index: u64,
-    /// The store's revision there.
+    /// Store revision after the last log entry.
     pub revision: u64,
-    /// When its last write was proposed.
+    /// Unix time in milliseconds at which the last write was proposed.
     pub time_ms: u64,
 }
 
-/// Every moment from `from_ms` to `until` can be restored.
+/// A continuous time range in which any point can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// When the snapshot was made with which it begins.
+    /// Unix time in milliseconds of the snapshot that starts the range.
     pub from_ms: u64,
-    /// The last moment.
+    /// The latest restorable point in the range.
     pub until: End,
 }
 
-/// The objects of one cluster's backup.
+/// An index of the objects in one cluster's backup.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
-    /// By their first entries.
+    /// Log objects, sorted by the index of their first entry.
     logs: Vec<LogName>,
-    /// Whole snapshots, the oldest first, with their parts.
+    /// Complete snapshots, oldest first, each with its number of parts.
     bases: BTreeMap<BaseName, u32>,
-    /// Parts of snapshots that were never finished.
+    /// Parts of snapshots whose upload did not complete.
     unfinished: Vec<PartName>,
-    /// The oldest first.
+    /// Records of successful test restores, oldest first.
     proofs: BTreeSet<ProofName>,
 }
 
-/// Objects that are not needed any more.
+/// Backup objects that are no longer needed and can be deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expired {
-    /// Parts of snapshots, in the order in which they have to be deleted.
+    /// Expired snapshot parts, in the order in which they must be deleted.
     pub parts: Vec<PartName>,
-    /// Log entries that only these snapshots need.
+    /// Log objects that precede the oldest retained snapshot.
     pub logs: Vec<LogName>,
-    /// Results of test restores that began with these snapshots.
+    /// Records of test restores that precede the oldest retained snapshot.
     pub proofs: Vec<ProofName>,
 }
 
 impl Catalog {
-    /// Reads the names in the three folders. Other files in them are ignored.
+    /// Builds a catalog from the object names in the `log`, `base` and `proof` folders. Unrecognized names are ignored.
     pub fn new(logs: &[String], parts: &[String], proofs: &[String]) -> Self {
         let mut logs: Vec<LogName> = logs.iter().filter_map(|name| LogName::parse(name)).collect();
         logs.sort_by_key(|log| (log.first, log.last));
@@ -90,24 +92,24 @@ impl Catalog {
         Self { logs, bases, unfinished, proofs }
     }
 
-    /// The newest snapshot.
+    /// Returns the newest complete snapshot.
     pub fn newest_base(&self) -> Option<BaseName> {
         self.bases.last_key_value().map(|(base, _)| *base)
     }
 
-    /// The parts of a snapshot.
+    /// Returns the names of the parts of the snapshot `base`, in order.
     pub fn parts(&self, base: BaseName) -> Vec<PartName> {
         let count = self.bases.get(&base).copied().unwrap_or(0);
         (0..count).map(|number| PartName { base, number, is_last: number + 1 == count }).collect()
     }
 
-    /// The last restore that was tried.
+    /// Returns the record of the most recent successful test restore.
     pub fn proof(&self) -> Option<ProofName> {
         self.proofs.last().copied()
     }
 
-    /// The log objects that continue the state after entry `index`, in the order in which to apply them. Their entries may
-    /// overlap.
+    /// Returns the log objects to replay after entry `index`, in order, stopping at the first gap. Consecutive objects
+    /// may overlap.
     pub fn after(&self, index: u64) -> Vec<LogName> {
         let (mut chain, mut end, mut next) = (Vec::new(), index, None::<LogName>);
         let mut logs = self.logs.iter().peekable();
@@ -127,7 +129,7 @@ impl Catalog {
         }
     }
 
-    /// Where that ends which can be restored from a snapshot.
+    /// Returns the latest point that can be reached by replaying the log from the snapshot `base`.
     pub fn end_of(&self, base: BaseName) -> End {
         let mut end = End { index: base.index, revision: base.revision, time_ms: base.time_ms };
         for log in self.after(base.index) {
@@ -138,12 +140,13 @@ impl Catalog {
         end
     }
 
-    /// The periods that can be restored, the oldest first. Changes between two periods are missing.
+    /// Returns the time ranges that can be restored, oldest first. The log entries between two ranges are missing from
+    /// the backup.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans = Vec::<Span>::new();
         for base in self.bases.keys() {
             match spans.last_mut() {
-                // This snapshot is within the previous span, whose end is known already.
+                // Skip this snapshot, because the previous span already covers it.
                 Some(span) if base.index <= span.until.index => {}
                 _ => spans.push(Span { from_ms: base.time_ms, until: self.end_of(*base) }),
             }
@@ -151,7 +154,8 @@ impl Catalog {
         spans
     }
 
-    /// Snapshots from which a moment can be restored, the newest first. If one is damaged, the next one will do.
+    /// Returns the snapshots taken at or before `moment`, newest first. Older snapshots serve as fallbacks if a newer
+    /// one is corrupt.
     pub fn bases_for(&self, moment: Moment) -> Vec<BaseName> {
         let is_before = |base: &&BaseName| match moment {
             Moment::Newest => true,
@@ -161,9 +165,10 @@ impl Catalog {
         self.bases.keys().filter(is_before).rev().copied().collect()
     }
 
-    /// What may go after a new snapshot was finished, so that every moment of the last `keep_ms` stays.
+    /// Returns the objects that can be deleted while keeping the last `keep_ms` restorable.
     ///
-    /// A snapshot goes when the one after it is older than that, and a day more. The newest two stay, and so does the one of the last proof.
+    /// A snapshot expires once its successor is older than `keep_ms` plus one day, measured from the newest snapshot.
+    /// The two newest snapshots and the snapshot used by the last test restore are always kept.
     pub fn expired(&self, keep_ms: u64) -> Expired {
         let bases: Vec<BaseName> = self.bases.keys().copied().collect();
         let Some(newest) = bases.last() else { return Expired::default() };
@@ -175,8 +180,8 @@ impl Catalog {
             Some(*base) != proven && (!is_needed || mutant!(BackupForgetsEarly))
         };
         let gone = bases[..candidates].iter().enumerate().take_while(is_expired).take(EXPIRED_MAX).count();
-        // The last part of a snapshot is deleted first. Without it, the snapshot counts as unfinished, and nobody restores
-        // it.
+        // Delete each snapshot's last part first. This marks the snapshot as incomplete, so a restore never picks a
+        // partially deleted one.
         let mut parts: Vec<PartName> =
             bases[..gone].iter().flat_map(|base| self.parts(*base).into_iter().rev()).collect();
         parts.extend(self.unfinished.iter().filter(|part| part.base.time_ms.saturating_add(DAY_MS) < newest.time_ms));
@@ -257,7 +262,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever there is: what is promised can be put together, and old objects that go take nothing of it away.
+        /// For any set of objects, each replay chain is gapless and as long as possible. Deleting expired objects does
+        /// not shorten the chain of any remaining snapshot.
         #[test]
         fn what_is_promised_is_there(
             logs in proptest::collection::vec((1..60_u64, 0..9_u64), 0..30),

@@ -1,4 +1,4 @@
-//! The daily test restore: a node that does not lead restores the backup in memory, and notes in the backup that it worked.
+//! Daily backup verification. A follower restores the backup into memory and records the success in the backup.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use super::names::ProofName;
 use super::{Backup, BackupError, Catalog, Moment, proof_path};
 use crate::types::units::millis;
 
-/// How often a node looks whether a restore is due.
+/// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A restore is due when the last one is older.
+/// Interval between test restores of the backup (one day).
 const PROOF_INTERVAL_MS: u64 = 86_400_000;
 
-/// Restores the backup as a test when one is due. Leaders leave that to the other voters, if there are any.
+/// Periodically verifies the backup with a test restore. The leader does this only if it is the sole voter.
 pub(super) async fn run(backup: Backup) {
     loop {
-        // Not all at the same time.
+        // Add jitter, so that the nodes do not all start a test restore at the same time.
         let pause = LOOK_INTERVAL.mul_f64(backup.node().tasks().rng().random_range(0.5..1.5));
         sleep(pause).await;
         if let Err(error) = backup.drill_if_due().await {
@@ -31,7 +31,7 @@ pub(super) async fn run(backup: Backup) {
 impl Backup {
     async fn drill_if_due(&self) -> Result<(), BackupError> {
         let Some(folder) = self.folder() else { return Ok(()) };
-        // Without the names of the log, which can be very many.
+        // Skip listing the log objects. There can be very many, and this check does not need them.
         let parts = self.inner.target.list(&format!("{folder}base"), "").await?;
         let proofs = self.inner.target.list(&format!("{folder}proof"), "").await?;
         let catalog = Catalog::new(&[], &parts, &proofs);
@@ -47,11 +47,12 @@ impl Backup {
         self.drill().await.map(drop)
     }
 
-    /// Restores the newest moment in memory, checks it against the state hashes of the log, and notes that it worked.
+    /// Verifies the backup by restoring its latest state into memory and checking the recorded state hashes. On
+    /// success, writes a marker object and returns its name and the restored revision.
     ///
     /// # Errors
     ///
-    /// See [`BackupError`].
+    /// Fails if the backup is empty, corrupt or inaccessible.
     pub async fn drill(&self) -> Result<(ProofName, u64), BackupError> {
         let folder = self.folder().ok_or_else(|| BackupError::Empty(self.inner.target.name()))?;
         let _alone = self.inner.loading.lock().await;

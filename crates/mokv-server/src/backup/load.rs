@@ -1,4 +1,5 @@
-//! A state from a backup: the last snapshot before a moment, and the log entries from there on, applied by the code of a running node.
+//! Point-in-time restore. Loads the last snapshot before the requested point, then replays the log with the same code
+//! that a running node uses.
 
 use std::io;
 
@@ -17,49 +18,50 @@ use crate::raft::types::Entry;
 use crate::store::command::Batch;
 use crate::store::{Loaded, Loader, Position, Store};
 
-/// How many objects are fetched ahead, while an earlier one is applied.
+/// Number of log objects to prefetch during replay.
 const AHEAD: usize = 8;
 
-/// What is unpacked at once; other tasks run in between.
+/// Number of snapshot bytes to decode before yielding to other tasks.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// A state that was restored.
+/// A store restored from a backup, with its metadata.
 #[derive(Debug)]
 pub struct Restored {
-    /// All data.
+    /// The restored data.
     pub store: Store,
-    /// The cluster whose data it is.
+    /// ID of the cluster that wrote the backup.
     pub cluster_id: String,
-    /// When its last write was proposed, in milliseconds since 1970. 0 if nothing was written after the snapshot.
+    /// Unix time in milliseconds at which the last replayed write was proposed, or 0 if no writes followed the
+    /// snapshot.
     pub time_ms: u64,
 }
 
-/// Where a replay ends.
+/// Condition for stopping the log replay.
 #[derive(Debug, Clone, Copy)]
 enum Stop {
-    /// With the last entry.
+    /// Replay all available entries.
     Never,
-    /// Just before the first entry that was proposed after this time.
+    /// Stop before the first entry that was proposed after this time.
     After(u64),
-    /// After the entry with which the store has this revision, or a later one.
+    /// Stop after the first entry that brings the store to this revision or beyond.
     At(u64),
-    /// `Within(index, revision)`: within the entry at `index`, as soon as the store reaches `revision`.
+    /// `Within(index, revision)` stops partway through the entry at `index`, as soon as the store reaches `revision`.
     Within(u64, u64),
 }
 
-/// How a replay has ended.
+/// The position at which a log replay stopped.
 struct End {
-    /// When the last write was proposed.
+    /// Unix time in milliseconds at which the last replayed write was proposed.
     time_ms: u64,
-    /// The last entry.
+    /// Index of the last applied entry.
     index: u64,
 }
 
-/// Restores a moment.
+/// Restores the state at `moment` from the backup into a new in-memory store.
 ///
 /// # Errors
 ///
-/// See [`BackupError`].
+/// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
 pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<Restored, BackupError> {
     let catalog = read_catalog(target, folder).await?;
     if catalog.newest_base().is_none() {
@@ -70,7 +72,8 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
         Moment::Newest => restoring.load(moment, Stop::Never).await.map(|(restored, _)| restored),
         Moment::Time(limit) => {
             let (restored, end) = restoring.load(moment, Stop::After(limit)).await?;
-            // Nothing leads to the later snapshot: what was written in between is unknown.
+            // If the log ran out before reaching a later snapshot, the requested time may fall into a gap in the
+            // backup.
             let is_cut = restoring.has_later_snapshot(end.index) && restoring.catalog.after(end.index).is_empty();
             if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
         }
@@ -80,14 +83,15 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
                 found if found < wanted && restoring.has_later_snapshot(end.index) => Err(BackupError::Gap(found)),
                 found if found < wanted => Err(BackupError::TooLate { revision: found, time_ms: end.time_ms }),
                 found if found == wanted => Ok(restored),
-                // One entry has several revisions.
+                // The last entry contained several writes and overshot the requested revision. Replay again and stop
+                // partway through that entry.
                 _ => restoring.load(moment, Stop::Within(end.index, wanted)).await.map(|(restored, _)| restored),
             }
         }
     }
 }
 
-/// A backup that is read.
+/// The source and catalog of a restore in progress.
 struct Restoring<'a> {
     target: &'a dyn Target,
     folder: &'a str,
@@ -120,7 +124,7 @@ impl Restoring<'_> {
         Err(damaged.unwrap_or(BackupError::TooEarly(begin)))
     }
 
-    /// Applies the log from a snapshot on.
+    /// Replays the log entries that follow the snapshot `base` into `store`, until the `stop` condition is met.
     async fn replay(&self, base: BaseName, stop: Stop, store: &Store) -> Result<End, BackupError> {
         let logs = stream::iter(self.catalog.after(base.index)).map(|name| async move {
             let bytes = self.target.get(&log_path(self.folder, &name)).await;
@@ -174,8 +178,8 @@ impl Restoring<'_> {
     }
 }
 
-/// Applies the commands of an entry until the store reaches `revision`. Each command gets a position of its own, because the
-/// store applies a position once.
+/// Applies an entry's commands one at a time until the store reaches `revision`. Each command gets a synthetic log
+/// index, because the store applies each index only once.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
     let (cluster_time, commands) = batch.decode().map_err(io::Error::other)?;
     for (index, command) in (entry.log_id.index..).zip(&commands) {

@@ -1,7 +1,8 @@
-//! Continuous backup: the leader stores what it has applied in a folder or bucket, within seconds, and every moment can be restored from there.
+//! Continuous backup with point-in-time restore. The leader uploads applied log entries to a directory or bucket within
+//! seconds, and occasionally uploads a snapshot. See [`names`] for the layout.
 //!
-//! The objects are log entries and, now and then, a snapshot ([`names`]). Only applied entries are stored, and those are true for ever. So two
-//! leaders, repeats and overlaps do no harm, and nothing is locked or changed there. No write waits for a backup.
+//! Applied entries never change, so duplicate or overlapping uploads are harmless, even from two leaders. Objects are
+//! therefore never locked or modified. Client writes never wait for the backup.
 //!
 //! | module | what |
 //! |---|---|
@@ -41,73 +42,74 @@ pub use self::past::Past;
 use self::target::{Target, TargetError};
 use crate::node::Node;
 
-/// How a node backs up its cluster.
+/// Settings for the continuous backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupOptions {
-    /// How often the leader stores what is new.
+    /// Interval at which the leader uploads new log entries.
     pub interval: Duration,
-    /// How long every moment can be restored.
+    /// Retention period. Any point in time within this period can be restored.
     pub keep: Duration,
 }
 
-/// A backup was not written or read. What was stored before is as it was.
+/// An error while reading or writing a backup. Previously stored objects are not affected.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The target did not answer, or refused.
+    /// A request to the backup directory or bucket failed.
     #[error(transparent)]
     Target(#[from] TargetError),
-    /// An object is not what was stored.
+    /// A backup object is corrupt.
     #[error(
         "{object} is damaged ({problem}): the next snapshot will not need it. Restore a moment after that, or before revision {revision}"
     )]
     Damaged {
-        /// The object.
+        /// Path of the corrupt object.
         object: String,
-        /// What is wrong.
+        /// Description of the corruption.
         problem: String,
-        /// The revision that was reached before it.
+        /// Last revision restored before the corruption was detected.
         revision: u64,
     },
-    /// The directory or bucket has no finished snapshot.
+    /// The directory or bucket does not contain a complete snapshot.
     #[error("{0} has no backup: the first one is there some seconds after a node has started with --backup-to")]
     Empty(String),
-    /// The directory or bucket has backups of clusters that ran at the same time. So it is not clear which one is meant.
+    /// The location holds backups of several clusters that ran at the same time, so the user must choose one.
     #[error("{target} has backups of several clusters that ran at the same time: name one of {}", .clusters.join(", "))]
     SeveralClusters {
-        /// The target.
+        /// Path or URL of the backup location.
         target: String,
-        /// Their folders, with the target.
+        /// Full path or URL of each cluster's backup.
         clusters: Vec<String>,
     },
-    /// The moment is before the first snapshot. The value is the time of that snapshot, in milliseconds since 1970.
+    /// The requested point is before the oldest snapshot. Contains that snapshot's Unix time in milliseconds.
     #[error("the backup begins later than that, at {}", written(*.0))]
     TooEarly(u64),
-    /// The moment is after everything that is stored.
+    /// The requested point is after the end of the backup.
     #[error("the backup ends before that, at {} with revision {revision}", written(*.time_ms))]
     TooLate {
-        /// The last revision.
+        /// Last revision in the backup.
         revision: u64,
-        /// When it was written.
+        /// Unix time in milliseconds of the last write in the backup.
         time_ms: u64,
     },
-    /// The moment is between the end of one unbroken range and the next snapshot.
+    /// The requested point falls into a gap in the backed-up log. Contains the last revision before the gap.
     #[error("the backup has a gap there. The last revision before it is {0}")]
     Gap(u64),
-    /// Something on this node could not be read.
+    /// This node's own log or snapshot could not be read for upload.
     #[error("{0}")]
     Local(String),
 }
 
-/// What a node knows of the backup.
+/// Backup progress, as seen by this node.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
-    /// Since when the leader has had applied writes that are not stored. `None`: all are stored, or another node leads.
+    /// Time since which applied writes have been waiting to be uploaded. `None` if the backup is up to date or this
+    /// node is not the leader.
     behind_since: Option<Instant>,
-    /// When the backup was last restored, to try it; before that, when this node started. Milliseconds since 1970.
+    /// Unix time in milliseconds of the last successful test restore. Initially set to this node's start time.
     proven_ms: u64,
 }
 
-/// The backup of a cluster, as one of its nodes takes part in it. Cheap to clone.
+/// A node's handle to the cluster's continuous backup. Cheap to clone.
 #[derive(Clone)]
 pub struct Backup {
     inner: Arc<Inner>,
@@ -118,9 +120,9 @@ struct Inner {
     target: Arc<dyn Target>,
     options: BackupOptions,
     progress: watch::Sender<Progress>,
-    /// Why the last attempt failed, if it did.
+    /// Error message from the last upload attempt, or `None` if it succeeded.
     problem: watch::Sender<Option<String>>,
-    /// Locked while a state is loaded from the backup. A second one at the same time could need more memory than there is.
+    /// Allows only one in-memory restore at a time, because concurrent restores could exhaust the node's memory.
     loading: tokio::sync::Mutex<()>,
 }
 
@@ -130,21 +132,21 @@ impl fmt::Debug for Backup {
     }
 }
 
-/// What there is, for people.
+/// Status of the backup, as shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Where the backup is.
+    /// Path or URL of the backup.
     pub target: String,
-    /// The times that can be restored, the oldest first.
+    /// Time ranges that can be restored, oldest first.
     pub spans: Vec<Span>,
-    /// The last restore that was tried.
+    /// The most recent successful test restore.
     pub proof: Option<ProofName>,
-    /// Why the asked node could not store something, if it is the leader.
+    /// Error message from the last upload attempt, if it failed. Set only on the leader.
     pub problem: Option<String>,
 }
 
 impl Backup {
-    /// Starts a node's part.
+    /// Spawns the background tasks that upload changes and run test restores.
     pub fn start(node: Node, target: Arc<dyn Target>, options: BackupOptions) -> Self {
         let proven_ms = crate::types::units::millis(node.options().wall_clock.now());
         let inner = Inner {
@@ -165,12 +167,12 @@ impl Backup {
         &self.inner.node
     }
 
-    /// Where the backup is kept.
+    /// Returns the directory or bucket that stores the backup.
     pub fn target(&self) -> &Arc<dyn Target> {
         &self.inner.target
     }
 
-    /// For how long the leader has had writes that are not stored, and how long ago the backup was last proven to work.
+    /// Returns how long writes have been waiting to be uploaded, and the time since the last successful test restore.
     pub fn ages(&self) -> (Duration, Duration) {
         let Progress { behind_since, proven_ms } = *self.inner.progress.borrow();
         let now = self.node().options().wall_clock.now();
@@ -180,11 +182,11 @@ impl Backup {
         )
     }
 
-    /// Stores, reads, lists and removes an object.
+    /// Checks access to the backup location by writing, reading, listing and deleting a test object.
     ///
     /// # Errors
     ///
-    /// [`BackupError::Target`] with the first of these that is not allowed.
+    /// Returns [`BackupError::Target`] for the first operation that fails.
     pub async fn check_rights(&self) -> Result<(), BackupError> {
         const NAME: &str = "check/rights";
         let target = &self.inner.target;
@@ -194,11 +196,11 @@ impl Backup {
         Ok(target.delete(NAME).await?)
     }
 
-    /// Reads what can be restored.
+    /// Returns the status of the backup, including the time ranges that can be restored.
     ///
     /// # Errors
     ///
-    /// [`BackupError::Target`].
+    /// Returns [`BackupError::Target`] if the objects cannot be listed.
     pub async fn report(&self) -> Result<Report, BackupError> {
         let catalog = match self.folder() {
             Some(folder) => read_catalog(&*self.inner.target, &folder).await?,
@@ -212,17 +214,17 @@ impl Backup {
         })
     }
 
-    /// The folder of this node's cluster. `None` while it is in none.
+    /// Returns the backup folder of this node's cluster, or `None` if the node has not joined a cluster.
     fn folder(&self) -> Option<String> {
         self.node().data_dir().identity().cluster_id.map(|cluster_id| format!("{cluster_id}/"))
     }
 }
 
-/// Reads the names of all objects of a cluster.
+/// Lists all objects in a cluster's backup folder and builds a catalog of them.
 ///
 /// # Errors
 ///
-/// [`BackupError::Target`].
+/// Returns [`BackupError::Target`] if the objects cannot be listed.
 pub async fn read_catalog(target: &dyn Target, folder: &str) -> Result<Catalog, BackupError> {
     let logs = target.list(&format!("{folder}log"), "").await?;
     let parts = target.list(&format!("{folder}base"), "").await?;
@@ -230,7 +232,8 @@ pub async fn read_catalog(target: &dyn Target, folder: &str) -> Result<Catalog, 
     Ok(Catalog::new(&logs, &parts, &proofs))
 }
 
-/// Reads the names of the newest snapshot and of the log after it. There may be hundreds of thousands of older objects.
+/// Builds a catalog without the log objects that precede the newest snapshot. There can be hundreds of thousands of
+/// those, so this is much faster than a full listing.
 async fn read_newest(target: &dyn Target, folder: &str) -> Result<Catalog, BackupError> {
     let parts = target.list(&format!("{folder}base"), "").await?;
     let Some(base) = Catalog::new(&[], &parts, &[]).newest_base() else { return Ok(Catalog::default()) };
@@ -238,13 +241,14 @@ async fn read_newest(target: &dyn Target, folder: &str) -> Result<Catalog, Backu
     Ok(Catalog::new(&logs, &parts, &[]))
 }
 
-/// Finds the cluster that wrote last: the folder of its objects. `except`: this one does not count.
+/// Returns the backup folder of the cluster that wrote most recently, ignoring the cluster ID `except`.
 ///
-/// After a cluster has begun with the backup of another one, both have a folder.
+/// A location can hold several folders, because a restored cluster gets a new ID.
 ///
 /// # Errors
 ///
-/// [`BackupError::Empty`], [`BackupError::SeveralClusters`] if two have written at the same time, [`BackupError::Target`].
+/// Returns [`BackupError::Empty`] if there is no backup, [`BackupError::SeveralClusters`] if the two latest backups
+/// overlap in time, and [`BackupError::Target`] if listing fails.
 pub async fn find_cluster(target: &dyn Target, except: Option<&str>) -> Result<String, BackupError> {
     let folders = target.folders().await?;
     if folders.iter().any(|folder| folder == "base") {
@@ -275,7 +279,7 @@ pub async fn find_cluster(target: &dyn Target, except: Option<&str>) -> Result<S
     }
 }
 
-/// Formats a time for people, in UTC, because readers may be in any time zone.
+/// Formats a Unix time in milliseconds for error messages. Uses UTC, because the user's time zone is unknown.
 fn written(time_ms: u64) -> String {
     let time = i64::try_from(time_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
     time.format("%Y-%m-%d %H:%M:%S UTC").to_string()

@@ -1,4 +1,4 @@
-//! The names of a backup's objects. They say enough to find a moment without reading an object.
+//! Names of backup objects. The names carry enough metadata to plan a restore without downloading any object.
 //!
 //! ```text
 //! CLUSTER_ID/log/LAST-FIRST-REVISION-MS-RANDOM        log entries FIRST to LAST
@@ -6,55 +6,56 @@
 //!            proof/MS-INDEX                            a restore that was tried, and worked
 //! ```
 //!
-//! The first number has 20 digits, so names sort as positions or times do. `MS` is a time of day in milliseconds since 1970.
+//! The first number is zero-padded to 20 digits, so that names sort by log index or time. `MS` is a Unix time in
+//! milliseconds.
 
 use std::fmt;
 
-/// An object with log entries.
+/// Name of a backup object that holds a range of log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogName {
-    /// The last entry.
+    /// Index of the last entry in the object.
     pub last: u64,
-    /// The first entry.
+    /// Index of the first entry in the object.
     pub first: u64,
-    /// The store's revision after the last entry. 0: not known.
+    /// Store revision after the last entry, or 0 if unknown.
     pub revision: u64,
-    /// When the last write in it was proposed.
+    /// Unix time in milliseconds at which the object's last write was proposed.
     pub time_ms: u64,
-    /// Makes the name unique, should two leaders ship the same entries.
+    /// Random suffix that keeps the name unique if two leaders upload the same entries.
     pub random: u32,
 }
 
-/// A snapshot.
+/// Name of a snapshot in the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseName {
-    /// The last log entry in it.
+    /// Index of the last log entry included in the snapshot.
     pub index: u64,
-    /// The store's revision.
+    /// Store revision of the snapshot.
     pub revision: u64,
-    /// When it was made. Everything in it is older.
+    /// Unix time in milliseconds at which the snapshot was taken. All writes in the snapshot are older.
     pub time_ms: u64,
-    /// Makes the name unique.
+    /// Random suffix that keeps the name unique.
     pub random: u32,
 }
 
-/// A part of a snapshot.
+/// Name of a backup object that holds one part of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartName {
-    /// The snapshot.
+    /// The snapshot that this part belongs to.
     pub base: BaseName,
-    /// Its number, from 0.
+    /// Position of the part within the snapshot, starting at 0.
     pub number: u32,
-    /// Whether it is the last one. A snapshot without a last part was never finished.
+    /// Whether this is the final part. A snapshot without a final part is incomplete.
     pub is_last: bool,
 }
 
-/// A restore that was tried.
+/// Name of the marker object that records a successful test restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProofName {
-    /// When.
+    /// Unix time of the test restore, in milliseconds.
     pub time_ms: u64,
-    /// The last log entry that was restored.
+    /// Index of the last log entry that was restored.
     pub index: u64,
 }
 
@@ -85,7 +86,7 @@ impl fmt::Display for ProofName {
 }
 
 impl LogName {
-    /// `None`: the name is not that of such an object.
+    /// Parses the name of a log object. Returns `None` if the name is malformed.
     pub fn parse(name: &str) -> Option<Self> {
         let parts: Vec<&str> = name.split('-').collect();
         let [last, first, revision, time_ms, random] = parts[..] else { return None };
@@ -97,7 +98,7 @@ impl LogName {
 }
 
 impl PartName {
-    /// `None`: the name is not that of such an object.
+    /// Parses the name of a snapshot part. Returns `None` if the name is malformed.
     pub fn parse(name: &str) -> Option<Self> {
         let (rest, is_last) = name.strip_suffix("-end").map_or((name, false), |rest| (rest, true));
         let parts: Vec<&str> = rest.split('-').collect();
@@ -111,7 +112,7 @@ impl PartName {
 }
 
 impl ProofName {
-    /// `None`: the name is not that of such an object.
+    /// Parses the name of a test restore marker. Returns `None` if the name is malformed.
     pub fn parse(name: &str) -> Option<Self> {
         let (time_ms, index) = name.split_once('-')?;
         let [time_ms, index] = numbers([time_ms, index])?;

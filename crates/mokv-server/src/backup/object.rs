@@ -1,4 +1,5 @@
-//! What is in a backup's objects: log entries, and snapshots in parts. Each object is gzip, and a reader finds out if a byte is wrong.
+//! Encoding of backup objects, which hold either log entries or one part of a snapshot. Objects are compressed with
+//! gzip, whose checksum detects corruption.
 
 use std::io::{self, Read, Write};
 
@@ -16,20 +17,20 @@ use crate::raft::types::{Entry, LogId, entry_from_proto, entry_to_proto, log_id_
 use crate::store::StateHash;
 use crate::store::command::{Batch, Group, Op};
 
-/// The format that this release writes, and the latest that it reads.
+/// Format version of log objects. This release writes this version and rejects newer ones.
 const VERSION: u32 = 1;
 
-/// A part of a snapshot has this size, compressed.
+/// Target size of a snapshot part after compression.
 const PART_BYTES: usize = 8 << 20;
 
-/// Log entries as they came from an object.
+/// The decoded contents of a log object in the backup.
 pub(super) struct LogObject {
     pub(super) entries: Vec<Entry>,
-    /// The hash of the state after the last entry, if it was known.
+    /// State hash after the last entry, if the leader recorded one.
     pub(super) state_hash: Option<StateHash>,
 }
 
-/// Encodes applied entries, and leaves out the key that signs tokens.
+/// Encodes applied log entries as a compressed backup object, omitting the token signing key.
 pub(super) fn encode_log(
     previous: Option<&LogId>,
     entries: &[Entry],
@@ -72,7 +73,8 @@ pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
     Ok(LogObject { entries, state_hash })
 }
 
-/// The same batch without the key that signs tokens. With this key, anybody could act as any user.
+/// Returns a copy of `batch` without the token signing key. Otherwise anyone who can read the backup could impersonate
+/// any user.
 fn without_secrets(batch: &Batch) -> Result<Batch, prost::DecodeError> {
     let outline = BatchOutline::decode(batch.encoded().clone())?;
     if outline.commands.iter().all(|command| command.set_access.is_none()) || mutant!(BackupKeepsSecret) {
@@ -87,8 +89,8 @@ fn without_secrets(batch: &Batch) -> Result<Batch, prost::DecodeError> {
     Ok(Batch::of_groups(&[Group::new(&commands)], cluster_time, batch.wall_time_ms()))
 }
 
-/// Splits the file of a snapshot into compressed parts, and leaves out the key that signs tokens. Decompressed and joined,
-/// the parts are a file for `mokv snapshot restore`.
+/// Splits a snapshot file into compressed parts, omitting the token signing key. Decompressing and concatenating the
+/// parts yields a valid input file for `mokv snapshot restore`.
 #[derive(Default)]
 pub(super) struct PartWriter {
     decoder: Decoder,
@@ -96,7 +98,7 @@ pub(super) struct PartWriter {
     packed: Packed,
 }
 
-/// Bytes of a part that is not complete.
+/// Compression buffer for the snapshot part that is currently being written.
 struct Packed(GzEncoder<Vec<u8>>);
 
 impl Default for Packed {
@@ -105,7 +107,7 @@ impl Default for Packed {
     }
 }
 
-/// A snapshot can't be copied.
+/// An error while converting a snapshot file into backup parts.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
     #[error(transparent)]
@@ -117,7 +119,7 @@ pub(super) enum CopyError {
 }
 
 impl PartWriter {
-    /// Takes the next bytes of the file. Returns a part when there is one.
+    /// Consumes the next chunk of the snapshot file. Returns a compressed part once enough data has accumulated.
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<Option<Bytes>, CopyError> {
         self.decoder.push(bytes);
         while let Some(block) = self.decoder.next_block()? {
@@ -144,7 +146,7 @@ impl PartWriter {
         }
     }
 
-    /// The last part.
+    /// Finishes the snapshot and returns its final compressed part.
     pub(super) fn finish(mut self) -> Result<Bytes, CopyError> {
         std::mem::take(&mut self.decoder).finish()?;
         let last = self.encoder.take().map(Encoder::finish);
@@ -162,7 +164,7 @@ fn without_token_key(mut head: SnapshotHead) -> SnapshotHead {
     head
 }
 
-/// Unpacks a part.
+/// Decompresses a snapshot part.
 pub(super) fn unpack(part: &[u8]) -> io::Result<Vec<u8>> {
     let mut plain = Vec::new();
     GzDecoder::new(part).read_to_end(&mut plain)?;

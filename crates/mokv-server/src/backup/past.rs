@@ -1,4 +1,4 @@
-//! What a range had at a moment that the nodes have forgotten.
+//! Reads historical key-value pairs from the backup, including revisions that the nodes have already compacted.
 
 use std::time::Duration;
 
@@ -8,26 +8,26 @@ use super::load::{Restored, load};
 use super::{Backup, BackupError, Moment, read_newest};
 use crate::store::{ChunkLimit, KeyRange, Pair};
 
-/// The pairs of a range at an earlier moment.
+/// The contents of a key range at an earlier point in time.
 #[derive(Debug)]
 pub struct Past {
-    /// The revision of the state.
+    /// Store revision at which the range was read.
     pub revision: u64,
-    /// When the last write in this state was proposed, in milliseconds since 1970. 0 if nothing was written after the
+    /// Unix time in milliseconds at which the last replayed write was proposed, or 0 if no writes followed the
     /// snapshot.
     pub time_ms: u64,
-    /// By their keys.
+    /// The key-value pairs, sorted by key.
     pub pairs: Vec<Pair>,
 }
 
-/// The leader stores changes within this time, if it can.
+/// Maximum time to wait for the leader to upload recent changes, in addition to the backup interval.
 const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(200);
 
 impl Backup {
-    /// Waits until the backup has every change that this node has now. Somebody who undoes a deletion also wants back what
-    /// was written right before it.
+    /// Waits until the backup has caught up with this node's current revision. Without this wait, undoing a recent
+    /// deletion could miss the writes made just before it.
     async fn await_stored(&self, folder: &str) -> Result<(), BackupError> {
         let (revision, began) = (self.node().store().stats().revision, Instant::now());
         loop {
@@ -43,11 +43,12 @@ impl Backup {
         }
     }
 
-    /// Reads a range of the past. That takes as much memory as the node has data, so it is done once at a time.
+    /// Reads `range` from the backup as of `moment`. This restores a full copy of the store into memory, so only one
+    /// such read runs at a time.
     ///
     /// # Errors
     ///
-    /// See [`BackupError`].
+    /// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
     pub async fn read_past(&self, range: &KeyRange, moment: Moment) -> Result<Past, BackupError> {
         let folder = self.folder().ok_or_else(|| BackupError::Empty(self.inner.target.name()))?;
         if let Moment::Time(_) = moment {

@@ -1,4 +1,4 @@
-//! The directory or bucket that the settings name. Its secrets may change while it is in use.
+//! Opens the configured backup directory or bucket, and reopens it when its secrets change.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -18,26 +18,27 @@ use super::target::{Folder, Target, TargetError, TargetFuture};
 use crate::environment::disk::{self, Disk};
 use crate::environment::runtime::Tasks;
 
-/// How often the secrets are read again. Keys of clouds are replaced, some every hour.
+/// Interval for reloading the secrets directory. Cloud credentials may be rotated as often as every hour.
 const SECRETS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Files in the secrets directory that do not stand for a variable.
+/// Names of the CA certificate and encryption key files in the secrets directory. All other files are treated as
+/// environment variables.
 const CA: &str = "ca.crt";
 const KEY: &str = "backup.key";
 
-/// Where a backup is.
+/// Location and credentials of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlaceOptions {
-    /// A directory, or the URL of a bucket.
+    /// Path of the backup directory, or URL of the bucket.
     pub to: String,
-    /// A directory with secrets: `ca.crt`, `backup.key`, and files that are named like the variables of the clouds' tools,
-    /// such as `AWS_ACCESS_KEY_ID`.
+    /// Directory with secrets. It may contain `ca.crt`, `backup.key`, and files named after the cloud provider's
+    /// environment variables, such as `AWS_ACCESS_KEY_ID`.
     pub secrets: Option<PathBuf>,
-    /// Variables of the environment, for what is not in the folder.
+    /// Environment variables for the cloud provider. Files in the secrets directory take precedence.
     pub variables: BTreeMap<String, String>,
 }
 
-/// A directory or a bucket.
+/// A backup directory or bucket that is opened on first use and picks up changed secrets automatically.
 pub struct Place {
     tasks: Tasks,
     disk: Arc<dyn Disk>,
@@ -57,17 +58,17 @@ impl fmt::Debug for Place {
     }
 }
 
-/// The variables of this process's environment.
+/// Returns the environment variables of this process.
 pub fn variables() -> BTreeMap<String, String> {
-    // No cloud uses variables that are not UTF-8.
+    // Skip variables that are not valid UTF-8, because no cloud provider uses them.
     env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?))).collect()
 }
 
-/// Checks what the settings name.
+/// Validates a backup location.
 ///
 /// # Errors
 ///
-/// Says what would be right.
+/// Fails unless `to` is an absolute path or a URL with a supported scheme.
 pub fn check(to: &str) -> Result<String, String> {
     match to.split_once("://") {
         None if PathBuf::from(to).is_absolute() => Ok(to.to_owned()),
@@ -81,7 +82,7 @@ pub fn check(to: &str) -> Result<String, String> {
 }
 
 impl Place {
-    /// Nothing is opened before it is used.
+    /// Creates a backup target without doing any I/O. The directory or bucket is opened on first use.
     pub fn new(tasks: Tasks, disk: Arc<dyn Disk>, options: PlaceOptions) -> Self {
         Self { tasks, disk, options, opened: Mutex::default() }
     }
@@ -90,7 +91,7 @@ impl Place {
         TargetError { target: self.options.to.clone(), problem, is_missing: false }
     }
 
-    /// The target with the present secrets.
+    /// Returns the underlying target, reopening it if the secrets have changed.
     async fn target(&self) -> Result<Arc<dyn Target>, TargetError> {
         let mut opened = self.opened.lock().await;
         if let Some(opened) = opened.as_ref().filter(|opened| opened.at.elapsed() < SECRETS_INTERVAL) {
@@ -129,7 +130,7 @@ impl Place {
         let read = async move {
             let mut secrets = BTreeMap::new();
             for name in disk.list(&dir).await? {
-                // Kubernetes has folders and links there whose names begin with two dots.
+                // Skip hidden entries, such as the `..data` symlink that Kubernetes creates in a mounted Secret.
                 if name.starts_with('.') {
                     continue;
                 }

@@ -1,8 +1,10 @@
-//! A cluster that lost all its disks comes back by itself: a new cluster begins with the newest moment of a backup.
+//! Automatically restores a new cluster from the latest backup, for example after all disks were lost.
 //!
-//! The cluster forms as every other one does, empty and with all its voters. Then its leader writes what the backup has, as ordinary log
-//! entries. Until that is done, every node refuses clients. Whoever leads next begins again: all writes can be repeated, because nobody else has
-//! written. So neither the forming of clusters nor the log knows of backups.
+//! The cluster first forms normally, with an empty store. Its leader then writes the backup's data as ordinary log
+//! entries, so bootstrapping and the log need no special handling.
+//!
+//! All nodes reject clients until the restore is complete. If the leader changes, the new leader starts over. This is
+//! safe because no client has written anything yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,23 +24,23 @@ use crate::store::{ChunkLimit, ClusterTime, KeyRange, Store};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
-/// Between two attempts.
+/// Delay before retrying a failed restore.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// How often a node looks whether it leads a new cluster.
+/// Interval for checking whether this node has become the leader of a cluster that needs to be restored.
 const POLL: Duration = Duration::from_millis(100);
 
-/// How long a group of writes may take.
+/// Timeout for writing one batch of restored data.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 
-/// The revisions that a restore skips. The lost cluster can't have written so many after the last entry in its backup, so no
-/// revision is used twice.
+/// Number of revisions to skip on restore, so that no revision is reused. It must exceed the number of writes that the
+/// old cluster made after its last upload.
 const REVISIONS_SKIPPED: u64 = 1_000_000_000;
 
-/// Pairs that are written together.
+/// Maximum number and total size of the key-value pairs written in one batch.
 const GROUP: ChunkLimit = ChunkLimit { entries_max: 500, bytes_max: 512 << 10 };
 
-/// A restore did not end. It begins again.
+/// An error during an automatic restore. The restore is retried from the beginning.
 #[derive(Debug, thiserror::Error)]
 enum ReviveError {
     #[error(transparent)]
@@ -47,7 +49,8 @@ enum ReviveError {
     Write(#[from] RequestError),
 }
 
-/// Restores the backup in `target` if this node leads a new cluster. Ends when there is nothing to restore any more.
+/// Restores the backup in `target` if this node becomes the leader of a new cluster. Returns once the cluster no longer
+/// needs a restore.
 pub async fn run(node: Node, target: Arc<dyn Target>) {
     let mut last_error = String::new();
     loop {
@@ -79,7 +82,7 @@ pub async fn run(node: Node, target: Arc<dyn Target>) {
     }
 }
 
-/// Restores the newest moment. Returns its revision, or `None` if there is no backup.
+/// Writes the backup's latest state into the cluster. Returns the backup's revision, or `None` if there is no backup.
 async fn revive(node: &Node, target: &dyn Target) -> Result<Option<u64>, ReviveError> {
     let own = node.data_dir().identity().cluster_id;
     let folder = match find_cluster(target, own.as_deref()).await {
@@ -94,7 +97,7 @@ async fn revive(node: &Node, target: &dyn Target) -> Result<Option<u64>, ReviveE
     let (revision, began) = (store.stats().revision, store.stats().cluster_time);
     let begin = revision.saturating_add(REVISIONS_SKIPPED);
     write(node, vec![command::begin_revisions_at(begin)]).await?;
-    // Whoever resumes a watch at an older revision has to list anew.
+    // Compact all earlier revisions, so that a client that resumes an old watch is forced to list the keys again.
     write(node, vec![command::of(Op::Compact(Compact { revision: begin }))]).await?;
     let leases = store.leases().into_iter().map(|lease| {
         let (ttl_ms, owner) = (millis(lease.ttl), store.lease_owner(lease.id));
@@ -102,7 +105,7 @@ async fn revive(node: &Node, target: &dyn Target) -> Result<Option<u64>, ReviveE
         command::of(Op::GrantLease(GrantLease { lease_id: lease.id, ttl_ms, owner }))
     });
     for lease in leases {
-        // An earlier attempt may have granted it.
+        // Ignore errors, because an earlier restore attempt may already have granted this lease.
         drop(write(node, vec![lease]).await);
     }
     write_pairs(node, &store, began).await?;
@@ -133,7 +136,7 @@ async fn write_pairs(node: &Node, store: &Store, began: ClusterTime) -> Result<(
     Ok(())
 }
 
-/// Lets clients in, by the rules that the backup has.
+/// Installs the access rules from the backup and marks the restore as done, so that nodes start serving clients.
 async fn finish(node: &Node, store: Option<&Store>) -> Result<(), ReviveError> {
     let restored = store.map(|store| store.access().rules().clone());
     change_rules(node, |rules| {

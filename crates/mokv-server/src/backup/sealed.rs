@@ -1,4 +1,4 @@
-//! Objects that only those can read who have a key: AES-256-GCM, with a key of its own for each object.
+//! Encrypts backup objects with AES-256-GCM, using a separate key for each object.
 //!
 //! ```text
 //! 0   8  magic "mokvseal"
@@ -6,8 +6,8 @@
 //! 20  n  the object, and 16 bytes that prove it
 //! ```
 //!
-//! The key of an object follows from the key in `backup.key` and the object's name (HKDF with SHA-256). The name is proven, too, so objects can't
-//! be put in each other's places.
+//! Each object's key is derived from `backup.key` and the object's name with HKDF-SHA256. The name is also
+//! authenticated, so encrypted objects cannot be swapped.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use super::target::{Target, TargetError, TargetFuture};
 
 const MAGIC: &[u8; 8] = b"mokvseal";
 
-/// Keys of a backup, from `backup.key`: 32 random bytes in base64 on each line. The first one encrypts.
+/// The encryption keys from `backup.key`, which has one base64-encoded 32-byte key per line. The first key encrypts new
+/// objects. All keys are tried for decryption.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Keys(Vec<[u8; 32]>);
 
@@ -77,16 +78,16 @@ fn object_key(key: &[u8], name: &str) -> Result<LessSafeKey, ring::error::Unspec
     Ok(LessSafeKey::new(UnboundKey::from(key.expand(&info, &AES_256_GCM)?)))
 }
 
-/// Whether an object is encrypted.
+/// Returns true if `bytes` starts with the magic number of an encrypted object.
 fn is_sealed(bytes: &[u8]) -> bool {
     bytes.starts_with(MAGIC)
 }
 
-/// A target that is given encrypted objects.
+/// Wraps a backup target to encrypt objects on write and decrypt them on read.
 #[derive(Debug)]
 pub(super) struct Sealed {
     pub(super) target: Arc<dyn Target>,
-    /// Without: objects are stored as they are.
+    /// The encryption keys. If `None`, objects are stored unencrypted.
     pub(super) keys: Option<Keys>,
 }
 
@@ -96,7 +97,8 @@ impl Sealed {
     }
 }
 
-/// The part of a name from the cluster's folder on: the same wherever the backup was moved.
+/// Returns the part of an object's name that is authenticated, such as `log/1`. The cluster folder is excluded, so that
+/// a backup can still be decrypted after it is moved.
 fn proven_name(name: &str) -> &str {
     name.rmatch_indices('/').nth(1).map_or(name, |(at, _)| &name[at + 1..])
 }
@@ -124,7 +126,7 @@ impl Target for Sealed {
                 None if is_sealed(&bytes) => {
                     Err(self.failed(name, "it is encrypted, and backup.key is not in the directory backup-secrets"))
                 }
-                // Of before there was a key.
+                // Return unencrypted objects unchanged. They may have been written before a key was configured.
                 _ => Ok(bytes),
             }
         })

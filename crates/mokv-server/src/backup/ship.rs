@@ -1,4 +1,4 @@
-//! The leader's part: it stores what it has applied, and a snapshot now and then.
+//! The leader's backup task, which uploads applied log entries and periodic snapshots.
 
 use std::time::Duration;
 
@@ -17,37 +17,38 @@ use crate::raft::types::{Entry, LogId};
 use crate::store::Stats;
 use crate::types::units::millis;
 
-/// The entries of one object take about this many bytes together, before compression.
+/// Target size of the log entries in one backup object, before compression.
 const OBJECT_BYTES: usize = 4 << 20;
 
-/// Without a write, renewals of leases and the like are stored only this often.
+/// Upload interval when the only new log entries are housekeeping, such as lease renewals.
 const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Between two attempts after several that failed.
+/// Maximum backoff between failed upload attempts.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// There is a new snapshot each day,
+/// Maximum time between snapshot uploads (one day).
 const BASE_INTERVAL_MS: u64 = 86_400_000;
 
-/// and when the log since the last one is larger than that, but not before it has this size.
+/// Minimum log growth that triggers an early snapshot upload. The log must also have grown by more than the size of the
+/// latest snapshot.
 const BASE_LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// How often to check whether a snapshot is finished, or whether a new cluster has data.
+/// Polling interval while waiting for a snapshot to finish or for a new cluster to have data.
 const POLL: Duration = Duration::from_millis(100);
 
-/// What is stored.
+/// The leader's record of how much has been uploaded to the backup.
 struct Stored {
-    /// The newest snapshot.
+    /// The newest snapshot in the backup.
     base: Option<BaseName>,
-    /// The last entry that can be restored, if there is a snapshot.
+    /// Index of the last log entry that can be restored, or 0 if the backup has no snapshot.
     end: u64,
-    /// The position of the last stored entry, if this leader stored it.
+    /// ID of the last uploaded log entry, if this leader uploaded it.
     last: Option<LogId>,
-    /// When something was last stored, and how the store was then.
+    /// Time of the last upload and the store's statistics at that time.
     at: Option<(Instant, Stats)>,
 }
 
-/// Works whenever this node leads.
+/// Uploads changes to the backup at regular intervals while this node is the leader.
 pub(super) async fn run(backup: Backup) {
     let mut leadership = backup.node().raft().leadership();
     while leadership.wait_for(Leadership::is_leader).await.is_ok() {
@@ -58,12 +59,12 @@ pub(super) async fn run(backup: Backup) {
                     if backup.inner.problem.send_replace(None).is_some() {
                         tracing::info!("the backup goes on");
                     }
-                    // A cluster that is new gets its first snapshot at once.
+                    // Poll quickly until the first upload, so that a new cluster is backed up as soon as possible.
                     if stored.is_some() { backup.inner.options.interval } else { POLL }
                 }
                 Err(error) => {
-                    // The failed call may have stored something. So the next attempt begins with a look at what the backup
-                    // has.
+                    // Discard the cached upload position, because the failed attempt may have partly succeeded. The
+                    // next attempt reads the position from the backup.
                     stored = None;
                     let problem = error.to_string();
                     if backup.inner.problem.send_replace(Some(problem.clone())).as_ref() != Some(&problem) {
@@ -81,20 +82,21 @@ pub(super) async fn run(backup: Backup) {
 }
 
 impl Backup {
-    /// Stores what is not stored yet, if this node leads.
+    /// Uploads all pending changes immediately. Does nothing unless this node is the leader.
     ///
     /// # Errors
     ///
-    /// See [`BackupError`].
+    /// Fails if the local data cannot be read or the upload fails.
     pub async fn flush(&self) -> Result<(), BackupError> {
         if self.node().raft().is_leader() { self.ship(&mut None).await } else { Ok(()) }
     }
 
-    /// Stores what was applied since the last time.
+    /// Uploads the log entries applied since the last upload, and a snapshot if one is due.
     async fn ship(&self, stored: &mut Option<Stored>) -> Result<(), BackupError> {
         let (node, began) = (self.node(), Instant::now());
         let (Some(folder), Some(applied)) = (self.folder(), node.store().stats().applied) else { return Ok(()) };
-        // The backup of a state that is only half restored must not become the newest one.
+        // Skip uploads while a restore is in progress, so that a partially restored state never becomes the latest
+        // backup.
         if node.awaits_restore() {
             return Ok(());
         }
@@ -109,7 +111,7 @@ impl Backup {
             self.add_base(&folder, stored).await?;
             self.remove_expired(&folder).await?;
         }
-        // Read after the snapshot was taken, so that the log reaches beyond the snapshot.
+        // Read the statistics after the snapshot upload, so that entries applied in the meantime are uploaded too.
         let stats = node.store().stats();
         let is_quiet = |(at, then): &(Instant, Stats)| {
             let content = |stats: &Stats| (stats.revision, stats.keys, stats.sessions, stats.leases);
@@ -119,19 +121,20 @@ impl Backup {
             self.add_log(&folder, stored, &stats).await?;
             stored.at = Some((began, stats));
         }
-        // What was written meanwhile is young.
+        // Report the backup as up to date. Writes applied during this upload count towards the next cycle.
         self.inner.progress.send_modify(|progress| progress.behind_since = None);
         Ok(())
     }
 
-    /// Finds out what earlier leaders have stored.
+    /// Lists the backup to find the position at which uploads should resume.
     async fn find_end(&self, folder: &str) -> Result<Stored, BackupError> {
         let target = &self.inner.target;
         let catalog = read_newest(&**target, folder).await?;
         let Some(base) = catalog.newest_base() else {
             return Ok(Stored { base: None, end: 0, last: None, at: None });
         };
-        // Read one object to check the key. Without it this fails, and an encrypted backup gets no unencrypted object.
+        // Read one object to verify the encryption key. If the key is missing, this fails before any plaintext is added
+        // to an encrypted backup.
         if let Some(last) = catalog.after(base.index).last() {
             target.get(&log_path(folder, last)).await?;
         }
@@ -149,7 +152,7 @@ impl Backup {
         is_missing || is_old || log.bytes_since(base.index) > snapshot_bytes.max(BASE_LOG_BYTES_MIN)
     }
 
-    /// Stores a new snapshot.
+    /// Takes a snapshot of the current state and uploads it to the backup.
     async fn add_base(&self, folder: &str, stored: &mut Stored) -> Result<(), BackupError> {
         let node = self.node();
         let stats = node.store().stats();
@@ -170,7 +173,7 @@ impl Backup {
             time_ms: millis(node.options().wall_clock.now()),
             random: node.tasks().rng().next_u32(),
         };
-        // The snapshot is read from its file, so that a slow target doesn't block the store.
+        // Read the snapshot from its file, so that a slow upload does not block the store.
         let mut reader = node.snapshots().reader(&snapshot).await.map_err(|error| failed(&error))?;
         let (mut writer, mut number) = (PartWriter::default(), 0);
         while let Some(chunk) = reader.next_chunk().await.map_err(|error| failed(&error))? {
@@ -192,7 +195,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Stores the log entries up to the last one that `stats` counts as applied.
+    /// Uploads the pending log entries up to and including `stats.applied`.
     async fn add_log(&self, folder: &str, stored: &mut Stored, stats: &Stats) -> Result<(), BackupError> {
         let failed = |error: std::io::Error| BackupError::Local(format!("the log can't be copied: {error}"));
         let Some(applied) = stats.applied else { return Ok(()) };
@@ -219,7 +222,7 @@ impl Backup {
         if waiting.is_empty() { Ok(()) } else { self.put_log(folder, stored, waiting, Some(stats)).await }
     }
 
-    /// Stores log entries. `stats` describe the state after the last of them.
+    /// Uploads `entries` as one object. If `stats` is given, it must describe the store after the last entry.
     async fn put_log(
         &self,
         folder: &str,
@@ -237,7 +240,7 @@ impl Backup {
             last: last.log_id.index,
             first: first.log_id.index,
             revision: stats.map_or(0, |stats| stats.revision),
-            // Entries that a leader of an earlier release has written have no time.
+            // Fall back to the current time, because entries written by older releases have no timestamp.
             time_ms: times.max().filter(|time_ms| *time_ms > 0).unwrap_or(now),
             random: self.node().tasks().rng().next_u32(),
         };
@@ -250,7 +253,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Removes what is older than it has to be kept.
+    /// Deletes the backup objects that are past the retention period.
     async fn remove_expired(&self, folder: &str) -> Result<(), BackupError> {
         let target = &self.inner.target;
         let expired = read_catalog(&**target, folder).await?.expired(millis(self.inner.options.keep));

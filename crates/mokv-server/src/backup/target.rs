@@ -1,4 +1,4 @@
-//! Where a backup is kept: a few named objects, which are written once and never changed.
+//! The storage interface for backups. A backup consists of named objects that are written once and never modified.
 
 use std::fmt;
 use std::io;
@@ -11,43 +11,44 @@ use bytes::Bytes;
 use crate::environment::disk::{self, Disk};
 use crate::environment::runtime::Tasks;
 
-/// A boxed future of a call to a [`Target`].
+/// The boxed future returned by [`Target`] methods.
 pub type TargetFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, TargetError>> + Send + 'a>>;
 
-/// A target did not do what it was asked for.
+/// An error from the directory or bucket that stores a backup.
 #[derive(Debug, thiserror::Error)]
 #[error("{target}: {problem}")]
 pub struct TargetError {
     /// The path or URL of the object.
     pub target: String,
-    /// What went wrong.
+    /// Description of the failure.
     pub problem: String,
-    /// Whether there is no such object.
+    /// True if the operation failed because the object does not exist.
     pub is_missing: bool,
 }
 
-/// Keeps objects. Names have folders, separated by `/`.
+/// Storage for backup objects. Object names are paths separated by `/`.
 pub trait Target: fmt::Debug + Send + Sync + 'static {
-    /// What the user calls it, without secrets.
+    /// Returns the target's path or URL for use in messages. Must not include credentials.
     fn name(&self) -> String;
 
-    /// The names in a folder that sort after `after`, sorted. None if there is no such folder.
+    /// Lists the names in `folder` that sort after `after`, in ascending order. Returns an empty list if the folder
+    /// does not exist.
     fn list<'a>(&'a self, folder: &'a str, after: &'a str) -> TargetFuture<'a, Vec<String>>;
 
-    /// The folders at the top.
+    /// Lists the top-level folders.
     fn folders(&self) -> TargetFuture<'_, Vec<String>>;
 
-    /// An object.
+    /// Reads the contents of an object.
     fn get<'a>(&'a self, name: &'a str) -> TargetFuture<'a, Bytes>;
 
-    /// Stores an object. When this returns, it stays, whatever happens to this machine.
+    /// Writes an object. The object is durable once this returns.
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> TargetFuture<'a, ()>;
 
-    /// Removes an object. No error if there is none.
+    /// Deletes an object. Succeeds even if the object does not exist.
     fn delete<'a>(&'a self, name: &'a str) -> TargetFuture<'a, ()>;
 }
 
-/// A directory, on this machine or on one that it has mounted. A hanging mount holds up its own calls and nothing else.
+/// A backup target in a local or network-mounted directory. A hung mount blocks only backup operations.
 pub struct Folder {
     tasks: Tasks,
     disk: Arc<dyn Disk>,
@@ -61,12 +62,12 @@ impl fmt::Debug for Folder {
 }
 
 impl Folder {
-    /// Uses a directory, which is created with the first object.
+    /// Creates a target that stores objects in `dir`. The directory is created on the first write.
     pub fn new(tasks: Tasks, disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
         Self { tasks, disk, dir }
     }
 
-    /// Runs calls to the disk on a thread of their own.
+    /// Runs a disk operation on a dedicated thread.
     fn run<'a, T, F>(
         &'a self,
         name: &'a str,

@@ -1,5 +1,5 @@
-//! A crash, a kill and a failure at every call, with every choice of what is left: an identity is whole or not there, and
-//! what was returned once stays.
+//! Crash tests for the identity file. They inject a power loss, a process kill or an I/O error at every disk operation.
+//! The file must be either complete or absent, and acknowledged changes must survive.
 
 use super::promise::{InitialMember, Proposal};
 use super::*;
@@ -14,18 +14,19 @@ const DIR: &str = "/data";
 const OTHER_CLUSTER: &str = "ffffffffffffffffffffffffffffffff";
 const CLUSTER: &str = "0f2c9a4be67d4c5e9a3b1d2c4e5f6071";
 
-/// Each process has other random numbers.
+/// Opens the data directory as a simulated process. `process` seeds the RNG, so each process gets different random
+/// numbers.
 async fn open_as(disk: &SimDisk, process: u64, name: &str) -> Result<DataDir, IdentityError> {
     DataDir::open(&Tasks::new(process, DiskTasks::Inline), Arc::new(disk.clone()), DIR.into(), name).await
 }
 
-/// From so many calls on, this had been returned.
+/// An identity that was acknowledged as durable after `calls` disk operations.
 struct Promise {
     calls: usize,
     identity: Identity,
 }
 
-/// Asks the node for a promise, as another one would.
+/// Simulates a peer that requests this node's promise to join the proposed cluster `cluster_id`.
 async fn ask_for_promise(dir: &DataDir, cluster_id: &str) -> Result<(), IdentityError> {
     let me = LocalNode { name: "first".into(), rpc_addr: "first:1".into(), mode: Mode::Expect(2) };
     let Identity { node_id, pledge, .. } = dir.identity();
@@ -37,8 +38,8 @@ async fn ask_for_promise(dir: &DataDir, cluster_id: &str) -> Result<(), Identity
     dir.amend(|identity| take(&me, identity, BootstrapRequest::Promise(proposal), false)).await
 }
 
-/// What a node does with its identity in its first lives: it is created, started, gets a log, promises itself to a cluster
-/// that is not formed and to one that it becomes a member of, is renamed twice. Ends with the first failure.
+/// Runs a node through four starts, stopping at the first error. The node creates its identity and log, abandons one
+/// proposed cluster, joins a second one, and is renamed twice.
 async fn live(disk: &SimDisk, promises: &mut Vec<Promise>) -> Result<(), IdentityError> {
     for (process, name) in [(1, "first"), (2, "first"), (3, "second"), (4, "a name that is longer than the others")] {
         let dir = open_as(disk, process, name).await?;
@@ -64,22 +65,24 @@ async fn live(disk: &SimDisk, promises: &mut Vec<Promise>) -> Result<(), Identit
     Ok(())
 }
 
-/// Opens what a crash after so many calls left: with the node's id and cluster if they had been returned.
+/// Opens the directory after a crash at disk operation `calls`, and asserts that all acknowledged identity changes
+/// survived.
 async fn check(disk: &SimDisk, calls: usize, promises: &[Promise]) -> Identity {
     let found = open_as(disk, 99, "first").await.expect("a crash leaves a directory that opens").identity();
     assert!(found.cluster_id.as_deref().is_none_or(|id| id == CLUSTER), "{found:?}");
     if let Some(promise) = promises.iter().rfind(|promise| promise.calls <= calls) {
         assert_eq!(found.node_id, promise.identity.node_id, "after {calls} calls");
         assert!(promise.identity.cluster_id.is_none() || found.cluster_id.is_some(), "after {calls} calls");
-        // A turn that is over does not come back.
+        // The bootstrap round (`turn`) must never go backwards.
         assert!(found.pledge.turn >= promise.identity.pledge.turn, "after {calls} calls");
-        // Others may have heard of a start that was counted.
+        // An acknowledged incarnation must survive, because other nodes may already have seen it.
         found.incarnations.check_after(promise.identity.incarnations.start()).expect("a start is counted for ever");
     }
     found
 }
 
-/// After so many calls a node has the promise that it had made, or what it was about to do with it.
+/// Asserts that the recovered bootstrap state matches either the last acknowledged change or the change in progress
+/// during the crash.
 fn check_promise(found: &Identity, calls: usize, promises: &[Promise]) {
     let is_found = |promise: &Promise| {
         (&promise.identity.cluster_id, &promise.identity.pledge) == (&found.cluster_id, &found.pledge)
@@ -121,7 +124,8 @@ async fn a_crash_at_any_call_leaves_a_whole_identity_or_none() {
     points.report("identity", 200, 2_000);
 }
 
-/// A killed process may leave names that only its system knows. Who has read them may tell others.
+/// A killed process can leave an identity file that is visible but not yet synced. Once a restarted node has read that
+/// identity, it must survive a power loss, because peers may have seen it.
 #[tokio::test]
 async fn what_was_found_after_a_kill_no_later_crash_takes_away() {
     let mut points = CrashPoints::new(2);
@@ -132,7 +136,7 @@ async fn what_was_found_after_a_kill_no_later_crash_takes_away() {
         for crash in points.crashes(&restarted) {
             assert_eq!(check(&crash, calls, &promises).await, found, "after {calls} calls");
         }
-        // The node goes on to make its log: that is no reason to refuse the directory.
+        // Let the node continue and create its log. The directory must still open after another crash.
         let mut later = Vec::new();
         live(&restarted, &mut later).await.expect("a disk that works");
         for crash in points.crashes(&restarted) {
@@ -150,7 +154,7 @@ async fn any_call_may_fail_or_find_no_room() {
         for call in 0..calls {
             let (disk, mut promises) = (SimDisk::default(), Vec::new());
             disk.fail_call(call, kind);
-            // Calls of the log fail too; the identity is none of its concern.
+            // Ignore the result. The injected error may hit the log instead of the identity file.
             live(&disk, &mut promises).await.ok();
             let calls = disk.calls();
             for crash in points.crashes(&disk) {
@@ -207,7 +211,7 @@ async fn every_changed_bit_and_every_cut_is_refused_with_the_file() {
     }
 }
 
-/// A directory becomes that of a new node at once, or stays that of the old one.
+/// Replacing a node's identity is atomic. After a crash, the directory has either the old or the new identity.
 #[tokio::test]
 async fn a_crash_while_the_directory_changes_its_node_leaves_one_of_the_two() {
     let mut points = CrashPoints::new(4);

@@ -1,4 +1,4 @@
-//! The file `identity`: a few lines of text, replaced as a whole.
+//! Format of the `identity` file, a small text file that is always replaced atomically.
 //!
 //! ```text
 //! # mökv node identity. Do not edit or copy: see docs/storage.md
@@ -11,13 +11,18 @@
 //! crc32 = 3f9a01c2
 //! ```
 //!
-//! `cluster-id` is missing until the node is in a cluster, and never changes afterwards. [`promise`](super::promise) has the lines of
-//! a node that is on its way into its first one. `incarnation` counts the starts, `starts` has the numbers of the last ones, oldest
-//! first ([`IncarnationHistory`]); both are missing before the first start. A line `refused = REASON` says that others know this
-//! directory to be an old copy: it is never used again. `generation = 2` says that this is the second node in the
-//! directory: it keeps its log and its snapshots in `log-2` and `snapshots-2`. `source-cluster-id = ID` names the
-//! cluster from which this node's cluster was restored or recovered, and `grown = true` says that it has had other members since.
-//! `left-pod = UID` is the pod in which the previous node left its cluster. `crc32` is of all bytes before its line.
+//! - `cluster-id` is added when the node joins a cluster and never changes afterwards.
+//! - `incarnation` counts the node's starts. `starts` lists the random IDs of the most recent ones, oldest first
+//!   ([`IncarnationHistory`]). Both are absent before the first start.
+//! - `refused = REASON` permanently disables the directory after peers have detected that it is a stale copy.
+//! - `generation = 2` means that this is the second node to use the directory. Its data is in `log-2` and
+//!   `snapshots-2`.
+//! - `source-cluster-id = ID` is the cluster that this cluster was restored or recovered from. `grown = true` means
+//!   that other members have joined since.
+//! - `left-pod = UID` is the pod in which the previous node left its cluster.
+//! - `crc32` covers all preceding lines.
+//!
+//! See [`promise`](super::promise) for the fields used while a new cluster is forming.
 
 use std::fmt::Write;
 
@@ -27,41 +32,41 @@ use crate::types::{IncarnationHistory, NodeId};
 const FORMAT_VERSION: u32 = 1;
 const HEADER: &str = "# mökv node identity. Do not edit or copy: see docs/storage.md";
 
-/// Where the data of a restored or recovered cluster came from, as its first member knows it.
+/// Describes the source of a restored or recovered cluster's data. Stored by the cluster's first member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// The cluster that had the data before.
+    /// ID of the cluster that the data came from.
     pub source_cluster_id: String,
-    /// Whether the new cluster has had other members.
+    /// Whether the new cluster has ever had more than one member.
     pub has_grown: bool,
 }
 
-/// Who a node is.
+/// The persistent identity of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Random, never zero.
+    /// Randomly generated ID of the node. Never zero.
     pub node_id: NodeId,
-    /// The cluster; `None` while the node is in none.
+    /// ID of the node's cluster, or `None` if the node has not joined one.
     pub cluster_id: Option<String>,
     /// The name that the node was last started with.
     pub name: String,
-    /// What it has promised on its way into its first cluster.
+    /// The node's state in the protocol for forming a new cluster.
     pub pledge: Pledge,
-    /// How many nodes this directory has been that of, this one included.
+    /// Number of node identities that have used this directory, including the current one.
     pub generation: u32,
-    /// Its starts.
+    /// History of the node's recent starts.
     pub incarnations: IncarnationHistory,
-    /// Why the directory must not be used any more.
+    /// If set, the reason why this data directory must never be used again.
     pub refused: Option<String>,
-    /// `None` unless this node is the first member of a restored or recovered cluster.
+    /// Source of the cluster's data. Set only on the first member of a restored or recovered cluster.
     pub origin: Option<Origin>,
-    /// UID of the pod in which the previous node of this directory left its cluster. In that pod, this node joins one only if an operator
-    /// adds it.
+    /// UID of the pod in which this directory's previous node left its cluster. While running in that same pod, the new
+    /// node does not join until an operator adds it.
     pub left_pod: Option<String>,
 }
 
 impl Identity {
-    /// That of a new node, in no cluster.
+    /// Creates the identity of a new node that has not joined a cluster.
     pub fn new(node_id: NodeId, name: String) -> Self {
         let (pledge, incarnations) = (Pledge::default(), IncarnationHistory::default());
         let (origin, left_pod) = (None, None);
@@ -97,17 +102,17 @@ pub(super) fn encode(identity: &Identity) -> String {
         text.push_str(&format!("left-pod = {uid}\n"));
     }
     let crc = crc32fast::hash(text.as_bytes());
-    // Writing to a string can't fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(text, "crc32 = {crc:08x}");
     text
 }
 
-/// Why a file could not be read.
+/// An error while parsing the identity file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DecodeError {
-    /// Something else than mökv has changed it.
+    /// The file is corrupt or was edited outside mökv.
     Damaged(&'static str),
-    /// A later version has written it.
+    /// The file uses a newer format version than this release supports.
     NewerVersion(u32),
 }
 
@@ -122,7 +127,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
         lines.filter(move |(found, _)| *found == name).map(|(_, value)| value)
     };
     let field = |name| fields(name).next();
-    // A later version may have another form from the next line on: it is told apart first.
+    // Check the version before the checksum, because a newer release may use a different format for the rest of the
+    // file.
     let version: u32 = field("format-version")
         .and_then(|version| version.parse().ok())
         .ok_or_else(|| damaged("it has no format version"))?;
@@ -133,7 +139,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
         return Err(damaged("its checksum does not match"));
     }
     let node_id = field("node-id").and_then(|id| id.parse().ok()).filter(|id| *id != 0);
-    // Directories of the first releases have neither.
+    // The `incarnation` and `starts` fields are optional, because early releases did not write them.
     let incarnation = field("incarnation").map_or(Some(0), |incarnation| incarnation.parse().ok());
     let starts = field("starts").unwrap_or_default().split_whitespace();
     let numbers = starts.map(|number| u64::from_str_radix(number, 16)).collect::<Result<Vec<_>, _>>().ok();
@@ -164,7 +170,7 @@ mod tests {
     use super::*;
     use crate::types::NodeAddress;
 
-    /// As it was before starts were counted.
+    /// Identity files from early releases have no incarnation fields and must still load.
     #[test]
     fn a_directory_of_an_earlier_release_is_in_incarnation_0() {
         let body = format!("{HEADER}\nformat-version = 1\nnode-id = 7\nname = a\n");

@@ -1,18 +1,18 @@
-//! Which start of a node is the newest: how a data directory that went back in time, or that two processes have copies of,
-//! is noticed.
+//! Detects data directories that were rolled back or copied.
 //!
-//! Each start of a node adds one to its *incarnation* and draws a random *number*; both are on the disk before anybody hears
-//! of the start. The numbers of the last starts, the [`IncarnationHistory`], stay on the disk too. Who knows a [`Start`] of a node can
-//! therefore tell whether another one comes after it: that one's history has the known number in the known incarnation's place.
-//! Counting alone would not do: an old copy that is started often enough overtakes the original.
+//! On every start, a node increments its *incarnation* and picks a random number. It persists both before contacting
+//! any peer, and keeps the most recent numbers in its [`IncarnationHistory`]. A peer that knows an earlier [`Start`]
+//! checks that the history has the same number for that incarnation. A counter alone is not enough, because a stale
+//! copy that restarts often would overtake the original.
 //!
-//! [`Starts`] is what a node knows: what the cluster has recorded in its log, and what this node has heard since. Every call
-//! between nodes carries the caller's history and what the caller knows of the other node, so each side judges the other,
-//! and itself.
+//! [`Starts`] combines the starts recorded in the Raft log with newer ones learned from peers. Every peer call carries
+//! the sender's history and the recipient's latest known start, so each side can validate both nodes.
 //!
-//! Left open: a copy that meets nobody who knows better is believed, and so is one that was made while its node ran and is
-//! started when that node has ended: it is the next start by all that was written. The questions of a node that has just
-//! started ([`RejoinCheck`](crate::cluster::rejoin_check::RejoinCheck)) catch that one if its log has lost something.
+//! Two cases are not detected here:
+//!
+//! - The copy only contacts peers that have not seen a newer start.
+//! - The copy was taken from a running node and is started after that node stops, so it looks like a normal restart.
+//!   [`RejoinCheck`](crate::cluster::rejoin_check::RejoinCheck) catches this case if log entries are missing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,11 +24,11 @@ use crate::store::Store;
 use crate::types::NodeId;
 pub use crate::types::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
 
-/// Nodes of which more is remembered than the cluster has recorded. Those are members that have just started, and
-/// strangers: a bound for these.
+/// Maximum number of nodes whose latest incarnation is tracked only in memory. This stops calls from non-members from
+/// using unbounded memory.
 const HEARD_MAX: usize = 1024;
 
-/// What a node knows of the starts of all nodes, its own included. Cheap to clone; clones are the same.
+/// Tracks the latest known incarnation of every node, including this one. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Starts {
     inner: Arc<Inner>,
@@ -37,43 +37,45 @@ pub struct Starts {
 struct Inner {
     node_id: NodeId,
     own: IncarnationHistory,
-    /// What the cluster has recorded.
+    /// The store, which holds the incarnations recorded through the Raft log.
     store: Store,
-    /// What is newer than that.
+    /// Incarnations that this node has seen but that are not yet recorded in the store.
     heard: Mutex<BTreeMap<NodeId, IncarnationHistory>>,
     news: watch::Sender<u64>,
     refused: watch::Sender<Option<String>>,
 }
 
 impl Starts {
-    /// What the node `node_id` knows when it starts: itself, and what will be in `store`.
+    /// Creates a tracker for the node `node_id`. Initially it knows only the node's own history and the incarnations
+    /// recorded in `store`.
     pub fn new(node_id: NodeId, own: IncarnationHistory, store: Store) -> Self {
         let heard = Mutex::new(BTreeMap::from([(node_id, own.clone())]));
         let (news, refused) = (watch::Sender::default(), watch::Sender::default());
         Self { inner: Arc::new(Inner { node_id, own, store, heard, news, refused }) }
     }
 
-    /// This node's own start.
+    /// Returns this node's incarnation history.
     pub fn own(&self) -> &IncarnationHistory {
         &self.inner.own
     }
 
-    /// The newest start of a node that is known here.
+    /// Returns the latest known incarnation of the given node.
     pub fn known(&self, node_id: NodeId) -> Option<Start> {
         let recorded = self.inner.store.start_of(node_id);
         let heard = self.heard().get(&node_id).map(IncarnationHistory::start);
-        // The same incarnation with two numbers: all nodes have the one that is recorded.
+        // Use the newer incarnation. On a tie, prefer the one recorded in the log, because all nodes agree on it.
         match (recorded, heard) {
             (Some(recorded), Some(heard)) if heard.incarnation > recorded.incarnation => Some(heard),
             (recorded, heard) => recorded.or(heard),
         }
     }
 
-    /// Another node has said which start of it this is.
+    /// Validates and remembers the incarnation history that a peer sent.
     ///
     /// # Errors
     ///
-    /// [`StaleIncarnation`]: a newer one is known, or one that this does not come after.
+    /// Returns [`StaleIncarnation`] if the history is older than, or conflicts with, the peer's latest known
+    /// incarnation.
     pub fn hear(&self, from: NodeId, incarnations: &IncarnationHistory) -> Result<(), StaleIncarnation> {
         let known = self.known(from);
         if let Some(known) = known {
@@ -97,14 +99,15 @@ impl Starts {
         Ok(())
     }
 
-    /// The node `by` has said which start of this one it knows. If this one does not come after it, this node is refused.
+    /// Checks this node's own history against the incarnation that the peer `by` last saw. On a conflict, marks this
+    /// node as a stale copy that must shut down.
     pub fn hear_of_self(&self, by: NodeId, known: Start) {
         if let Err(contradiction) = self.inner.own.check_after(known) {
             self.refuse(&old_copy(by, contradiction));
         }
     }
 
-    /// Starts that the cluster has not recorded yet.
+    /// Returns the incarnations that are not yet recorded in the Raft log.
     pub fn unrecorded(&self) -> Vec<(NodeId, IncarnationHistory)> {
         let mut heard = self.heard();
         heard.retain(|id, incarnations| {
@@ -114,12 +117,13 @@ impl Starts {
         heard.iter().map(|(id, incarnations)| (*id, incarnations.clone())).collect()
     }
 
-    /// Changes whenever there may be something more that is not recorded.
+    /// Returns a receiver that is notified whenever there may be a new incarnation to record.
     pub fn news(&self) -> watch::Receiver<u64> {
         self.inner.news.subscribe()
     }
 
-    /// From now on this node takes part in nothing, and its process has to end.
+    /// Bars this node from participating in the cluster and signals that the process must exit. Only the first reason
+    /// is kept.
     pub fn refuse(&self, why: &str) {
         self.inner.refused.send_if_modified(|refused| {
             let is_first = refused.is_none();
@@ -131,7 +135,7 @@ impl Starts {
         });
     }
 
-    /// Why this node may take part in nothing, as soon as that is so.
+    /// Returns a receiver that yields the reason once this node is barred from participating in the cluster.
     pub fn refused(&self) -> watch::Receiver<Option<String>> {
         self.inner.refused.subscribe()
     }
@@ -147,7 +151,7 @@ impl fmt::Debug for Starts {
     }
 }
 
-/// What a node is told that is refused because its start contradicts what the node `by` knows.
+/// Builds the error message for a node whose incarnation conflicts with the one known to the peer `by`.
 pub fn old_copy(by: NodeId, contradiction: StaleIncarnation) -> String {
     let StaleIncarnation { known, found } = contradiction;
     format!(
@@ -156,7 +160,7 @@ pub fn old_copy(by: NodeId, contradiction: StaleIncarnation) -> String {
     )
 }
 
-/// What is to be done about a directory that is not to be trusted.
+/// Advice appended to error messages about a stale data directory.
 pub const REMEDY: &str = "What this node has promised since may be lost, so it must not vote any more: move the data \
                           directory away and let the node join as a new one";
 
@@ -179,7 +183,7 @@ mod tests {
             let known = Start { incarnation, number };
             assert_eq!(now.check_after(known).is_ok(), is_after, "{known}");
         }
-        // However often a copy is started.
+        // A stale copy is still detected after many restarts.
         let (mut copy, known) = (incarnations(&[11, 12]), now.start());
         for number in 100..100 + HISTORY_MAX as u64 {
             assert!(copy.check_after(known).is_err(), "{copy:?}");

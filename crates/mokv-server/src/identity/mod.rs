@@ -1,11 +1,10 @@
-//! Who a node is: its data directory, locked, and the small file in it that says so.
+//! A node's data directory and the identity stored in it.
 //!
-//! The identity lives in the directory, not in the name or the address: an empty directory is a new node, which never
-//! votes with what another one forgot. [`file`] has the file.
+//! A node is identified by its data directory, not by its name or address. An empty directory gets a new node ID, so a
+//! node that has lost its data can never vote under its old ID. See [`file`] for the format.
 //!
-//! A node that left its cluster, or that was removed and heard of it, never takes part again: its identity is gone from the
-//! membership, and what it has grows old. So the directory gets a second file, `left`, and no node starts on it any more; the
-//! data stays where it is, for people. That there is such a file counts, not what it says:
+//! A node that leaves its cluster, or learns that it was removed, writes a marker file named `left`. The presence of
+//! this file prevents the node from starting again with stale data. The data is kept for the operator.
 //!
 //! ```text
 //! # mökv: this node has left its cluster and does not start again. See docs/operations.md
@@ -13,7 +12,7 @@
 //! cluster-id = 0f2c9a4be67d4c5e9a3b1d2c4e5f6071
 //! ```
 //!
-//! On Kubernetes, it has the `pod-uid`, too. [`rejoin`] makes such a directory that of a new node.
+//! On Kubernetes, the marker also contains `pod-uid`. [`rejoin`] resets such a directory for use by a new node.
 
 mod file;
 pub mod incarnation;
@@ -39,84 +38,84 @@ use crate::types::{IncarnationHistory, NodeId};
 use file::{DecodeError, encode};
 pub use file::{Identity, Origin};
 
-/// The name of the file that makes a directory a node's.
+/// Name of the identity file in the data directory.
 pub const FILE: &str = "identity";
-/// The name of the file that says that the node has left its cluster.
+/// Name of the marker file that a node writes when it leaves its cluster.
 pub const LEFT: &str = "left";
 const LEFT_HEADER: &str = "# mökv: this node has left its cluster and does not start again. See docs/operations.md";
-/// Begins the line of that file that names the pod.
+/// Prefix of the line that holds the pod UID in the `left` marker file.
 const POD_UID: &str = "pod-uid = ";
 const LOCK: &str = "LOCK";
-/// Interval between two tries to lock a directory that another process uses.
+/// Interval between attempts to lock a data directory that another process is using.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
-/// What `mkfs` puts into a new file system.
+/// Directory that `mkfs` creates on a new file system. It is ignored when checking that a data directory is empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Why a data directory can't be used. Nothing in it was changed.
+/// An error while opening a data directory or updating its identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Another process uses it.
+    /// Another process has locked the data directory.
     #[error("{} is in use by another process: stop that one, or use another data directory", .0.display())]
     InUse(PathBuf),
-    /// The disk failed.
+    /// A disk operation failed.
     #[error("{}: {source}", .path.display())]
     Io {
-        /// The file or directory.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file was changed by something else than mökv.
+    /// The identity file is corrupt or was edited outside mökv.
     #[error(
         "{} is damaged ({problem}): if the rest of the cluster is up, move the data directory away and let this node \
          join as a new one",
         .path.display()
     )]
     Damaged {
-        /// The file.
+        /// Path of the identity file.
         path: PathBuf,
-        /// What is wrong.
+        /// Description of the corruption.
         problem: String,
     },
-    /// The directory was written by a later version.
+    /// The identity file was written by a newer release, in an unsupported format.
     #[error("{} was written by a newer mökv, in format version {version}: start that one", .path.display())]
     NewerVersion {
-        /// The file.
+        /// Path of the identity file.
         path: PathBuf,
-        /// Its version.
+        /// Format version found in the file.
         version: u32,
     },
-    /// There is something in a directory that should be empty.
+    /// The directory to restore into is not empty.
     #[error(
         "{} is not empty: give an empty directory, or one that does not exist. If it is what a restore has left that was \
          interrupted, remove it first",
         .0.display()
     )]
     NotEmpty(PathBuf),
-    /// There is no node.
+    /// The directory does not contain an identity file.
     #[error("{} is not the data directory of a node: there is no identity in it", .0.display())]
     NoNode(PathBuf),
-    /// There is a log, and nobody whose it is.
+    /// The directory contains a log but no identity file.
     #[error(
         "{} has a log but no identity: it was copied in part, or its identity was deleted. Move it away and let this \
          node join as a new one",
         .0.display()
     )]
     Missing(PathBuf),
-    /// An earlier change was written, but not carried out.
+    /// An earlier identity change was persisted, but its follow-up step did not complete.
     #[error("an earlier change of this node's identity was interrupted: restart the node, which completes it")]
     HalfChanged,
-    /// Consensus did not take the first membership.
+    /// Raft rejected the initial membership of a new cluster.
     #[error("consensus did not take the cluster's first membership: {0}")]
     NotFounded(String),
-    /// The node has promised itself to a cluster that is being formed.
+    /// The node has already promised to join a different cluster that is still forming.
     #[error("this node is forming cluster {promised} and cannot join {theirs} unless that attempt is abandoned")]
     Promised {
-        /// Where it will be.
+        /// ID of the cluster that the node promised to join.
         promised: String,
-        /// Where it was asked to be.
+        /// ID of the cluster that tried to add the node.
         theirs: String,
     },
     /// The node has left its cluster, or was removed from it.
@@ -126,20 +125,20 @@ pub enum IdentityError {
         .0.display()
     )]
     Left(PathBuf),
-    /// Other nodes know that the directory is an old copy.
+    /// Other nodes previously detected that this data directory is a stale copy.
     #[error("{} was refused before: {reason}", .path.display())]
     Refused {
-        /// The file.
+        /// Path of the identity file.
         path: PathBuf,
-        /// What is wrong, and what to do.
+        /// Explains why the directory was rejected and how to recover.
         reason: String,
     },
-    /// The node is in another cluster already.
+    /// The node already belongs to a different cluster.
     #[error("this node belongs to cluster {ours}, not {theirs}")]
     OtherCluster {
-        /// Where it is.
+        /// ID of the cluster that the node belongs to.
         ours: String,
-        /// Where it was asked to be.
+        /// ID of the cluster that tried to add the node.
         theirs: String,
     },
 }
@@ -156,15 +155,15 @@ struct Inner {
     path: PathBuf,
     identity: watch::Sender<Identity>,
     cluster_id: watch::Sender<Option<String>>,
-    /// One change of the file at a time. True after one that was written, but whose consequences were not drawn: then only
-    /// a restart knows what to do.
+    /// Serializes updates to the identity file. The flag is true if an update was persisted but its follow-up step did
+    /// not complete. Further updates then fail until the node restarts.
     changing: tokio::sync::Mutex<bool>,
-    /// Taken by [`DataDir::close`].
+    /// The directory's file lock. Released by [`DataDir::close`].
     lock: Mutex<Option<Box<dyn Lock>>>,
 }
 
 impl DataDir {
-    /// Waits until no other process uses the directory, or until `limit` has passed.
+    /// Waits until no other process holds the directory's lock, or until `limit` has elapsed.
     pub async fn released(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path, limit: Duration) {
         let began = Instant::now();
         let mut is_told = false;
@@ -181,11 +180,12 @@ impl DataDir {
         }
     }
 
-    /// Opens and locks a directory. An empty or missing one becomes that of a new node.
+    /// Opens and locks a data directory. Creates a new node identity if the directory is empty or missing.
     ///
     /// # Errors
     ///
-    /// See [`IdentityError`].
+    /// Returns an [`IdentityError`] if the directory is in use, is corrupt, or belongs to a node that may not start
+    /// again.
     pub async fn open(tasks: &Tasks, disk: Arc<dyn Disk>, path: PathBuf, name: &str) -> Result<Self, IdentityError> {
         Self::open_for(Use::Start, tasks, disk, path, name).await
     }
@@ -204,13 +204,14 @@ impl DataDir {
         Ok(Self::of(tasks, disk, path, identity, lock))
     }
 
-    /// Opens and locks a directory that is empty or missing, for a node whose log and snapshots are made before it exists.
-    /// It does from [`DataDir::set_cluster_id`] on; until then there is a log without an identity, or nothing, and no node
-    /// starts on that.
+    /// Opens and locks an empty or missing directory as the destination of a restore.
+    ///
+    /// The new identity is not persisted until it is first updated, for example by [`DataDir::set_cluster_id`]. An
+    /// interrupted restore therefore leaves a log without an identity, which prevents a node from starting.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::NotEmpty`], [`IdentityError::InUse`] and [`IdentityError::Io`].
+    /// Returns [`IdentityError::NotEmpty`], [`IdentityError::InUse`] or [`IdentityError::Io`].
     pub async fn open_empty(
         tasks: &Tasks,
         disk: Arc<dyn Disk>,
@@ -227,11 +228,11 @@ impl DataDir {
         Ok(Self::of(tasks, disk, path, identity, lock))
     }
 
-    /// Opens and locks the directory of a node that exists, and leaves it its name.
+    /// Opens and locks the data directory of an existing node without changing the node's name.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::NoNode`] and those of [`DataDir::open`].
+    /// Returns [`IdentityError::NoNode`] if there is no identity file, or any error from [`DataDir::open`].
     pub async fn open_existing(tasks: &Tasks, disk: Arc<dyn Disk>, path: PathBuf) -> Result<Self, IdentityError> {
         match Self::name_in(tasks, disk.clone(), &path).await? {
             Some(name) => Self::open(tasks, disk, path, &name).await,
@@ -239,11 +240,11 @@ impl DataDir {
         }
     }
 
-    /// The name of the node whose data the directory holds; `None` if it holds no node's.
+    /// Reads the node name from a data directory. Returns `None` if there is no identity file.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`], [`IdentityError::Damaged`] and [`IdentityError::NewerVersion`].
+    /// Fails if the identity file is unreadable, is corrupt or has a newer format.
     pub async fn name_in(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Option<String>, IdentityError> {
         Ok(Self::identity_in(tasks, disk, path).await?.map(|identity| identity.name))
     }
@@ -270,47 +271,47 @@ impl DataDir {
         }
     }
 
-    /// Who the node is.
+    /// Returns a copy of the node's current identity.
     pub fn identity(&self) -> Identity {
         self.inner.identity.borrow().clone()
     }
 
-    /// The cluster, as soon as there is one.
+    /// Returns a receiver for the cluster ID, which is `None` until the node joins a cluster.
     pub fn watch_cluster_id(&self) -> watch::Receiver<Option<String>> {
         self.inner.cluster_id.subscribe()
     }
 
-    /// The directory itself.
+    /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    /// Where the log is.
+    /// Returns the path of the log directory.
     pub fn log_dir(&self) -> PathBuf {
         self.log_dir_of(self.identity().generation)
     }
 
-    /// Where the snapshots are.
+    /// Returns the path of the snapshot directory.
     pub fn snapshot_dir(&self) -> PathBuf {
         self.snapshot_dir_of(self.identity().generation)
     }
 
-    /// Where the nth node has its log.
+    /// Returns the log directory for the given generation, such as `log-2`.
     pub(crate) fn log_dir_of(&self, generation: u32) -> PathBuf {
         self.inner.path.join(numbered(LOG, generation))
     }
 
-    /// Where the nth node has its snapshots.
+    /// Returns the snapshot directory for the given generation, such as `snapshots-2`.
     pub(crate) fn snapshot_dir_of(&self, generation: u32) -> PathBuf {
         self.inner.path.join(numbered(SNAPSHOTS, generation))
     }
 
-    /// The generation of the next node in this directory: the first one after the present of which there is nothing. An
-    /// interrupted [`DataDir::succeed`] may have left something of the one that it was about to make.
+    /// Returns the next generation number whose log and snapshot directories are empty. This skips any files left
+    /// behind by an interrupted recovery.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`].
+    /// Returns [`IdentityError::Io`] if a directory cannot be listed.
     pub(crate) async fn next_generation(&self) -> Result<u32, IdentityError> {
         let this = self.clone();
         let looking = async move {
@@ -326,27 +327,29 @@ impl DataDir {
         found.map_err(|source| IdentityError::Io { path: self.inner.path.clone(), source })
     }
 
-    /// Gives the directory back to other processes. The caller has closed everything in it.
+    /// Releases the directory's lock. The caller must first close all files in the directory.
     pub fn close(&self) {
         drop(self.inner.lock.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 
-    /// Makes the node part of a cluster that exists, durably. No effect if it is in that one already.
+    /// Persists the ID of the existing cluster that this node is joining. Does nothing if the node already has this
+    /// cluster ID.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::OtherCluster`], [`IdentityError::Promised`] and [`IdentityError::Io`].
+    /// Fails if the node belongs to another cluster, has promised to join another cluster, or cannot write the identity
+    /// file.
     pub async fn set_cluster_id(&self, cluster_id: &str) -> Result<(), IdentityError> {
         let rule = |identity: &mut Identity| match (&identity.cluster_id, &identity.pledge.promise) {
             (Some(ours), _) if ours == cluster_id => Ok(()),
             (Some(ours), _) => Err(IdentityError::OtherCluster { ours: ours.clone(), theirs: cluster_id.to_owned() }),
-            // Others may count on it.
+            // Keep the promise to join the other cluster, because its initial members may be relying on this node.
             (None, Some(promise)) if promise.cluster_id != cluster_id => {
                 Err(IdentityError::Promised { promised: promise.cluster_id.clone(), theirs: cluster_id.to_owned() })
             }
             (None, _) => {
                 identity.cluster_id = Some(cluster_id.to_owned());
-                // Its membership comes from those that are in it.
+                // Drop the bootstrap proposal. The node will receive the membership from the existing cluster.
                 identity.pledge.promise = None;
                 identity.left_pod = None;
                 Ok(())
@@ -355,31 +358,34 @@ impl DataDir {
         self.amend(rule).await?
     }
 
-    /// Makes the directory that of a new node, durably and at once: one that is in no cluster, has the same name, and never
-    /// forms a cluster alone. The caller has ended everything that the old one had open; its log and its snapshots stay
-    /// where they are, and its identity beside them, as `identity-1` for the first.
+    /// Atomically and durably replaces the node's identity with a new one. The new node keeps the name, belongs to no
+    /// cluster, and never forms a cluster on its own.
+    ///
+    /// The caller must first close the old node's files. The old log and snapshots stay on disk, and the old identity
+    /// is saved as `identity-<generation>`.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`]; the directory is still that of the old node then.
+    /// Returns [`IdentityError::Io`] if a disk operation fails. The old identity then stays in effect.
     pub async fn start_anew(&self) -> Result<(), IdentityError> {
         self.start_anew_after(None).await
     }
 
-    /// As [`DataDir::start_anew`]. Also records the pod in which the old node left its cluster.
+    /// Like [`DataDir::start_anew`], but also records the pod in which the old node left its cluster.
     async fn start_anew_after(&self, left_pod: Option<String>) -> Result<(), IdentityError> {
         let node_id = NodeId::max(1, self.inner.tasks.rng().next_u64());
         let generation = self.next_generation().await?;
         self.succeed(Identity { generation, left_pod, ..Identity::new(node_id, self.identity().name) }).await
     }
 
-    /// Makes the directory that of another node, durably and at once, whose log and snapshots are those of its generation.
-    /// The caller has ended everything that the old one had open; its log and its snapshots stay where they are, and its
-    /// identity beside them.
+    /// Atomically and durably replaces the node's identity with `heir`, switching to the log and snapshot directories
+    /// of the new generation.
+    ///
+    /// The caller must first close the old node's files. The old log, snapshots and identity stay on disk.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`]; the directory is still that of the old node then.
+    /// Returns [`IdentityError::Io`] if a write fails. The old identity then stays in effect.
     pub(crate) async fn succeed(&self, heir: Identity) -> Result<(), IdentityError> {
         let old = self.identity();
         debug_assert!(heir.generation > old.generation && heir.node_id != old.node_id, "{heir:?} after {old:?}");
@@ -387,22 +393,23 @@ impl DataDir {
         self.amend(|identity| *identity = heir).await
     }
 
-    /// Changes the identity by a rule that sees it as it is, durably. What the rule returns is true when this returns.
+    /// Updates the identity with the closure `rule`, persists the change, and returns the closure's result.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`]: the change may be found after a restart, and has not happened before.
+    /// Returns [`IdentityError::Io`] if the write fails. The change is then not visible in this process, but may appear
+    /// after a restart.
     pub(crate) async fn amend<T>(&self, rule: impl FnOnce(&mut Identity) -> T) -> Result<T, IdentityError> {
         self.change(rule, |_| async { Ok(()) }.boxed()).await
     }
 
-    /// Changes the identity by a rule that sees it as it is, durably; then does what has to be done before anybody else can
-    /// see the change. What the rule returns is true when this returns.
+    /// Updates the identity with the closure `rule` and persists the change. Then runs `before_seen` before making the
+    /// change visible to other tasks. Returns the result of `rule`.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`] and those of `before_seen`: the change may be found after a restart, and has not happened
-    /// before.
+    /// Fails if the write or `before_seen` fails. The change is then not visible in this process, but may appear after
+    /// a restart.
     pub(crate) async fn change<T>(
         &self,
         rule: impl FnOnce(&mut Identity) -> T,
@@ -429,11 +436,11 @@ impl DataDir {
         Ok(result)
     }
 
-    /// Counts a start, durably. From here on others may hear of it.
+    /// Increments and persists the node's incarnation. This must complete before the node contacts any peer.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`].
+    /// Returns [`IdentityError::Io`] if the identity file cannot be written.
     pub async fn begin_start(&self) -> Result<IncarnationHistory, IdentityError> {
         let number = self.inner.tasks.rng().next_u64();
         if mutant!(StartBeforeSync) {
@@ -446,22 +453,23 @@ impl DataDir {
         self.amend(rule).await
     }
 
-    /// Notes, durably, that the directory must not be used any more. It says why at each start.
+    /// Permanently marks the data directory as unusable. Every later start fails with `reason`.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`].
+    /// Returns [`IdentityError::Io`] if the identity file cannot be written.
     pub async fn refuse(&self, reason: &str) -> Result<(), IdentityError> {
-        // A line of the file.
+        // Replace newlines, because the reason must fit on one line of the identity file.
         let rule = |identity: &mut Identity| identity.refused = Some(reason.replace('\n', " "));
         self.amend(rule).await
     }
 
-    /// Notes, durably, that the node has left its cluster: none starts here any more. `pod_uid` is the pod that it runs in.
+    /// Persists a marker showing that the node has left its cluster, which prevents it from starting again. `pod_uid`
+    /// identifies the current Kubernetes pod, if any.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Io`].
+    /// Returns [`IdentityError::Io`] if the marker cannot be written.
     pub async fn note_left(&self, pod_uid: Option<&str>) -> Result<(), IdentityError> {
         let Identity { node_id, cluster_id, .. } = self.identity();
         let cluster_id = cluster_id.unwrap_or_default();
@@ -480,13 +488,13 @@ impl DataDir {
     }
 }
 
-/// The id of a new cluster: no two have the same.
+/// Generates a random 128-bit cluster ID, formatted as 32 hex digits.
 pub(crate) fn fresh_cluster_id(tasks: &Tasks) -> String {
     let mut rng = tasks.rng();
     format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64())
 }
 
-/// Whether there is nothing in a directory, or no such directory.
+/// Returns true if `dir` is empty or does not exist.
 async fn is_empty(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     match disk.list(dir).await {
         Ok(names) => Ok(names.is_empty()),
@@ -495,15 +503,15 @@ async fn is_empty(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Creates and locks a directory in which there is nothing yet.
+/// Creates the directory if needed, checks that it is empty, and locks it.
 async fn lock_empty(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Lock>, IdentityError> {
     let failed = |source| IdentityError::Io { path: path.to_owned(), source };
     disk.create_dir(path).await.map_err(failed)?;
-    // Looked at first: a directory of something else gets no lock file.
+    // Check the contents before locking, to avoid leaving a lock file in an unrelated directory.
     for name in disk.list(path).await.map_err(failed)? {
         let is_harmless = match name.as_str() {
             LOCK | LOST_AND_FOUND => true,
-            // Of a restore that failed.
+            // Allow empty log and snapshot directories, which a failed restore may have left behind.
             LOG | SNAPSHOTS => is_empty(disk, &path.join(&name)).await.map_err(failed)?,
             _ => false,
         };
@@ -517,17 +525,17 @@ async fn lock_empty(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Lock>, Ident
     }
 }
 
-/// The name of a directory of the nth node.
+/// Appends the generation to a directory name, as in `log-2`. The first generation has no suffix.
 fn numbered(name: &str, generation: u32) -> String {
     if generation <= 1 { name.to_owned() } else { format!("{name}-{generation}") }
 }
 
-/// What a directory is opened for.
+/// The purpose for which a data directory is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Use {
-    /// A node is to start on it, or its data to be used.
+    /// Start a node or read its data.
     Start,
-    /// The node has left, and another one is to take its place.
+    /// Reset the directory of a node that has left its cluster.
     BeginAgain,
 }
 
@@ -577,13 +585,14 @@ async fn open(
             if let Some(reason) = identity.refused {
                 return Err(IdentityError::Refused { path: file, reason });
             }
-            // A process that was killed may have given the file a name that is not durable yet, and from here on others
-            // hear of this node.
+            // Sync the directory, in case the previous process was killed right after renaming the identity file. The
+            // identity must be durable before peers see it.
             disk.sync_dir(&path).await.map_err(failed(&path))?;
             identity
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // The identity is made before anything else is.
+            // A node writes its identity before its log, so a log without an identity means that the directory is
+            // incomplete.
             let has_log = disk.list(&path.join(LOG)).await.is_ok_and(|names| !names.is_empty());
             if has_log {
                 return Err(IdentityError::Missing(path));

@@ -1,4 +1,4 @@
-//! What a node has promised on its way into its first cluster, and how the identity file says so.
+//! A node's promise to join a cluster that is being formed. The promise is stored in the identity file:
 //!
 //! ```text
 //! turn = 1
@@ -7,40 +7,41 @@
 //! founder = 8674665223082153551 0 node-1 10.0.0.2:8400
 //! ```
 //!
-//! One line an initial member: its node id, its turn, its name, its address. The rules are those of
-//! [`bootstrap`](crate::cluster::bootstrap).
+//! Each `founder` line holds an initial member's node ID, bootstrap round (`turn`), name and address. See
+//! [`bootstrap`](crate::cluster::bootstrap) for the protocol.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use crate::types::{NodeAddress, NodeId};
 
-/// More members than this are no first membership, but nonsense.
+/// Maximum number of initial members in a proposal. Larger proposals are rejected as invalid.
 const INITIAL_MEMBERS_MAX: usize = 64;
 
-/// Maximum length of an initial member's name or address in bytes: enough for a host name and a port.
+/// Maximum length in bytes of an initial member's name or address. Large enough for any hostname plus a port.
 const TEXT_BYTES_MAX: usize = 260;
 
-/// A cluster that shall be.
+/// A proposal to form a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Chosen by whoever proposes it; no two proposals have the same.
+    /// Unique ID of the proposed cluster, chosen by the proposer.
     pub cluster_id: String,
-    /// The first members.
+    /// The nodes that will form the cluster.
     pub initial_members: Vec<InitialMember>,
 }
 
-/// A node that shall be one of the first members.
+/// One of the initial members of a proposed cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMember {
-    /// The node.
+    /// The node's ID, name and address.
     pub node: NodeAddress,
-    /// Its turn when this was proposed.
+    /// The node's bootstrap round at the time of the proposal.
     pub turn: u64,
 }
 
 impl Proposal {
-    /// Whether it can be kept and carried out: the texts come from another node.
+    /// Returns true if the proposal is well-formed and safe to write to the identity file. Proposals come from other
+    /// nodes, so they must be validated.
     pub fn is_sound(&self) -> bool {
         let is_text = |text: &str| {
             (1..=TEXT_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| !c.is_whitespace() && !c.is_control())
@@ -54,30 +55,32 @@ impl Proposal {
             && self.initial_members.iter().all(|member| is_text(&member.node.name) && is_text(&member.node.rpc_addr))
     }
 
-    /// What it says of a node.
+    /// Returns the initial member with the given node ID, if any.
     pub fn initial_member(&self, node_id: NodeId) -> Option<&InitialMember> {
         self.initial_members.iter().find(|member| member.node.id == node_id)
     }
 
-    /// So many of its members have to be there for anything to be committed.
+    /// Returns the number of initial members that make up a quorum.
     pub fn majority(&self) -> usize {
         self.initial_members.len() / 2 + 1
     }
 }
 
-/// A node's promises.
+/// A node's persistent state in the protocol for forming a new cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pledge {
-    /// How many promises it has made or refused. Each proposal is for one turn of each of its initial members.
+    /// The node's bootstrap round, which counts the proposals it has accepted or rejected. A proposal is valid for only
+    /// one round of each initial member.
     pub turn: u64,
-    /// What the promise that holds was made to. In a cluster: the one that has made it, until consensus has its membership.
+    /// The proposal that the node has accepted, if any. After the cluster forms, the proposal is kept until Raft has
+    /// stored the initial membership.
     pub promise: Option<Proposal>,
 }
 
 impl Pledge {
-    /// The lines of the identity file.
+    /// Appends the bootstrap state to `text` in the format of the identity file.
     pub(super) fn encode(&self, text: &mut String) {
-        // Writing to a string can't fail.
+        // Writing to a `String` cannot fail.
         if self.turn > 0 {
             let _ = writeln!(text, "turn = {}", self.turn);
         }
@@ -88,7 +91,8 @@ impl Pledge {
         }
     }
 
-    /// Reads the values of the lines with a name. `None`: they make no sense.
+    /// Parses the bootstrap state from the identity file. `values` returns all values of a given field. Returns `None`
+    /// if a field is invalid.
     pub(super) fn decode<'a, I>(values: impl Fn(&'static str) -> I) -> Option<Self>
     where
         I: Iterator<Item = &'a str>,
@@ -97,8 +101,8 @@ impl Pledge {
         let Some(cluster_id) = values("promise").next() else { return Some(Self { turn, promise: None }) };
         let initial_members = values("founder").map(decode_initial_member).collect::<Option<Vec<_>>>()?;
         let proposal = Proposal { cluster_id: cluster_id.to_owned(), initial_members };
-        // Of a release that gave a promise up together with the others, if one of them had lost its disk. This node was about to,
-        // and they may have done it.
+        // An older release wrote a `without` line when it was about to abandon a proposal because a member had lost its
+        // disk. Treat such a proposal as invalid, because the other nodes may already have abandoned it.
         let is_given_up = values("without").next().is_some() && values("cluster-id").next().is_none();
         (proposal.is_sound() && !is_given_up).then_some(Self { turn, promise: Some(proposal) })
     }

@@ -1,7 +1,7 @@
-//! Turns the data directory of a node that has left its cluster into that of a new node, which can join again.
+//! Resets the data directory of a node that has left its cluster, so that it can rejoin as a new node.
 //!
-//! On Kubernetes, a container restarts as soon as its process ends, also after an operator has removed the node. So the new node joins by
-//! itself only if the pod was replaced, which changes its UID.
+//! Kubernetes restarts a container as soon as it exits, even if an operator removed the node on purpose. The new node
+//! therefore rejoins automatically only after its pod has been replaced, which changes the pod UID.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,15 @@ use crate::environment::disk::{self, Disk};
 use crate::environment::runtime::Tasks;
 
 impl DataDir {
-    /// Turns the data directory of a node that has left its cluster into that of a new node, and deletes the old data. No effect on any
-    /// other directory. Returns whether the new node has to wait until an operator adds it: `pod_uid` is the pod in which the old node left.
+    /// Deletes the node's data and creates a new identity if the node has left its cluster. Otherwise leaves the
+    /// directory unchanged.
+    ///
+    /// Returns true if the node must wait for an operator to add it, because it is still running in the pod in which it
+    /// left.
     ///
     /// # Errors
     ///
-    /// See [`IdentityError`]. No node starts on the directory then; the next call goes on from there.
+    /// Returns an [`IdentityError`] if the reset fails. The node cannot start until a later call completes the reset.
     pub async fn begin_again(
         tasks: &Tasks,
         disk: Arc<dyn Disk>,
@@ -35,7 +38,7 @@ impl DataDir {
     }
 }
 
-/// Reads the file that a node writes when it leaves its cluster. Returns `None` if there is no such file.
+/// Reads the marker file that a node writes when it leaves its cluster. Returns `None` if the file does not exist.
 async fn read_marker(tasks: &Tasks, disk: Arc<dyn Disk>, dir: &Path) -> Result<Option<String>, IdentityError> {
     let marker = dir.join(LEFT);
     let reading = {
@@ -70,7 +73,8 @@ async fn replace(
         emptying.await.map_err(failed(&emptied))?;
     }
     let left = data_dir.identity().node_id;
-    // The new identity is written only after the old files are removed. If the process ends in between, the next start removes the rest.
+    // Write the new identity only after deleting the old files. If the process crashes earlier, the next start finishes
+    // the deletion.
     data_dir.start_anew_after(left_pod).await?;
     let removing = {
         let marker = marker.clone();
@@ -107,7 +111,7 @@ mod tests {
         DataDir::open(&tasks, Arc::new(disk.clone()), "/data".into(), "a").await.expect("it has not left")
     }
 
-    /// Whether the node that starts here next has to wait.
+    /// Resets the directory if its node has left. Returns true if the new node must wait to be added.
     async fn begin_again(disk: &SimDisk, pod_uid: Option<&str>) -> bool {
         let tasks = Tasks::new(2, DiskTasks::Inline);
         let beginning = DataDir::begin_again(&tasks, Arc::new(disk.clone()), "/data".into(), "a", pod_uid);

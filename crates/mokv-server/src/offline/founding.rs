@@ -1,4 +1,4 @@
-//! The first member of a new cluster that begins with a state: its log and its one snapshot.
+//! Writes the initial log and snapshot for the first member of a restored or recovered cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,26 +15,26 @@ use crate::raft::snapshot::{SnapshotError, Snapshots};
 use crate::raft::types::{self, MemberInfo, Membership, NodeId, StoredMembership, Vote};
 use crate::store::{Position, Store};
 
-/// What is to be made.
+/// Parameters for creating a single-member cluster from an existing store.
 pub(super) struct Founding<'a> {
     pub(super) tasks: &'a Tasks,
     pub(super) disk: Arc<dyn Disk>,
-    /// Where the log is to be. There is nothing yet.
+    /// Directory for the new log. Must be empty or missing.
     pub(super) log_dir: PathBuf,
-    /// Where the snapshots are to be. There is nothing yet.
+    /// Directory for the new snapshot. Must be empty or missing.
     pub(super) snapshot_dir: PathBuf,
     pub(super) cluster_id: String,
     pub(super) node_id: NodeId,
     pub(super) info: MemberInfo,
-    /// The state to begin with.
+    /// The initial state of the new cluster.
     pub(super) store: &'a Store,
-    /// No term before this one is free: somebody may have led, or voted, in it.
+    /// Highest Raft term known to have been used by the old cluster.
     pub(super) term: u64,
     pub(super) revisions_skipped: u64,
 }
 
 impl Founding<'_> {
-    /// Makes log and snapshot, durably. On an error nothing is left of them, unless the disk does not even let files go.
+    /// Writes and syncs the initial log and snapshot. On failure, tries to delete any files that were written.
     pub(super) async fn found(self) -> Result<Founded, OfflineError> {
         let (tasks, disk) = (self.tasks, self.disk.clone());
         let dirs = [self.log_dir.clone(), self.snapshot_dir.clone()];
@@ -46,7 +46,7 @@ impl Founding<'_> {
                 }
                 Ok(())
             };
-            // What remains is no node's, and in nobody's way.
+            // Ignore cleanup errors. No identity refers to the leftover files, so no node will load them.
             drop(tasks.run_disk("clear", clearing).await);
         }
         founded
@@ -66,11 +66,12 @@ impl Founding<'_> {
         let encoded = types::stored_membership_to_proto(&membership).encode_to_vec();
         store.apply_membership(at, encoded.into(), &[node_id]);
 
-        // The log first: a directory with a log and without an identity is started by nobody.
+        // Write the log before the snapshot. A node refuses to start if it finds a log without an identity, so an
+        // interrupted restore is detected.
         let mut log = Log::open(tasks, disk.clone(), log_dir.clone(), LogOptions::default()).await?;
         let logged = async {
             log.save_committed(Some(log_id)).await?;
-            // So that it leads in a term that is its own.
+            // Save a vote for the old cluster's last term, so that the node's first election uses a higher term.
             log.save_vote(&Vote::new(term, node_id)).await?;
             log.purge(log_id).await?;
             log.close().await
@@ -94,7 +95,7 @@ impl Founding<'_> {
     }
 }
 
-/// Removes the files of a directory, as far as that goes.
+/// Deletes the files in `dir` on a best-effort basis.
 async fn clear(disk: &dyn Disk, dir: &Path) {
     let Ok(names) = disk.list(dir).await else { return };
     for name in names {

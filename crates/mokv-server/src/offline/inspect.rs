@@ -1,4 +1,4 @@
-//! Checking a backup.
+//! Verifies a snapshot file and summarizes its contents.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,33 +11,33 @@ use crate::environment::runtime::Tasks;
 use crate::raft::snapshot::codec;
 use crate::store::{StateHash, Store};
 
-/// What a backup has.
+/// Summary of a verified snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inspection {
-    /// The cluster that it is of.
+    /// ID of the cluster that the snapshot was taken from.
     pub cluster_id: String,
-    /// The last log entry in it.
+    /// ID of the last log entry included in the snapshot.
     pub last_log_id: LogId,
-    /// The store's revision.
+    /// Store revision of the snapshot.
     pub revision: u64,
-    /// Pairs.
+    /// Number of keys.
     pub keys: u64,
-    /// Sessions.
+    /// Number of client sessions.
     pub sessions: u64,
-    /// Leases.
+    /// Number of leases.
     pub leases: u64,
-    /// Bytes of the file.
+    /// File size in bytes.
     pub size: u64,
-    /// The fingerprint of the state, as it was found, which is as it should be.
+    /// Hash of the loaded state, verified against the hash recorded in the file.
     pub state_hash: StateHash,
 }
 
-/// Checks a snapshot file: every byte, and that the state it holds has the fingerprint that it names. Takes as much memory as
-/// a node with that state.
+/// Verifies a snapshot file's checksums and state hash. This loads the whole snapshot, so it needs as much memory as a
+/// node with the same data.
 ///
 /// # Errors
 ///
-/// [`OfflineError::NoFile`], [`OfflineError::Damaged`], [`OfflineError::WrongState`] and [`OfflineError::Snapshot`].
+/// Fails if the file is missing, unreadable or corrupt, or if its state hash does not match.
 pub async fn inspect(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Inspection, OfflineError> {
     let backup = load(tasks, disk, path).await?;
     let last_log_id =

@@ -1,20 +1,22 @@
-//! What is done to files and data directories while no node runs on them: a backup is checked ([`inspect`]), a new cluster
-//! begins with one ([`restore`]), or with what one member of a cluster has that has lost the others for good ([`Survivor`]).
+//! Operations on files and data directories that no running node is using:
 //!
-//! Both beginnings go the same way. A state is made by the code that a node makes it by: a snapshot is loaded, entries are
-//! applied. Then comes one more entry, the membership of a new cluster with a new id and one member with a new id, and a
-//! snapshot of that is all that the new member has ([`founding`](self) writes it). It looks to every part of a node as if it
-//! had purged its log up to there, so it leads alone as soon as it is started, and others join it as they join any leader.
+//! - [`inspect`] verifies a snapshot file.
+//! - [`restore`] creates a new cluster from a backup.
+//! - [`Survivor`] creates a new cluster from one member of a cluster that has permanently lost its quorum.
 //!
-//! Promises: everything is durable before success is reported, and what makes it count is one atomic write, of the
-//! identity, at the end. Until then a directory that is restored into is no node's, and one that is recovered is what it was
-//! before. Nobody of another cluster can get in: every call between nodes carries the cluster's id.
+//! Restore and recovery both rebuild the store with the same code as a running node. They then apply a single-member
+//! configuration, with new cluster and node IDs, and write a snapshot. The result looks like a node that has purged its
+//! log, so it becomes leader on startup and other nodes join as usual. Nodes of the old cluster cannot interfere,
+//! because every peer call carries the cluster ID.
 //!
-//! # Numbers that were given away
+//! All data is durable before success is reported. The commit point is the final, atomic write of the identity file.
+//! Until then, a restore destination has no identity, and a directory being recovered keeps its old one.
 //!
-//! A backup is a point of a history that went on. Its clients know revisions, and ids of sessions and leases, that the
-//! restored state has not given away yet. An id must never mean two clients, so the ids go on [`IDS_SKIPPED`] later. The revision
-//! skips [`REVISIONS_SKIPPED`] unless the operator gives another number: see [`InitialMember::revisions_skipped`].
+//! # Skipped IDs and revisions
+//!
+//! The old cluster may have issued revisions, session IDs and lease IDs after the backup was taken. To avoid reusing
+//! them, IDs advance by [`IDS_SKIPPED`] and the revision advances by [`REVISIONS_SKIPPED`]. The operator can override
+//! the latter with [`InitialMember::revisions_skipped`].
 
 mod founding;
 mod inspect;
@@ -40,112 +42,117 @@ use crate::raft::snapshot::{Backup, SnapshotError};
 use crate::raft::types::NodeId;
 use crate::store::{LoadError, StateHash};
 
-/// More than a cluster gives away between a backup and its end, and few enough for any number of restores.
+/// Number of session and lease IDs to skip on restore, so that IDs issued after the backup are not reused. A 64-bit ID
+/// still allows billions of restores.
 pub const IDS_SKIPPED: u64 = 1 << 32;
 
-/// Default increase of the revision: 115 days of 100,000 writes a second, more than a cluster does, and a backup may be that old. After
-/// 9,000 restores the revision still fits into the numbers of JSON, which are exact up to 2^53.
+/// Default number of revisions to skip on restore, so that revisions issued after the backup are not reused.
+///
+/// This covers 115 days at 100,000 writes per second. Even after 9,000 restores, the revision stays below 2^53 and is
+/// exact as a JSON number.
 pub const REVISIONS_SKIPPED: u64 = 1_000_000_000_000;
 
-/// What a new cluster has to be told that begins with an old state.
+/// Options for the first member of a restored or recovered cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InitialMember {
-    /// The name of its first member, until that is started under another one.
+    /// Initial name of the member. Starting the node with a different name overrides it.
     pub name: String,
-    /// By so much the store's revision goes up, with no change in between. With more than the old cluster wrote since, no
-    /// revision that somebody has seen comes again: who resumes a watch at one is told that it is compacted, and who demands
-    /// to read at least one is answered.
+    /// Amount to add to the store's revision. It should exceed the number of writes lost from the old cluster, so that
+    /// no revision is reused.
+    ///
+    /// A client that resumes an old watch then gets a compaction error, and reads with an old `min_revision` still
+    /// succeed.
     pub revisions_skipped: u64,
 }
 
-/// The new cluster, of one member.
+/// Summary of the single-member cluster created by a restore or recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founded {
-    /// Its id.
+    /// ID of the new cluster.
     pub cluster_id: String,
-    /// The member's.
+    /// Node ID of the cluster's only member.
     pub node_id: NodeId,
-    /// The store's revision.
+    /// Initial store revision of the new cluster.
     pub revision: u64,
-    /// Pairs.
+    /// Number of keys.
     pub keys: u64,
-    /// Sessions.
+    /// Number of client sessions.
     pub sessions: u64,
-    /// The fingerprint of the state. Another one than that of the state it came from: ids were skipped, and the starts of the
-    /// old members are forgotten.
+    /// Hash of the new cluster's state. It differs from the source's hash, because IDs were skipped and the old
+    /// members' incarnations were dropped.
     pub state_hash: StateHash,
 }
 
-/// Why a file or a directory could not be used. What was there before is as it was.
+/// An error from an offline inspection, restore or recovery. Existing data is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// There is no such file.
+    /// The snapshot file does not exist.
     #[error("there is no file {}", .0.display())]
     NoFile(PathBuf),
-    /// A file is not what was written.
+    /// The snapshot file is corrupt.
     #[error(
         "{} is damaged {problem}: use another backup. `mokv snapshot save` makes one while a majority of a cluster is up, and \
          the last two of a node are in its data directory, under snapshots/",
         .path.display()
     )]
     Damaged {
-        /// The file.
+        /// Path of the snapshot file.
         path: PathBuf,
-        /// What is wrong, and where.
+        /// Kind and location of the corruption.
         problem: DecodeError,
     },
-    /// A file decodes, but not to the state that it says it is.
+    /// The snapshot file was decoded, but its contents do not match its header.
     #[error("{} is not of the state that it names ({problem}): use another backup", .path.display())]
     WrongState {
-        /// The file.
+        /// Path of the snapshot file.
         path: PathBuf,
-        /// What does not fit.
+        /// Description of the mismatch.
         problem: LoadError,
     },
-    /// The continuous backup can't be read, or does not have this moment.
+    /// The continuous backup cannot be read or does not cover the requested point in time.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The data directory can't be used for this.
+    /// The data directory cannot be opened or updated.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The log can't be read or written.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A snapshot of the data directory can't be read or written.
+    /// A snapshot in the data directory cannot be read or written.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// Log and snapshots of the data directory don't meet.
+    /// There is a gap between the latest snapshot and the start of the log.
     #[error("{0}")]
     Node(Box<NodeError>),
-    /// The node is in no cluster.
+    /// The node does not belong to a cluster.
     #[error("the node in {} is in no cluster: there is nothing to recover", .0.display())]
     InNoCluster(PathBuf),
-    /// The node has no state yet.
+    /// The node has not received any data from its cluster yet.
     #[error("the node in {} has not got anything of its cluster's data yet: recover another one", .0.display())]
     Empty(PathBuf),
-    /// The node needs nobody else.
+    /// The node is its cluster's only voter, so it does not need recovery.
     #[error("the node in {} is the only voter of its cluster: start it, it needs nobody else", .0.display())]
     OnlyVoter(PathBuf),
-    /// The revision can't go up so far.
+    /// Skipping the requested number of revisions would overflow the revision counter.
     #[error("the revision can't be raised by {0}: there are not so many numbers left")]
     NoNumbers(u64),
-    /// The log can't be read, or has an entry that this version does not know.
+    /// The log cannot be read, or contains an entry that this release does not support.
     #[error("the log can't be applied to the state: {0}")]
     Apply(io::Error),
-    /// No room for what is to be made. Nothing is left of the attempt.
+    /// The disk is full. The partially written files have been deleted.
     #[error("no room on the disk for {}: free some, or use another disk", .0.display())]
     DiskFull(PathBuf),
-    /// The disk failed.
+    /// A disk operation failed.
     #[error("{}: {source}", .path.display())]
     Io {
-        /// The directory.
+        /// The directory being accessed.
         path: PathBuf,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Reads a backup, all of it.
+/// Loads an entire snapshot file into memory.
 async fn load(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Backup, OfflineError> {
     Backup::load(tasks, disk, path.to_owned()).await.map_err(|error| match error {
         SnapshotError::Gone(path) => OfflineError::NoFile(path),

@@ -1,8 +1,10 @@
-//! A new cluster out of what one member has of a cluster that has lost its majority for good.
+//! Creates a new cluster from one surviving member of a cluster that has permanently lost its quorum.
 //!
-//! Which entries count? All that are in this member's log. Those after the last one that it knew to be committed may have
-//! been acknowledged: a leader tells its followers only with the next message. None of them contradicts what was: the log is
-//! one history. Lost is what was acknowledged without this member; nobody who is left can say how much that is.
+//! Recovery applies the member's entire log, including entries not known to be committed. Those entries may have been
+//! acknowledged to clients, because followers learn the commit index with a delay. Applying them is safe, because the
+//! log is a single consistent history.
+//!
+//! Writes that never reached this member are lost, and there is no way to tell how many there were.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,61 +29,64 @@ use crate::raft::state_machine::{StateMachine, decode_membership};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id};
 use crate::store::{StateHash, Store};
 
-/// A member of the cluster that was.
+/// A member of the cluster that lost its quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurvivorMember {
-    /// Its identity.
+    /// The member's node ID.
     pub node_id: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where it answered.
+    /// The member's last known RPC address.
     pub rpc_addr: String,
-    /// Whether it had a vote.
+    /// Whether the member was a voter.
     pub is_voter: bool,
 }
 
-/// What a member has, and what the others may have had.
+/// Summary of a surviving member's data, for the operator to review before recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survey {
-    /// The cluster that was.
+    /// ID of the cluster that lost its quorum.
     pub cluster_id: String,
-    /// This member's identity there.
+    /// The surviving member's node ID in the old cluster.
     pub node_id: NodeId,
-    /// Its name.
+    /// The surviving member's name.
     pub name: String,
-    /// The last entry that it has. Of several members that are left, the one with the highest term, and of those the one with
-    /// the highest index, has the most.
+    /// ID of the member's last log entry. To find the most up-to-date survivor, compare the terms first and then the
+    /// indexes.
     pub last: LogId,
-    /// The last entry that it knows to be committed. Those after it may have been acknowledged; they are kept.
+    /// Last log entry known to be committed. Later entries are recovered too, because they may have been acknowledged
+    /// to clients.
     pub committed: Option<LogId>,
-    /// The store's revision after the last entry.
+    /// Store revision after applying the whole log.
     pub revision: u64,
-    /// Pairs.
+    /// Number of keys.
     pub keys: u64,
-    /// The fingerprint of the state.
+    /// Hash of the state after applying the whole log.
     pub state_hash: StateHash,
-    /// The members by the last membership that it has, itself included.
+    /// All members in the last known membership, including the survivor.
     pub members: Vec<SurvivorMember>,
 }
 
-/// A member of a cluster that has lost its majority, with everything that it has applied. Its data directory is locked while
-/// this lives, and is as it was; as a start does it, the unfinished last write of a crash is cleared.
+/// A surviving member of a cluster that has lost its quorum, with its whole log applied in memory.
+///
+/// Holds the lock on the data directory. Opening the directory changes nothing, except that a torn final write is
+/// discarded, as in a normal start.
 pub struct Survivor {
     tasks: Tasks,
     disk: Arc<dyn Disk>,
     data_dir: DataDir,
     store: Store,
-    /// No term before it is free.
+    /// Highest Raft term found in the member's log or vote.
     term: u64,
     survey: Survey,
 }
 
 impl Survivor {
-    /// Opens a data directory on which no node runs, and applies all that is in its log.
+    /// Opens the data directory of a stopped node and applies its whole log in memory.
     ///
     /// # Errors
     ///
-    /// See [`OfflineError`].
+    /// Returns an [`OfflineError`] if the directory is in use or unreadable, or if the node has nothing to recover.
     pub async fn open(tasks: &Tasks, disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, OfflineError> {
         let data_dir = DataDir::open_existing(tasks, disk.clone(), dir.clone()).await?;
         let Identity { node_id, name, cluster_id, .. } = data_dir.identity();
@@ -120,17 +125,17 @@ impl Survivor {
         Ok(Self { tasks: tasks.clone(), disk, data_dir, store, term, survey })
     }
 
-    /// What there is, and what may be lost.
+    /// Returns a summary of the data that a recovery would keep.
     pub fn survey(&self) -> &Survey {
         &self.survey
     }
 
-    /// Makes the directory that of the only member of a new cluster, with all that this member has. All of it is durable when
-    /// this returns. The old log, snapshots and identity stay beside the new ones.
+    /// Turns this node into the only member of a new cluster, keeping all of its data. The change is durable once this
+    /// returns. The old log, snapshots and identity stay on disk.
     ///
     /// # Errors
     ///
-    /// See [`OfflineError`]; the directory is still that of the old member.
+    /// Returns an [`OfflineError`] if the new files cannot be written. The directory then keeps its old identity.
     pub async fn recover(self, initial_member: &InitialMember) -> Result<Founded, OfflineError> {
         let Self { tasks, disk, data_dir, store, term, survey } = self;
         let generation = data_dir.next_generation().await?;
@@ -157,7 +162,7 @@ impl Survivor {
     }
 }
 
-/// An identity that nobody has had.
+/// Generates a random, nonzero node ID that differs from `old`.
 fn new_node_id(tasks: &Tasks, old: NodeId) -> NodeId {
     let mut rng = tasks.rng();
     loop {
@@ -169,7 +174,7 @@ fn new_node_id(tasks: &Tasks, old: NodeId) -> NodeId {
     }
 }
 
-/// The newest snapshot, and every entry after it.
+/// Loads the newest snapshot into `store` and applies all later log entries.
 async fn apply_all(
     log: &mut Log,
     snapshots: &Snapshots,

@@ -1,4 +1,4 @@
-//! A new cluster out of a snapshot file, or out of any moment of a continuous backup.
+//! Creates a new cluster from a snapshot file or from any point in a continuous backup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::identity::{DataDir, Identity, Origin, fresh_cluster_id};
 use crate::raft::types::MemberInfo;
 use crate::store::Store;
 
-/// Makes `data_dir`, which is empty or missing, the data directory of the first member of a new cluster whose state is that
-/// of the backup `file`: all pairs, sessions and leases. All of it is durable when this returns.
+/// Restores the snapshot `file` into `data_dir` as the first member of a new cluster. The directory must be empty or
+/// missing. All keys, sessions and leases are durable once this returns.
 ///
 /// # Errors
 ///
-/// See [`OfflineError`]; the directory is as empty as it was. A crash may leave a log without an identity: no node starts on
-/// it, and no restore goes into it.
+/// On an [`OfflineError`], no data is left in the directory. A crash, however, may leave a log without an identity.
+/// Such a directory must be removed before trying again.
 pub async fn restore(
     tasks: &Tasks,
     disk: Arc<dyn Disk>,
@@ -35,7 +35,8 @@ pub async fn restore(
     found_in(tasks, disk, data_dir, &store, backup.head.cluster_id, initial_member).await
 }
 
-/// The same, with the state of a moment from a continuous backup. Also returns when its last write was proposed, in milliseconds since 1970.
+/// Restores a continuous backup, as of `moment`, into `data_dir` as the first member of a new cluster. Also returns the
+/// Unix time in milliseconds of the last restored write.
 ///
 /// # Errors
 ///
@@ -55,7 +56,7 @@ pub async fn restore_moment(
     Ok((founded, time_ms))
 }
 
-/// Turns an empty data directory into that of the first member of a new cluster, which begins with this state.
+/// Initializes an empty data directory as the first member of a new cluster, with the contents of `store`.
 async fn found_in(
     tasks: &Tasks,
     disk: Arc<dyn Disk>,
@@ -71,7 +72,8 @@ async fn found_in(
         snapshot_dir: data_dir.snapshot_dir(),
         cluster_id: fresh_cluster_id(tasks),
         node_id: data_dir.identity().node_id,
-        // Where it answers is known when it is started: gossip, of which it is a part itself, brings it into the membership.
+        // Leave the RPC address empty, because it is unknown until the node starts. The membership is then updated from
+        // gossip.
         info: MemberInfo::new(initial_member.name.clone(), String::new()),
         store,
         term: store.stats().applied.map_or(0, |last| last.term),
