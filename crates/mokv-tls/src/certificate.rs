@@ -1,4 +1,4 @@
-//! What a certificate says.
+//! Extracts the relevant fields from an X.509 certificate.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,34 +7,35 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// When this part of a certificate's life is left, somebody should have renewed it.
+/// A renewal warning is shown once less than `1 / RENEWED_PART` of a certificate's lifetime remains.
 const RENEWED_PART: u64 = 5;
 
-/// What people and permissions need to know of a certificate. It may be anybody's: nothing here was verified.
+/// The certificate fields needed for messages and authorization. Parsing does not verify the certificate, so the values
+/// may be untrusted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its subject's common name.
+    /// Common name of the subject.
     pub common_name: Option<String>,
-    /// Host names and addresses that it is for.
+    /// DNS names and IP addresses from the subject alternative name extension.
     pub names: Vec<String>,
-    /// The common name of who signed it, or all of the name.
+    /// Common name of the issuer, or its full distinguished name if it has no common name.
     pub issuer: String,
-    /// Its number in hexadecimal.
+    /// Serial number in hexadecimal.
     pub serial: String,
-    /// From when on it is valid, in seconds since 1970.
+    /// Start of the validity period, as Unix time in seconds.
     pub not_before: u64,
-    /// Until when.
+    /// End of the validity period, as Unix time in seconds.
     pub not_after: u64,
-    /// Whether it signs others.
+    /// Whether this is a CA certificate.
     pub is_ca: bool,
 }
 
 impl Certificate {
-    /// Reads a certificate.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
     ///
-    /// Why it is none.
+    /// Returns an error message if the certificate is malformed.
     pub fn read(der: &CertificateDer<'_>) -> Result<Self, String> {
         let (_, parsed) = parse_x509_certificate(der).map_err(|error| format!("it can't be read: {error}"))?;
         let common_name = |name: &x509_parser::x509::X509Name<'_>| {
@@ -55,12 +56,13 @@ impl Certificate {
         })
     }
 
-    /// The user that it stands for: its common name, or else its first name.
+    /// Returns the user name for this certificate. This is the common name, or the first alternative name if there is
+    /// no common name.
     pub fn user(&self) -> Option<&str> {
         self.common_name.as_deref().or_else(|| self.names.first().map(String::as_str))
     }
 
-    /// What has to be said of its life at this time, in seconds since 1970, if it has to be renewed.
+    /// Returns a warning if the certificate has expired or will expire soon. `now` is the Unix time in seconds.
     pub fn warning(&self, now: u64) -> Option<String> {
         let left = self.not_after.saturating_sub(now);
         match left {
@@ -74,13 +76,13 @@ impl Certificate {
         }
     }
 
-    /// Whether it has exactly this name, and not by a wildcard.
+    /// Returns true if `name` is one of the certificate's alternative names, ignoring case. Wildcards do not match.
     pub fn has_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
     }
 }
 
-/// As in `"app" (serial 3f:0a, from "our CA")`.
+/// Formats the certificate for messages, for example `"app" (serial 3f:0a, from "our CA")`.
 impl fmt::Display for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} (serial {}, from {:?})", self.user().unwrap_or("nobody"), self.serial, self.issuer)

@@ -1,4 +1,4 @@
-//! Connections of gRPC over TLS.
+//! A tonic connector for gRPC over TLS.
 
 use std::error::Error as StdError;
 use std::io;
@@ -24,16 +24,17 @@ use crate::server::READ_BYTES;
 
 type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// What to do where nobody speaks TLS.
+/// Behavior of the connector when the server does not support TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fallback {
-    /// Fail.
+    /// Fail the connection attempt.
     None,
-    /// Speak without. For nodes of a cluster that is changing over: it keeps listeners out, and nobody who takes a node's place.
+    /// Reconnect in plaintext. Intended for migrating a running cluster to TLS. This mode does not protect against an
+    /// attacker who impersonates a node.
     Plain,
 }
 
-/// Connects over TLS. Cheap to clone.
+/// Opens gRPC connections over TLS. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Connector {
     tcp: HttpConnector,
@@ -42,14 +43,14 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// One that connects like this.
+    /// Creates a connector with the given TLS configuration and fallback behavior.
     pub fn new(tls: Arc<ClientTls>, fallback: Fallback) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         Self { tcp, tls, fallback }
     }
 
-    /// A connection with the settings of an endpoint, made when it is first used.
+    /// Returns a channel to `endpoint` that connects on first use.
     pub fn connect(&self, endpoint: &Endpoint) -> Channel {
         endpoint.connect_with_connector_lazy(self.clone())
     }
@@ -90,12 +91,12 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Whether there is TLS at the other end, with a certificate that is not accepted.
+/// Returns true if the handshake failed because the server's certificate was rejected.
 fn is_of_certificate(error: &io::Error) -> bool {
     matches!(cause(error), Some(Error::InvalidCertificate(_)))
 }
 
-/// What is wrong with the server's certificate, as we say it; or whatever else went wrong.
+/// Converts common handshake failures into actionable error messages. Returns other errors unchanged.
 fn in_words(error: io::Error) -> BoxError {
     match cause(&error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(ours)))) => {

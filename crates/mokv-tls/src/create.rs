@@ -1,4 +1,4 @@
-//! Makes certificates that this crate accepts: an authority's, a node's, a user's.
+//! Generates CA, node and client certificates.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,34 +15,34 @@ use crate::certificate::Certificate;
 use crate::files::TlsError;
 use crate::pem;
 
-/// An authority signs for so long.
+/// Validity period of a generated CA certificate.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// And others stand for somebody for so long.
+/// Validity period of a generated node or client certificate.
 const LIFE: Duration = Duration::from_secs(365 * 86_400);
 
-/// The clocks of machines differ.
+/// New certificates are backdated by this amount to tolerate clock skew between machines.
 const BACKDATED: Duration = Duration::from_secs(3600);
 
-/// What is always this machine: clients on it reach its node by these.
+/// Loopback names added to every node certificate, so that local clients can connect.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// A new certificate and its key, as PEM text.
+/// A newly generated certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Created {
-    /// The certificate.
+    /// The certificate in PEM format.
     pub cert: String,
-    /// Its key.
+    /// The private key in PEM format.
     pub key: String,
 }
 
-/// Somebody who signs certificates.
+/// A certificate authority that can issue node and client certificates.
 #[derive(Debug)]
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A new key. With the longer ones of P-384, which is what the library takes by itself, a connection takes several times as long to open.
+/// Generates an ECDSA P-256 key pair. P-384 is avoided because it makes handshakes several times slower.
 fn new_key() -> Result<KeyPair, TlsError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))
 }
@@ -52,11 +52,11 @@ fn failed(error: &rcgen::Error) -> TlsError {
 }
 
 impl Created {
-    /// The certificate of a new authority. `now` is in seconds since 1970.
+    /// Generates a self-signed CA certificate. `now` is the Unix time in seconds.
     ///
     /// # Errors
     ///
-    /// If the operating system gives no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub fn authority(name: &str, now: u64) -> Result<Self, TlsError> {
         let mut params = params(name, now, AUTHORITY_LIFE)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -68,11 +68,11 @@ impl Created {
 }
 
 impl Authority {
-    /// One that was made before.
+    /// Loads an existing CA from its PEM-encoded certificate and private key.
     ///
     /// # Errors
     ///
-    /// If one of the texts is not what it should be.
+    /// Fails if either input is malformed or the key does not match the certificate.
     pub fn read(cert: &str, key: &str) -> Result<Self, TlsError> {
         let key = KeyPair::from_pem(key).map_err(|error| TlsError::new(format!("the authority's key: {error}")))?;
         let public_key = key.subject_public_key_info();
@@ -80,7 +80,8 @@ impl Authority {
             ParsedCertificate::try_from(certificate)
                 .is_ok_and(|parsed| parsed.subject_public_key_info().as_ref() == public_key)
         };
-        // While the authority is being replaced, ca.crt has the old and the new one, in any order.
+        // Find the certificate that matches the key. During a CA rotation, `ca.crt` contains both the old and the new
+        // CA, in any order.
         let certificates = pem::certificates(Path::new("ca.crt"), cert.as_bytes())?;
         let certificate = certificates.iter().find(|certificate| is_its(certificate)).ok_or_else(|| {
             TlsError::new(
@@ -92,11 +93,11 @@ impl Authority {
         Ok(Self { issuer: issuer.map_err(|error| TlsError::new(format!("the authority's certificate: {error}")))? })
     }
 
-    /// Makes a node's certificate, for clients that reach it by these hosts.
+    /// Issues a node certificate that is valid for `hosts`, `node_name` and the loopback addresses.
     ///
     /// # Errors
     ///
-    /// If a host is none.
+    /// Fails if a hostname is invalid.
     pub fn node(&self, name: &str, hosts: &[String], node_name: &str, now: u64) -> Result<Created, TlsError> {
         let mut names = vec![node_name.to_owned()];
         for host in hosts.iter().map(String::as_str).chain(LOOPBACK) {
@@ -110,11 +111,11 @@ impl Authority {
         self.sign(&params)
     }
 
-    /// Makes a user's certificate.
+    /// Issues a client certificate for `user`.
     ///
     /// # Errors
     ///
-    /// If the operating system gives no random numbers.
+    /// Fails if the system's random number generator is unavailable.
     pub fn client(&self, user: &str, now: u64) -> Result<Created, TlsError> {
         let mut params = params(user, now, LIFE)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -128,12 +129,13 @@ impl Authority {
     }
 }
 
-/// Returns a name for an authority that none in `certificates` has: `name`, or `name 2` and so on. With one name for two authorities,
-/// programs take the revocation list of one for that of the other, and refuse all certificates.
+/// Returns a CA name that is not yet used in the PEM bundle `certificates`, appending a number to `name` if needed.
+///
+/// If two CAs share a name, some TLS libraries confuse their revocation lists and reject all certificates.
 ///
 /// # Errors
 ///
-/// If `certificates`, the text of `ca.crt`, is damaged.
+/// Fails if `certificates` is malformed.
 pub fn unused_name(name: &str, certificates: &str) -> Result<String, TlsError> {
     let number = |der: &CertificateDer<'static>| {
         let taken = Certificate::read(der).ok()?.common_name?;

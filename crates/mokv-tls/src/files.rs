@@ -1,4 +1,4 @@
-//! The files of one side: where they are, and what they hold.
+//! Locates and loads the TLS files of a node or client.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,7 +9,7 @@ use crate::certificate::Certificate;
 use crate::revocation::RevocationList;
 use crate::{key_pair, pem};
 
-/// Why there is no TLS with these files. Says which file is wrong, and how.
+/// A TLS error whose message identifies the offending file or certificate and the problem.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TlsError(String);
@@ -20,36 +20,37 @@ impl TlsError {
     }
 }
 
-/// Where certificates are: in one folder, with the names that they have in a TLS secret of Kubernetes, or each on its own.
+/// Paths of the TLS files. Each file is either given explicitly or looked up in `dir` under the name used in Kubernetes
+/// TLS Secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Files {
-    /// The folder of those that are not named.
+    /// Directory to search for files that have no explicit path.
     pub dir: Option<PathBuf>,
-    /// `tls.crt`: the certificate of this side, and those between it and its authority.
+    /// Path of the certificate and its intermediates. Defaults to `tls.crt` in `dir`.
     pub cert: Option<PathBuf>,
-    /// `tls.key`: its key.
+    /// Path of the private key. Defaults to `tls.key` in `dir`.
     pub key: Option<PathBuf>,
-    /// `ca.crt`: the authorities whose certificates are accepted.
+    /// Path of the trusted CA certificates. Defaults to `ca.crt` in `dir`.
     pub ca: Option<PathBuf>,
-    /// `crl.pem`: what they have revoked.
+    /// Path of the certificate revocation lists. Defaults to `crl.pem` in `dir`.
     pub crl: Option<PathBuf>,
 }
 
-/// What the files hold.
+/// The parsed contents of the TLS files.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Contents {
-    /// The certificate of this side and its key, if it has any.
+    /// The local certificate chain and its private key, if configured.
     pub own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-    /// The authorities that are accepted.
+    /// Trusted CA certificates from `ca.crt`.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// Those of nodes, if they are others.
+    /// Separate CAs for node certificates, if `node-ca.crt` exists.
     pub node_authorities: Option<Vec<CertificateDer<'static>>>,
-    /// What was revoked.
+    /// Certificate revocation lists from `crl.pem`.
     pub revoked: Vec<CertificateRevocationListDer<'static>>,
 }
 
 impl Contents {
-    /// Who may sign nodes.
+    /// Returns the CAs that are trusted to issue node certificates.
     pub(crate) fn authorities_of_nodes(&self) -> &[CertificateDer<'static>] {
         self.node_authorities.as_ref().unwrap_or(&self.authorities)
     }
@@ -67,12 +68,12 @@ impl Clone for Contents {
 }
 
 impl Files {
-    /// All in one folder.
+    /// Uses the standard file names in `dir` for all TLS files.
     pub fn in_dir(dir: impl Into<PathBuf>) -> Self {
         Self { dir: Some(dir.into()), ..Self::default() }
     }
 
-    /// Whether nothing was named.
+    /// Returns true if no file or directory is configured.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -81,11 +82,11 @@ impl Files {
         named.cloned().or_else(|| Some(self.dir.as_ref()?.join(name)))
     }
 
-    /// What the certificates in a file say, the first one first.
+    /// Parses all certificates in a file, in the order they appear.
     ///
     /// # Errors
     ///
-    /// If it has none.
+    /// Fails if the file is unreadable or malformed, or contains no certificates.
     pub fn certificates_in(path: &Path) -> Result<Vec<Certificate>, TlsError> {
         let (path, bytes) = read(Some(path.to_owned()), true)?.unwrap_or_default();
         let certificates = pem::certificates(&path, &bytes)?;
@@ -93,27 +94,28 @@ impl Files {
         said.collect()
     }
 
-    /// Reads all of them.
+    /// Reads and validates all TLS files.
     ///
     /// # Errors
     ///
-    /// If one is missing that has to be there, can't be read, or holds something else.
+    /// Fails if a required file is missing, or if any file is unreadable or invalid.
     pub fn read(&self) -> Result<Contents, TlsError> {
         let contents = self.read_certificates()?;
         let revoked = self.read_revocation_lists(&contents)?.into_iter().map(|list| list.der).collect();
         Ok(Contents { revoked, ..contents })
     }
 
-    /// Reads the files again, while `in_use` has their contents from before. If a revocation list is missing or unreadable, the one in
-    /// `in_use` is kept, so that a failed download or a deleted file lets no revoked certificate in. The second value describes this
-    /// problem.
+    /// Reloads the TLS files. `in_use` holds the previously loaded contents.
     ///
-    /// To end a revocation, replace the list by a newer one without the certificate. To go on without any list, delete `crl.pem` and
-    /// restart. If `crl` names the file, a missing file stops the start.
+    /// If a revocation list is missing or unreadable, the previous list is kept and the problem is returned as the
+    /// second value. This way, a failed download or a deleted file cannot make a revoked certificate valid again.
+    ///
+    /// To undo a revocation, install a newer list without the certificate. To stop using revocation lists, delete
+    /// `crl.pem` and restart. If `crl` is set explicitly, the file must exist at startup.
     ///
     /// # Errors
     ///
-    /// As [`Files::read`], except for the list.
+    /// Fails like [`Files::read`], except for problems with the revocation lists.
     pub fn read_again(&self, in_use: &Contents) -> Result<(Contents, Option<TlsError>), TlsError> {
         let contents = self.read_certificates()?;
         let lists = match self.read_revocation_lists(&contents) {
@@ -130,7 +132,8 @@ impl Files {
             if lists.iter().any(|newer| newer.follows(&list)) {
                 continue;
             }
-            // After an authority was replaced, its list may be missing. It is kept, because the authority is still accepted for a while.
+            // Do not report a missing revocation list if its CA has been replaced. Still keep the list, because the old
+            // CA remains trusted for a while.
             if lists.is_empty() || list.is_of(&contents.authorities) || list.is_of(contents.authorities_of_nodes()) {
                 missing.push(format!("{:?}", list.issuer_name));
             }
@@ -148,7 +151,7 @@ impl Files {
         Ok((Contents { revoked, ..contents }, problem))
     }
 
-    /// Reads all files but the revocation lists.
+    /// Reads all TLS files except the revocation lists.
     fn read_certificates(&self) -> Result<Contents, TlsError> {
         let cert = read(self.path(self.cert.as_ref(), "tls.crt"), self.cert.is_some())?;
         let key = read(self.path(self.key.as_ref(), "tls.key"), self.key.is_some())?;
@@ -185,7 +188,7 @@ impl Files {
         })
     }
 
-    /// Reads the revocation lists, and checks that the authorities in `contents` have signed theirs.
+    /// Reads the revocation lists and verifies the signature of each list issued by a CA in `contents`.
     fn read_revocation_lists(&self, contents: &Contents) -> Result<Vec<RevocationList>, TlsError> {
         let Some((path, bytes)) = read(self.path(self.crl.as_ref(), "crl.pem"), self.crl.is_some())? else {
             return Ok(Vec::new());
@@ -205,7 +208,7 @@ impl Files {
 
 type Read = (PathBuf, Vec<u8>);
 
-/// What a file has; `None` if there is none, and need not be.
+/// Reads a file. Returns `None` if no path is given, or if the file is optional and does not exist.
 fn read(path: Option<PathBuf>, is_needed: bool) -> Result<Option<Read>, TlsError> {
     let Some(path) = path else { return Ok(None) };
     match fs::read(&path) {

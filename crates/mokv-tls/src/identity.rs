@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, by their certificate.
+//! Identifies the client of a TLS connection by its certificate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,24 +14,26 @@ use crate::files::TlsError;
 use crate::revocation::{RevocationList, Revocations};
 use crate::words::{self, Authorities};
 
-/// Certificates between one and its authority, at most, that may all be out of date.
+/// Maximum number of verification attempts for a chain. Each certificate that is outside its validity period may need
+/// another attempt.
 const CHAIN_MAX: usize = 4;
 
-/// Who calls, as far as the connection tells.
+/// The identity of a client, as established by its TLS certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
-    /// Nobody that is known, and why.
+    /// The client has no acceptable certificate. Contains the reason.
     Anonymous(Arc<str>),
-    /// The user of a certificate.
+    /// A user, identified by the name in the client certificate.
     User(Arc<str>),
     /// A node of this cluster.
     Node {
-        /// Its certificate is out of date by less than nodes overlook. It is good for calls between nodes alone.
+        /// True if the certificate is outside its validity period but within the grace period. It is then accepted only
+        /// for calls between nodes.
         is_out_of_date: bool,
     },
 }
 
-/// Whose certificates are accepted.
+/// The trusted CAs and revocation lists used to verify client certificates.
 pub(crate) struct Trust {
     of_users: Arc<dyn ClientCertVerifier>,
     of_nodes: Arc<dyn ClientCertVerifier>,
@@ -39,7 +41,7 @@ pub(crate) struct Trust {
     authorities_of_users: Authorities,
     authorities_of_nodes: Authorities,
     node_name: String,
-    /// How long nodes overlook that a certificate of theirs is out of date.
+    /// Grace period during which a node certificate is still accepted outside its validity period.
     grace: Duration,
 }
 
@@ -69,7 +71,8 @@ impl Trust {
         })
     }
 
-    /// Whose certificate this is. What is wrong with it is told to whoever sent it.
+    /// Verifies a client's certificate chain and returns its identity. If verification fails, the identity is anonymous
+    /// and carries an explanation for the client.
     pub(crate) fn identify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Identity {
         let anonymous = |reason: String| Identity::Anonymous(reason.into());
         let Some(end) = chain.first() else {
@@ -79,7 +82,8 @@ impl Trust {
             Ok(certificate) => certificate,
             Err(reason) => return anonymous(format!("your certificate is not accepted: {reason}")),
         };
-        // A name that nodes have is nobody else's: what claims it and is not accepted as a node's is not accepted at all.
+        // A certificate with the node DNS name must verify as a node certificate. It is never accepted as a user
+        // certificate instead.
         let is_node = certificate.has_name(&self.node_name);
         let identified = match is_node {
             true => self.verify_node(chain, now).map(|is_out_of_date| Identity::Node { is_out_of_date }),
@@ -95,7 +99,7 @@ impl Trust {
         })
     }
 
-    /// Returns a warning for each expired revocation list of these authorities.
+    /// Returns a warning for each expired revocation list issued by one of `authorities`.
     pub(crate) fn warnings_of_lists(&self, authorities: &[CertificateDer<'_>], now: UnixTime) -> Vec<String> {
         let warning = |list: &RevocationList| {
             format!(
@@ -106,14 +110,15 @@ impl Trust {
         self.revocations.expired(authorities, now.as_secs()).map(warning).collect()
     }
 
-    /// Returns why a node with this certificate may not call other nodes, or `None` if it may.
+    /// Returns the reason why peers would reject `chain` as a node's client certificate, or `None` if they would accept
+    /// it.
     pub(crate) fn refusal_of_node(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<String> {
         let error = self.verify_node(chain, now).err()?;
         let certificate = Certificate::read(chain.first()?).ok()?;
         Some(words::refusal(&certificate, &error, &self.authorities_of_nodes, now))
     }
 
-    /// Verifies a node's certificate. Returns whether it is out of date, but within the grace.
+    /// Verifies a node certificate. Returns true if it was accepted only because of the expiry grace period.
     fn verify_node(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<bool, Error> {
         verify_overlooking(now, self.grace, |as_of| self.verify(&self.of_nodes, chain, as_of))
     }
@@ -129,7 +134,7 @@ impl Trust {
     }
 }
 
-/// Creates a verifier without revocation lists, which [`Revocations`] checks.
+/// Creates a client certificate verifier that ignores revocation. [`Revocations`] checks revocation separately.
 fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let wrong = |error: &dyn fmt::Display| TlsError::new(format!("the authorities can't be used: {error}"));
     let mut roots = RootCertStore::empty();
@@ -141,9 +146,11 @@ fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCer
         .map_err(|error| wrong(&error))
 }
 
-/// Whether a certificate is out of date by less than the grace; an error if it is by more, or not accepted for another reason.
+/// Runs `verify`, tolerating certificates that are outside their validity period by at most `grace`. Returns true if
+/// the grace period was needed.
 ///
-/// It is looked at as of the moment next to now at which it is valid, and so is the next one on the way to the authority.
+/// If a certificate in the chain is expired or not yet valid, verification is retried as of the nearest time at which
+/// that certificate is valid.
 pub(crate) fn verify_overlooking(
     now: UnixTime,
     grace: Duration,
@@ -165,7 +172,7 @@ pub(crate) fn verify_overlooking(
     verify(now).map(|()| false)
 }
 
-/// When a certificate was valid last, or will be first.
+/// For an "expired" or "not yet valid" error, returns the nearest time at which the certificate is valid.
 fn nearest_valid(error: &Error) -> Option<UnixTime> {
     match error {
         Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => Some(*not_after),

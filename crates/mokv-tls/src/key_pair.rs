@@ -1,4 +1,4 @@
-//! A certificate and its private key: whether they belong together, and whether rustls can use them.
+//! Checks that a private key matches its certificate and is supported by rustls.
 
 use std::path::Path;
 
@@ -11,13 +11,13 @@ use crate::certificate::Certificate;
 use crate::files::TlsError;
 use crate::server::provider;
 
-/// Minimum size of an RSA key, in bits. ring signs and verifies with no smaller one.
+/// Minimum size of an RSA key in bits. The `ring` crate rejects smaller keys.
 const RSA_BITS_MIN: usize = 2048;
 
-/// Curves whose keys rustls can use with ring: P-256 and P-384.
+/// OIDs of the elliptic curves that rustls supports with `ring`: P-256 and P-384.
 const CURVES: [&str; 2] = ["1.2.840.10045.3.1.7", "1.3.132.0.34"];
 
-/// Checks that the first certificate is that of the key.
+/// Checks that the private key is supported and matches the first certificate in `chain`.
 pub(crate) fn check(
     cert_path: &Path,
     chain: &[CertificateDer<'static>],
@@ -56,7 +56,7 @@ pub(crate) fn check(
     }
 }
 
-/// Describes the key of a certificate if rustls can't use it.
+/// Returns a description of the certificate's key type, such as "P-521", if rustls does not support it.
 pub(crate) fn unsupported_key(certificate: &CertificateDer<'static>) -> Option<String> {
     let (_, certificate) = parse_x509_certificate(certificate).ok()?;
     let key = certificate.public_key();

@@ -1,11 +1,11 @@
-//! TLS as mökv's nodes and clients speak it, on rustls with ring.
+//! TLS support for mökv nodes and clients, built on rustls and `ring`.
 //!
-//! A folder has all that one side needs ([`Files`]): its certificate, the key of that, and the authorities whose certificates it accepts.
-//! Whoever is at the other end of a connection is an [`Identity`]. A certificate that is not accepted does not end the handshake: whoever
-//! sent it is told what is wrong with it by the first answer, as gRPC's clients only show errors of calls.
+//! [`Files`] locates the certificate, private key and trusted CAs. The server derives an [`Identity`] from each
+//! client's certificate. An invalid client certificate does not fail the handshake. The problem is reported in the
+//! first response instead, because gRPC clients hide handshake errors.
 //!
-//! A node's certificate has a name of its own among its names (`node.mokv.internal` unless it is told otherwise). Nodes look for that name
-//! and for no address, so that they may move, and share one certificate.
+//! Every node certificate includes a shared DNS name, `node.mokv.internal` by default. Nodes verify this name instead
+//! of the peer's address, so they can change addresses and share a certificate.
 
 mod certificate;
 mod client;
@@ -31,5 +31,5 @@ pub use look::presented_by;
 pub use pem::decode_text;
 pub use server::{Accepted, Accepting, ServerTls, ServerTlsOptions};
 
-/// The name that makes a certificate a node's, unless another one is set.
+/// The default DNS name that marks a certificate as a node certificate.
 pub const NODE_NAME: &str = "node.mokv.internal";

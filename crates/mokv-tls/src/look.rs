@@ -1,4 +1,4 @@
-//! Looks at the certificates that a server presents, whatever they are.
+//! Fetches a server's certificates for inspection, without verifying them.
 
 use std::sync::Arc;
 
@@ -12,11 +12,12 @@ use crate::certificate::Certificate;
 use crate::files::TlsError;
 use crate::server::provider;
 
-/// The certificates that whoever listens at `host:port` presents, its own first. Nothing is sent there, and nobody is trusted.
+/// Connects to `address` (`host:port`) and returns the server's certificate chain, leaf first. Does not verify the
+/// chain or send any application data.
 ///
 /// # Errors
 ///
-/// If nobody answers there, or without TLS.
+/// Fails if the server is unreachable or does not support TLS.
 pub async fn presented_by(address: &str) -> Result<Vec<Certificate>, TlsError> {
     let wrong = |error: &dyn std::fmt::Display| TlsError::new(format!("{address}: {error}"));
     let mut config = ClientConfig::builder_with_provider(provider())

@@ -1,8 +1,7 @@
-//! Reads certificates, private keys and revocation lists from PEM and DER files. A PEM file may be in UTF-8 or UTF-16, with a byte order mark
-//! and any line ends.
+//! Reads certificates, private keys and revocation lists from PEM and DER files. PEM files may use UTF-8 or UTF-16,
+//! byte order marks and any line endings.
 //!
-//! A file with a damaged block is an error, even if its other blocks are good. Otherwise an authority or a revocation would be missing, and
-//! the log would say nothing.
+//! A single malformed block makes the whole file invalid. Skipping the block would silently drop a CA or a revocation.
 
 use std::path::Path;
 
@@ -16,44 +15,46 @@ const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// Header of an encrypted key in openssl's old format. Its label is the same as that of an unencrypted key.
+/// Header that marks an encrypted key in OpenSSL's legacy format. The PEM label alone does not show that such a key is
+/// encrypted.
 const ENCRYPTED: &str = "Proc-Type: 4,ENCRYPTED";
 
-/// Label of a certificate in openssl's own format, which rustls can't read.
+/// PEM label of OpenSSL's own certificate format, which rustls cannot read.
 const TRUSTED: &str = "TRUSTED CERTIFICATE";
 
-/// Minimum length, in characters, of a line that counts as base64 of a damaged block. Full lines of a block have 64 or 76.
+/// Minimum length for a line outside any PEM block to be treated as stray base64 data. Full PEM lines have 64 or 76
+/// characters.
 const BASE64_LINE_CHARS_MIN: usize = 60;
 
-/// The first byte of each certificate, key and list in DER.
+/// The ASN.1 SEQUENCE tag, which is the first byte of every DER certificate, key and revocation list.
 const SEQUENCE: u8 = 0x30;
 
 /// A block of PEM text.
 struct Block {
     label: String,
-    /// Number of its first line, from 1.
+    /// Line number of the BEGIN marker, starting at 1.
     line: usize,
-    /// Its lines, from BEGIN to END.
+    /// Text of the block, including the BEGIN and END lines.
     text: String,
 }
 
-/// The expected content of a file.
+/// The type of object that a file should contain, such as a certificate or a private key.
 struct Kind {
     name: &'static str,
-    /// Labels of its blocks.
+    /// PEM labels accepted for this type of object.
     labels: &'static [&'static str],
 }
 
-/// Why a certificate, key or list is unusable.
+/// Reason why a certificate, key or revocation list cannot be used.
 #[derive(Debug)]
 pub(crate) enum Unusable {
-    /// The data is damaged, or something else.
+    /// The data is malformed or of the wrong type.
     Damaged,
-    /// The data is intact, but has a feature that is not supported.
+    /// The data is well-formed but uses an unsupported feature.
     Unsupported(String),
 }
 
-/// Reads the certificates in a file. Fails if there is none.
+/// Parses all certificates in a file. Fails if there are none.
 pub(crate) fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let kind = Kind { name: "certificate", labels: &["CERTIFICATE", TRUSTED] };
     read_all(path, bytes, &kind, |der| {
@@ -62,7 +63,7 @@ pub(crate) fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateD
     })
 }
 
-/// Reads the revocation lists in a file. Fails if there is none.
+/// Parses all revocation lists in a file. Fails if there are none.
 pub(crate) fn revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<RevocationList>, TlsError> {
     let kind = Kind { name: "revocation list", labels: &["X509 CRL"] };
     read_all(path, bytes, &kind, |der| RevocationList::read(&der))
@@ -75,7 +76,7 @@ pub(crate) fn private_key(path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'st
     keys.into_iter().next().ok_or_else(|| TlsError::new(format!("{} has no private key", path.display())))
 }
 
-/// Reads all blocks of this kind, or the whole file as DER.
+/// Parses every PEM block of the given kind. A DER file is parsed as a single object.
 fn read_all<T>(
     path: &Path,
     bytes: &[u8],
@@ -116,8 +117,8 @@ fn read_all<T>(
     if items.is_empty() { Err(holds_no(path, name, &text, &blocks)) } else { Ok(items) }
 }
 
-/// Decodes a text file in UTF-8 or UTF-16. Removes byte order marks, also from the middle of joined files, and ends each line with a line
-/// feed.
+/// Decodes UTF-8 or UTF-16 text and normalizes line endings to `\n`. Removes all byte order marks, including any left
+/// in the middle by concatenating files.
 pub fn decode_text(bytes: &[u8]) -> String {
     let units = |decode: fn([u8; 2]) -> u16| -> Vec<u16> {
         bytes.as_chunks::<2>().0.iter().map(|unit| decode(*unit)).collect()
@@ -130,11 +131,12 @@ pub fn decode_text(bytes: &[u8]) -> String {
     text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Finds the blocks of PEM text. An error continues a sentence that begins with the file's name.
+/// Splits PEM text into blocks. Error messages are worded to follow the file name.
 fn blocks(text: &str) -> Result<Vec<Block>, String> {
     let (mut blocks, mut open) = (Vec::new(), None::<Block>);
     for (index, line) in text.lines().enumerate() {
-        // Joined files, the first of which has no line end at its end.
+        // Split a line that has both an END and a BEGIN marker. This happens when files without a trailing newline are
+        // concatenated.
         let (line, joined) = match line.find("----------BEGIN ") {
             Some(end) => (&line[..end + DASHES.len()], Some(&line[end + DASHES.len()..])),
             None => (line, None),
@@ -172,8 +174,10 @@ fn without_end(block: &Block) -> String {
     format!("is cut off: the {} that begins in line {line} has no end. Copy the file again", label.to_lowercase())
 }
 
-/// Returns whether a line outside of all blocks looks like base64 data, which means that the BEGIN line above it is damaged. Such data has
-/// upper case letters, lower case letters and digits. Fingerprints and sentences lack one of these, or have other characters.
+/// Returns true if a line outside any PEM block looks like base64 data, which indicates a damaged BEGIN line.
+///
+/// The line must mix uppercase letters, lowercase letters and digits, so that comments and hex fingerprints do not
+/// match.
 fn is_base64_of_block(line: &str) -> bool {
     let data = line.trim_end_matches('=');
     let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
@@ -187,7 +191,7 @@ fn encrypted(path: &Path) -> TlsError {
     TlsError::new(format!("{path} has an encrypted key: decrypt it with openssl pkey -in {path} -out NEW_FILE"))
 }
 
-/// The error for a file without a block of the expected kind.
+/// Builds the error for a file that has no PEM block of the expected type.
 fn holds_no(path: &Path, wanted: &str, text: &str, blocks: &[Block]) -> TlsError {
     let found = match blocks.first().map(|block| block.label.as_str()) {
         Some("ENCRYPTED PRIVATE KEY") => return encrypted(path),

@@ -1,9 +1,10 @@
-//! Checks certificates against revocation lists.
+//! Checks certificates against certificate revocation lists (CRLs).
 //!
-//! A list applies to a certificate if the same key has signed both. rustls compares the names of the issuers instead, and can't be used here:
-//! two authorities may have the same name, and rustls then refuses the certificates of one of them.
+//! A CRL applies to a certificate if the same key signed both. We do not use the CRL support in rustls, because it
+//! matches by issuer name and rejects valid certificates if two CAs share a name.
 //!
-//! An expired list (`nextUpdate`) still revokes. The scope of a list is ignored, because an issuer uses each serial number once.
+//! A CRL stays in effect after its `nextUpdate` time. Its scope is ignored, because serial numbers are unique per
+//! issuer.
 
 use std::collections::BTreeSet;
 
@@ -19,32 +20,32 @@ use crate::files::TlsError;
 use crate::pem::Unusable;
 use crate::server::provider;
 
-/// Maximum number of intermediate certificates in a chain. Further ones are ignored, because the number of signature checks grows with the
-/// square of this number.
+/// Maximum number of intermediate certificates to consider in a chain. Any others are ignored, because the number of
+/// signature checks grows quadratically.
 const INTERMEDIATES_MAX: usize = 16;
 
 /// A parsed revocation list.
 #[derive(Debug)]
 pub(crate) struct RevocationList {
     pub(crate) der: CertificateRevocationListDer<'static>,
-    /// Common name of the authority, for messages.
+    /// Common name of the issuing CA, used in messages.
     pub(crate) issuer_name: String,
     issuer: Issuer,
-    /// Time at which the next list is due, in seconds since 1970.
+    /// Unix time in seconds by which the CA should publish the next revocation list.
     next_update: Option<u64>,
-    /// Serial numbers without leading zeros.
+    /// Serial numbers of the revoked certificates, without leading zeros.
     serials: BTreeSet<Vec<u8>>,
     signed: Signed,
 }
 
-/// Issuer of a revocation list: the name, and the id of the key if the list has one.
+/// Identifies the issuer of a revocation list by its name and optional key ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Issuer {
     name: Vec<u8>,
     key_id: Option<Vec<u8>>,
 }
 
-/// Signed bytes with their signature.
+/// The signed part of a certificate or revocation list, together with its signature.
 #[derive(Debug)]
 struct Signed {
     message: Vec<u8>,
@@ -52,7 +53,8 @@ struct Signed {
 }
 
 impl Signed {
-    /// Returns whether this public key verifies the signature. Tries all supported algorithms: each reads only its own kind of key.
+    /// Returns true if the signature is valid for `public_key`. It is safe to try every supported algorithm, because
+    /// each one rejects keys of other types.
     fn is_by(&self, public_key: &[u8]) -> bool {
         let algorithms = provider().signature_verification_algorithms.all;
         algorithms
@@ -62,11 +64,11 @@ impl Signed {
 }
 
 impl RevocationList {
-    /// Reads a list.
+    /// Parses a DER-encoded revocation list.
     ///
     /// # Errors
     ///
-    /// If the list is damaged, or of a kind that is not supported.
+    /// Fails if the list is malformed or of an unsupported type.
     pub(crate) fn read(der: &[u8]) -> Result<Self, Unusable> {
         let list = match parse_x509_crl(der) {
             Ok(([], list)) => list,
@@ -92,19 +94,19 @@ impl RevocationList {
         })
     }
 
-    /// Returns whether this list replaces `former`, because both have the same issuer.
+    /// Returns true if this revocation list has the same issuer as `former` and therefore replaces it.
     pub(crate) fn follows(&self, former: &Self) -> bool {
         self.issuer == former.issuer
     }
 
-    /// Returns whether one of these authorities has signed the list.
+    /// Returns true if one of `authorities` signed this revocation list.
     pub(crate) fn is_of(&self, authorities: &[CertificateDer<'_>]) -> bool {
         let mut keys = authorities.iter().filter_map(|authority| public_key(authority));
         keys.any(|key| self.signed.is_by(&key))
     }
 
-    /// Returns whether the list names one of these authorities as its issuer, but has no valid signature of it. Such a list is damaged, or
-    /// signed with an unsupported algorithm, and would revoke nothing.
+    /// Returns true if the revocation list names one of `authorities` as its issuer but its signature does not verify.
+    /// Such a list is corrupt or uses an unsupported algorithm, and would silently revoke nothing.
     pub(crate) fn has_wrong_signature(&self, authorities: &[CertificateDer<'_>]) -> bool {
         let is_named = |authority: &&CertificateDer<'_>| {
             parse_x509_certificate(authority).is_ok_and(|(_, authority)| {
@@ -118,7 +120,7 @@ impl RevocationList {
     }
 }
 
-/// Refuses delta lists, lists for several issuers, and lists with unknown critical extensions.
+/// Rejects delta CRLs, indirect CRLs and CRLs with unknown critical extensions.
 fn check_kind(list: &CertificateRevocationList<'_>) -> Result<(), String> {
     let entries = list.iter_revoked_certificates().flat_map(|revoked| revoked.extensions());
     for extension in list.extensions().iter().chain(entries) {
@@ -154,7 +156,7 @@ fn without_zeros(serial: &[u8]) -> Vec<u8> {
     serial.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-/// The revocation lists in use, with the public keys of the accepted authorities.
+/// The active revocation lists and the public keys of the trusted CAs.
 #[derive(Debug)]
 pub(crate) struct Revocations {
     lists: Vec<RevocationList>,
@@ -173,7 +175,7 @@ impl Revocations {
             RevocationList::read(der)
                 .map_err(|reason| TlsError::new(format!("a revocation list can't be used: {reason:?}")))
         };
-        // Without its authority's key, a list would revoke nothing.
+        // Fail if a CA's public key cannot be parsed, because its revocation list would otherwise be silently ignored.
         let key = |authority: &CertificateDer<'_>| {
             public_key(authority)
                 .ok_or_else(|| TlsError::new("the key of an authority can't be read, and crl.pem needs it"))
@@ -184,7 +186,7 @@ impl Revocations {
         })
     }
 
-    /// Returns the lists of these authorities whose next list was due before `now`, in seconds since 1970.
+    /// Returns the expired revocation lists issued by `authorities`. `now` is the Unix time in seconds.
     pub(crate) fn expired(
         &self,
         authorities: &[CertificateDer<'_>],
@@ -193,8 +195,8 @@ impl Revocations {
         self.lists.iter().filter(move |list| list.next_update.is_some_and(|due| due < now) && list.is_of(authorities))
     }
 
-    /// Verifies the certificate `end` with `verify`, and checks that no certificate between `end` and the authority is revoked. `verify`
-    /// gets the intermediate certificates that it may use.
+    /// Verifies the leaf certificate `end` and checks that no certificate in its chain is revoked. The `verify`
+    /// callback validates the chain using the intermediates passed to it.
     pub(crate) fn verify(
         &self,
         end: &CertificateDer<'_>,
@@ -213,16 +215,16 @@ impl Revocations {
         let valid: Vec<_> = rest.iter().filter(|certificate| !self.is_revoked(certificate, rest)).cloned().collect();
         match valid.len() == rest.len() {
             true => Ok(()),
-            // Another intermediate certificate may lead to an authority.
+            // Verify again without the revoked intermediates, because another path to a trusted CA may exist.
             false => verify(&valid).map_err(|_| revoked()),
         }
     }
 
-    /// Returns whether a list has the certificate's serial number, and the same key has signed the list and the certificate. The key belongs
-    /// to an authority, or to a certificate in `sent`.
+    /// Returns true if the certificate's serial number is on a revocation list signed by the certificate's issuer. The
+    /// issuer may be a trusted CA or an intermediate in `sent`.
     fn is_revoked(&self, certificate: &CertificateDer<'_>, sent: &[CertificateDer<'_>]) -> bool {
         let Ok((_, parsed)) = parse_x509_certificate(certificate) else {
-            // The serial number is unreadable.
+            // Treat an unparsable certificate as revoked, because its serial number cannot be checked.
             return true;
         };
         let serial = without_zeros(parsed.raw_serial());

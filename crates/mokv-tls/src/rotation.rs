@@ -1,7 +1,7 @@
-//! When a new certificate is presented, and a former authority forgotten.
+//! Rotates certificates and CAs without downtime.
 //!
-//! The machines of a cluster get new files at different moments. So a new authority is trusted at once, but a certificate that only it has
-//! signed is presented after a while, when all others know it, too; and the former authority is trusted for a while longer.
+//! Nodes receive new files at different times. A node therefore trusts a new CA immediately, but waits before
+//! presenting a certificate issued by it. The old CA stays trusted for a while longer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use crate::files::Contents;
 
-/// All machines have the new files by then.
+/// Delay before presenting a certificate from a new CA, so that all other nodes have time to receive the CA.
 const PRESENTED_AFTER: Duration = Duration::from_secs(300);
 
-/// And present nothing of the former authority by then.
+/// Time for which a removed CA stays trusted, so that all other nodes can switch to new certificates.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
-/// Authorities that are in no file any more, and since when.
+/// CAs that were removed from the files but are still trusted, each with its time of removal.
 #[derive(Debug, Default)]
 struct Former(Vec<(CertificateDer<'static>, Duration)>);
 
@@ -27,7 +27,7 @@ impl Former {
         self.0.retain(|(authority, _)| !newest.contains(authority));
     }
 
-    /// Whether one was forgotten.
+    /// Drops the removed CAs whose grace period has ended. Returns true if any were dropped.
     fn forget(&mut self, now: Duration) -> bool {
         let before = self.0.len();
         self.0.retain(|(_, since)| now.saturating_sub(*since) < FORGOTTEN_AFTER);
@@ -39,15 +39,17 @@ impl Former {
     }
 }
 
-/// What to trust and to present, decided by what was read when. Times are since the start.
+/// Tracks which CAs to trust and which certificate to present as the TLS files change. All times are relative to
+/// startup.
 #[derive(Debug)]
 pub(crate) struct Rotation {
-    /// What is presented.
+    /// The version of the TLS files whose certificate is currently presented to peers.
     presented: Arc<Contents>,
-    /// What was read last, and when.
+    /// The latest version of the TLS files and the time it was loaded.
     newest: (Arc<Contents>, Duration),
     former_of_users: Former,
-    /// Apart: who signs for users alone must never sign a node.
+    /// Recently removed node CAs. They are tracked separately, because a user CA must never be trusted to issue node
+    /// certificates.
     former_of_nodes: Former,
 }
 
@@ -58,12 +60,13 @@ impl Rotation {
         Self { presented: contents.clone(), newest: (contents, Duration::ZERO), former_of_users, former_of_nodes }
     }
 
-    /// Whether these are the files that are known already.
+    /// Returns true if `contents` matches the most recently loaded files.
     pub(crate) fn knows(&self, contents: &Contents) -> bool {
         *self.newest.0 == *contents
     }
 
-    /// Takes in new files. `is_known` says whether the authorities from before accept the new certificate: then it can be presented.
+    /// Records newly loaded TLS files. If `is_known` is true, an already trusted CA issued the new certificate, so it
+    /// is presented immediately.
     pub(crate) fn take(&mut self, contents: Contents, is_known: bool, now: Duration) {
         let (before, contents) = (self.newest.0.clone(), Arc::new(contents));
         self.former_of_users.take(&before.authorities, &contents.authorities, now);
@@ -74,7 +77,8 @@ impl Rotation {
         self.newest = (contents, now);
     }
 
-    /// Moves on with the time. `is_expired` says whether what is presented is good no longer. Whether anything changed.
+    /// Drops old CAs and switches to the new certificate once their delays have elapsed. Switches immediately if the
+    /// current certificate has expired. Returns true if anything changed.
     pub(crate) fn advance(&mut self, is_expired: bool, now: Duration) -> bool {
         let forgets = [self.former_of_users.forget(now), self.former_of_nodes.forget(now)].contains(&true);
         let is_due = is_expired || now.saturating_sub(self.newest.1) >= PRESENTED_AFTER;
@@ -93,12 +97,12 @@ impl Rotation {
         &self.newest.0
     }
 
-    /// Who may sign users: the authorities of the newest files, and those that were in earlier ones.
+    /// Returns the CAs trusted to issue user certificates, including recently removed ones.
     pub(crate) fn trusted_users(&self) -> Vec<CertificateDer<'static>> {
         self.former_of_users.with(&self.newest.0.authorities)
     }
 
-    /// And who may sign nodes.
+    /// Returns the CAs trusted to issue node certificates, including recently removed ones.
     pub(crate) fn trusted_nodes(&self) -> Vec<CertificateDer<'static>> {
         self.former_of_nodes.with(self.newest.0.authorities_of_nodes())
     }

@@ -1,4 +1,4 @@
-//! The side that takes connections.
+//! Server-side TLS: accepts connections, identifies clients and reloads certificates.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,35 +21,36 @@ use crate::files::{Contents, TlsError};
 use crate::identity::{Identity, Trust};
 use crate::rotation::Rotation;
 
-/// A handshake that is under way.
+/// A future for a server-side TLS handshake in progress.
 pub type Accepting<I> = Accept<BufReader<I>>;
 
-/// A connection with TLS.
+/// An established server-side TLS connection.
 pub type Accepted<I> = server::TlsStream<BufReader<I>>;
 
-/// Bytes that are read from a connection at once: those of a whole record. By itself rustls asks for a quarter of that.
+/// Size of the socket read buffer, which matches the maximum TLS record size. Without the buffer, rustls reads only 4
+/// KiB at a time.
 pub(crate) const READ_BYTES: usize = 16 << 10;
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// What a node is told of TLS beside its files.
+/// Options for verifying node certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerTlsOptions {
-    /// The name that makes a certificate a node's.
+    /// The DNS name that marks a certificate as a node certificate.
     pub node_name: String,
-    /// How long nodes overlook that a certificate of theirs is out of date.
+    /// Grace period during which a node certificate is still accepted outside its validity period.
     pub expiry_grace: Duration,
 }
 
-/// Takes connections in, and says whose they are. New files are taken over while it runs.
+/// Accepts TLS connections and identifies their clients. Certificates can be reloaded at runtime.
 #[derive(Debug)]
 pub struct ServerTls {
     options: ServerTlsOptions,
     state: RwLock<State>,
     reloads: AtomicU64,
-    /// Problems with the files when they were last read.
+    /// Problems found during the last reload of the TLS files.
     problems: RwLock<Vec<String>>,
 }
 
@@ -59,14 +60,14 @@ struct State {
     side: Arc<Side>,
 }
 
-/// What new connections use.
+/// The TLS configuration used for new connections. Rebuilt whenever the certificates change.
 struct Side {
     acceptor: TlsAcceptor,
-    /// The same for pages, which speak HTTP/1 alone.
+    /// Acceptor for the metrics port, which supports only HTTP/1.1.
     pages: TlsAcceptor,
-    /// For calls to other nodes.
+    /// Client configuration for connections to other nodes.
     outgoing: Arc<ClientConfig>,
-    /// The verifier in `outgoing`.
+    /// The server certificate verifier used for connections to other nodes.
     servers: Arc<ServerVerifier>,
     trust: Trust,
     certificate: Certificate,
@@ -106,11 +107,11 @@ impl Side {
 }
 
 impl ServerTls {
-    /// With what the files hold now.
+    /// Creates the server's TLS state from the loaded files.
     ///
     /// # Errors
     ///
-    /// If they don't make a whole, or the certificate is no node's.
+    /// Fails if the certificate or key is missing or unusable, or if the certificate is not a node certificate.
     pub fn new(contents: Contents, options: ServerTlsOptions) -> Result<Self, TlsError> {
         let rotation = Rotation::new(contents);
         let side = Side::new(&rotation, &options)?;
@@ -128,25 +129,26 @@ impl ServerTls {
         self.state.read().unwrap_or_else(PoisonError::into_inner).side.clone()
     }
 
-    /// How other nodes are called.
+    /// Returns the client configuration for connections to other nodes.
     pub(crate) fn outgoing(&self) -> Arc<ClientConfig> {
         self.side().outgoing.clone()
     }
 
-    /// The certificate that is presented.
+    /// Returns the certificate that this node currently presents.
     pub fn certificate(&self) -> Certificate {
         self.side().certificate.clone()
     }
 
-    /// Returns the newest usable contents of the files, for [`Files::read_again`](crate::Files::read_again).
+    /// Returns the most recent valid contents of the TLS files, to pass to
+    /// [`Files::read_again`](crate::Files::read_again).
     pub fn contents(&self) -> Contents {
         self.state.read().unwrap_or_else(PoisonError::into_inner).rotation.newest().clone()
     }
 
-    /// Returns why other nodes refuse this node's certificate, or `None` if they accept it. Assumes that they accept the same authorities.
+    /// Returns the reason why peers would reject this node's certificate, or `None` if they would accept it. Assumes
+    /// that they trust the same CAs.
     ///
-    /// A refused certificate does not stop this node: a single node needs no others, and other nodes may accept authorities that this node
-    /// does not know.
+    /// A rejection is not fatal, because the node may have no peers, or its peers may trust additional CAs.
     pub fn refusal(&self, now: UnixTime) -> Option<String> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let (chain, _) = state.rotation.presented().own.as_ref()?;
@@ -169,7 +171,8 @@ impl ServerTls {
         *self.problems.write().unwrap_or_else(PoisonError::into_inner) = problems;
     }
 
-    /// Returns the warnings for `mokv status`: problems with the files, and an expiring certificate. `now` is in seconds since 1970.
+    /// Returns the TLS warnings shown by `mokv status`, such as invalid files or an expiring certificate. `now` is the
+    /// Unix time in seconds.
     pub fn warning(&self, now: u64) -> Option<String> {
         let mut warnings = self.problems.read().unwrap_or_else(PoisonError::into_inner).clone();
         warnings.extend(self.certificate().warning(now));
@@ -185,17 +188,17 @@ impl ServerTls {
         state.side.trust.warnings_of_lists(&authorities, now)
     }
 
-    /// Takes over what the files hold now, if that is new. Whether anything changed.
+    /// Applies newly read TLS files and advances any pending rotation. Returns true if the configuration changed.
     ///
     /// # Errors
     ///
-    /// If the new files don't fit together, or if other nodes would refuse the new certificate but accept the present one. The files from
-    /// before then stay in use.
+    /// Fails if the new files are invalid, or if they would replace a working certificate with one that peers reject.
+    /// The previous files then stay in use.
     pub fn reload(&self, contents: Contents, since_start: Duration, now: UnixTime) -> Result<bool, TlsError> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = !state.rotation.knows(&contents);
         if is_new {
-            // Looked at as a whole first.
+            // Validate the new files before changing any state.
             let next = Self::new(contents.clone(), self.options.clone())?;
             let refusal = next.refusal(now).filter(|_| contents.own != state.rotation.newest().own);
             let present = state.rotation.presented().own.as_ref().map_or(&[][..], |(chain, _)| chain);
@@ -217,34 +220,34 @@ impl ServerTls {
         Ok(false)
     }
 
-    /// How often what is accepted has changed.
+    /// Returns the number of times the TLS configuration has changed since startup.
     pub fn reloads(&self) -> u64 {
         self.reloads.load(Ordering::Acquire)
     }
 
-    /// Whether the other end has sent a certificate.
+    /// Returns true if the client presented a certificate.
     pub fn has_certificate<I>(&self, stream: &server::TlsStream<I>) -> bool {
         stream.get_ref().1.peer_certificates().is_some_and(|chain| !chain.is_empty())
     }
 
-    /// Begins a handshake.
+    /// Starts the TLS handshake on an incoming connection.
     pub fn accept<I: AsyncRead + AsyncWrite + Unpin>(&self, io: I) -> Accepting<I> {
         self.side().acceptor.accept(BufReader::with_capacity(READ_BYTES, io))
     }
 
-    /// Begins a handshake with a client that wants pages.
+    /// Starts the TLS handshake on a connection to the metrics port, offering only HTTP/1.1.
     pub fn accept_for_pages<I: AsyncRead + AsyncWrite + Unpin>(&self, io: I) -> Accepting<I> {
         self.side().pages.accept(BufReader::with_capacity(READ_BYTES, io))
     }
 
-    /// Who is at the other end, by the certificates that are accepted now.
+    /// Returns the client's identity, verified against the current CAs and revocation lists.
     pub fn identify<I>(&self, stream: &server::TlsStream<I>, now: UnixTime) -> Identity {
         self.side().trust.identify(stream.get_ref().1.peer_certificates().unwrap_or_default(), now)
     }
 }
 
-/// Takes any certificate whose key the client has. Whose it is, and what is wrong with it, is said by [`Trust`] when the connection stands:
-/// a handshake that fails tells a client nothing that it would show.
+/// A verifier that accepts any certificate as long as the client holds its private key. [`Trust`] validates the
+/// certificate after the handshake, because gRPC clients do not show handshake errors to the user.
 #[derive(Debug)]
 struct OwnsItsKey(Arc<CryptoProvider>);
 

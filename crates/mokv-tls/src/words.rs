@@ -1,4 +1,4 @@
-//! What is wrong with a certificate, in words that say what to do.
+//! Turns certificate verification errors into actionable messages.
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::{CertificateError, Error};
@@ -6,10 +6,10 @@ use tokio_rustls::rustls::{CertificateError, Error};
 use crate::certificate::Certificate;
 use crate::key_pair::unsupported_key;
 
-/// The authorities in a file, for messages.
+/// Summary of the CAs in a file, used in error messages.
 #[derive(Debug)]
 pub(crate) struct Authorities {
-    /// The file, as in "your ca.crt".
+    /// Description of the CA file for error messages, such as "your ca.crt".
     file: &'static str,
     named: Vec<Named>,
 }
@@ -17,12 +17,12 @@ pub(crate) struct Authorities {
 #[derive(Debug)]
 struct Named {
     name: String,
-    /// Kind of its key, if that is not supported.
+    /// The CA's key type, if rustls does not support it.
     unsupported_key: Option<String>,
 }
 
 impl Authorities {
-    /// The authorities with these certificates, which are in `file`.
+    /// Summarizes the CA certificates that were loaded from `file`.
     pub(crate) fn new(file: &'static str, certificates: &[CertificateDer<'static>]) -> Self {
         let named = certificates.iter().map(|der| Named {
             name: Certificate::read(der).map_or_else(
@@ -34,7 +34,8 @@ impl Authorities {
         Self { file, named: named.collect() }
     }
 
-    /// Describes why a certificate is from none of these authorities. The text continues a sentence that begins with the certificate.
+    /// Explains why `certificate` does not chain to any of these CAs. The text is worded to follow the certificate's
+    /// name.
     fn none_signed(&self, certificate: &Certificate) -> String {
         let (file, issuer) = (self.file, &certificate.issuer);
         let mut same_name = self.named.iter().filter(|named| named.name == *issuer).peekable();
@@ -51,7 +52,8 @@ impl Authorities {
     }
 }
 
-/// Why a certificate was refused, behind its name.
+/// Explains why a certificate was rejected. The text is worded to follow the certificate's name, for example "was
+/// revoked".
 pub(crate) fn refusal(certificate: &Certificate, error: &Error, authorities: &Authorities, now: UnixTime) -> String {
     let Error::InvalidCertificate(reason) = error else { return format!("is not accepted: {error}") };
     match reason {
@@ -76,7 +78,7 @@ pub(crate) fn refusal(certificate: &Certificate, error: &Error, authorities: &Au
     }
 }
 
-/// A time in its largest unit.
+/// Formats a duration in its largest whole unit, such as "2 hours".
 fn span(seconds: u64) -> String {
     let (count, unit) = match seconds {
         0..60 => (seconds, "second"),

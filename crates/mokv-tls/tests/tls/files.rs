@@ -1,4 +1,4 @@
-//! Files as people and authorities make them. None is used in part without a word.
+//! Tests for loading TLS files in real-world formats. A partly invalid file must always produce an error.
 
 use std::fs;
 use std::path::Path;
@@ -42,7 +42,7 @@ fn each_file_may_be_der_or_saved_by_windows() {
         }
         fs::write(folder.path().join(name), pem).expect("written");
     }
-    // Two authorities in one file, joined as people do.
+    // Both CAs must be loaded, however the two files were concatenated.
     let both = files.read().expect("files").authorities.len() + 1;
     for joined in [
         format!("\u{feff}{}{}", ours.cert, other.cert),

@@ -1,4 +1,4 @@
-//! Two sides with certificates of all kinds, and what each learns of the other.
+//! Handshake tests that check the identity or error produced by valid and invalid certificates.
 
 use std::fs;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ async fn a_certificate_says_who_calls_or_what_is_wrong_with_it() {
         Ok(Identity::Node { is_out_of_date: true }),
         "a clock a day off"
     );
-    // A node of another cluster of the same authority is no node here.
+    // A node certificate from another cluster is treated as a user certificate, even if the same CA issued it.
     let elsewhere = ours.authority.node("node-0", &[], "node.staging.internal", now()).expect("a node's");
     assert_eq!(met(Some(elsewhere)).await, Ok(Identity::User("node-0".into())));
     assert!(why(met(None).await).contains("you sent no certificate"));
@@ -41,7 +41,7 @@ async fn a_certificate_says_who_calls_or_what_is_wrong_with_it() {
         (user(&ours, now() + 3 * DAY), "is valid only in 2 days"),
         (node_of(&ours, now() - 380 * DAY), "expired 15 days ago"),
         (node_of(&other, now()), "is not from an authority"),
-        // As `openssl req -x509` makes one.
+        // A self-signed CA certificate, like the ones that `openssl req -x509` generates.
         (
             Created::authority("self-made", now()).expect("an authority"),
             "is that of an authority, which only signs others",
@@ -62,7 +62,7 @@ async fn a_client_says_what_is_wrong_with_the_server() {
     let said = meet(tls.clone(), tried).await.expect_err("another authority");
     assert!(said.starts_with("the server's certificate \"node-0\" (serial "), "{said}");
     assert!(said.ends_with("is not from an authority in your ca.crt (\"new CA\")"), "{said}");
-    // Without the name that nodes have, the dialled address has to be in the certificate, as this one is.
+    // If the certificate lacks the expected node DNS name, it must match the dialed address instead.
     let client = dir();
     let tried = ClientTls::new(files(client.path(), None, &[&ours]), "elsewhere.example").expect("a client");
     assert!(meet_at("127.0.0.1", tls.clone(), tried).await.is_ok());
@@ -112,7 +112,8 @@ async fn a_half_written_renewal_changes_nothing_and_a_whole_one_is_taken_over() 
     fs::write(node.path().join("tls.key"), &renewed.key).expect("written");
     fs::write(node.path().join("ca.crt"), &new.cert).expect("written");
     assert_eq!(reload(30), Ok(true));
-    // Both are trusted, and who has only the old authority still gets through.
+    // During the rotation, the server accepts certificates from both CAs, and clients that trust only the old CA can
+    // still connect.
     for ca in [&old, &new] {
         let client = dir();
         let own = ca.authority.client("app", now()).expect("a user's");

@@ -1,4 +1,4 @@
-//! A node judges its own certificate as other nodes will.
+//! Tests that a node detects when its peers would reject its certificate.
 
 use std::fs;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 
 use crate::{Ca, DAY, ca, dir, files, node_of, now, server};
 
-/// A node's certificate with these usages alone.
+/// Issues a node certificate with exactly the given extended key usages.
 fn with_usages(ca: &Ca, usages: &[ExtendedKeyUsagePurpose]) -> Created {
     let mut params = CertificateParams::new([NODE_NAME.to_owned()]).expect("a name");
     params.distinguished_name.push(DnType::CommonName, "node-0");
@@ -31,7 +31,7 @@ fn a_node_says_why_others_refuse_it() {
     let (ours, other) = (ca("our CA"), ca("other CA"));
     let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let judged = |own: &Created| node(own, &[&ours]).refusal(UnixTime::now()).unwrap_or_default();
-    // A certificate that has just expired starts a node, too.
+    // Valid certificates are accepted, and so is one that expired within the grace period.
     for own in [node_of(&ours, now()), node_of(&ours, now() - 370 * DAY), with_usages(&ours, &usages)] {
         assert_eq!(judged(&own), "");
     }
@@ -76,7 +76,7 @@ fn a_new_authority_may_come_before_the_certificate_that_it_signed() {
     let reload = |seconds| node.reload(in_dir.read().expect("files"), Duration::from_secs(seconds), UnixTime::now());
     fs::write(folder.path().join("ca.crt"), &new.cert).expect("written");
     assert_eq!((reload(10), node.refusal(UnixTime::now())), (Ok(true), None));
-    // After an hour the old authority is not accepted any more.
+    // After an hour, the old CA is no longer trusted.
     assert_eq!(reload(4_000), Ok(true));
     let refusal = node.refusal(UnixTime::now()).expect("a reason");
     assert!(refusal.contains("is not from an authority in the node's ca.crt (\"new CA\")"), "{refusal}");
@@ -90,7 +90,7 @@ fn each_authority_has_a_name_of_its_own_and_signs_with_its_own_certificate() {
     assert_eq!(second_name, "mokv 2");
     let second = ca(&second_name);
     assert_eq!(unused_name("mokv", &second.cert).as_deref(), Ok("mokv 3"), "the first one is no longer there");
-    // The authorities may be in any order.
+    // The order of the CAs in the bundle must not matter.
     for certificates in [[&*first.cert, &*second.cert].concat(), [&*second.cert, &*first.cert].concat()] {
         let authority = Authority::read(&certificates, &second.key).expect("an authority");
         let made = authority.client("app", now()).expect("a user's");

@@ -1,4 +1,4 @@
-//! The crate as nodes and clients use it: with files, and over connections.
+//! Integration tests that use real certificate files and TCP connections.
 
 #![allow(missing_docs)]
 
@@ -26,7 +26,7 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs()
 }
 
-/// An authority with its certificate and key.
+/// A test CA with its certificate and private key.
 struct Ca {
     cert: String,
     key: String,
@@ -62,9 +62,9 @@ fn server(files: &Files) -> Result<ServerTls, String> {
     ServerTls::new(contents, options).map_err(|error| error.to_string())
 }
 
-/// Connects, and returns whom the server saw, or why the client did not get through.
+/// Connects `client` to `server`. Returns the identity that the server saw, or the client's connection error.
 async fn meet(server: Arc<ServerTls>, client: ClientTls) -> Result<Identity, String> {
-    // An address of this machine that no certificate names: a port-forward or a load balancer has one of its own, and a node a new one.
+    // Dial a local address that is not in any certificate, as a client would through a port-forward or load balancer.
     meet_at("0.0.0.0", server, client).await
 }
 

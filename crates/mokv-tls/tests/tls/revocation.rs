@@ -1,4 +1,4 @@
-//! Revocation lists: in which forms they are read, whom they revoke, and that none stops to count by itself.
+//! Tests for parsing, applying and reloading certificate revocation lists.
 
 use std::fs;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use x509_parser::parse_x509_certificate;
 
 use crate::{Ca, DAY, ca, dir, files, meet, node_of, now, server};
 
-/// A list of an authority in PEM and DER.
+/// A revocation list in both PEM and DER encoding.
 struct List {
     pem: String,
     der: Vec<u8>,
@@ -27,7 +27,7 @@ fn time(seconds: u64) -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(i64::try_from(seconds).expect("seconds")).expect("a time")
 }
 
-/// Makes the list of an authority, due to be replaced at this time.
+/// Creates a revocation list that is signed by `ca` and expires at `next_update`.
 fn list_until(ca: &Ca, revoked: &[&Created], next_update: u64) -> List {
     let revoked = revoked.iter().map(|created| {
         let der = CertificateDer::from_pem_slice(created.cert.as_bytes()).expect("a certificate");
@@ -60,7 +60,8 @@ fn user(ca: &Ca, name: &str) -> Created {
     ca.authority.client(name, now()).expect("a user's")
 }
 
-/// What a node makes of this certificate.
+/// Connects to `node` with the client certificate `own`. Returns an error with the reason if the node rejects the
+/// certificate.
 async fn met(node: &Arc<ServerTls>, own: &Created, trusted: &[&Ca]) -> Result<(), String> {
     let client = dir();
     let client = ClientTls::new(files(client.path(), Some(own), trusted), NODE_NAME).expect("a client");
@@ -129,7 +130,7 @@ fn a_node_does_not_start_with_a_list_that_it_cannot_read() {
 
 #[tokio::test]
 async fn lists_are_chosen_by_the_key_that_signed_them() {
-    // As people have them who replaced an authority by one with the same name.
+    // Simulate an operator who replaced a CA with a new CA of the same name.
     let (old, new) = (ca("mokv"), ca("mokv"));
     let (gone, app, new_gone, new_app) = (user(&old, "gone"), user(&old, "app"), user(&new, "gone"), user(&new, "app"));
     let (old_list, new_list) = (list(&old, &[&gone]).pem, list(&new, &[&new_gone]).pem);
@@ -163,7 +164,7 @@ async fn each_list_of_an_authority_counts_even_an_expired_one() {
     assert_eq!(met(&node, &app, &[&ours]).await, Ok(()));
 }
 
-/// An authority that another one has signed.
+/// Creates an intermediate CA signed by `root`.
 fn intermediate(root: &Ca, name: &str) -> (Ca, Created) {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -178,7 +179,7 @@ fn intermediate(root: &Ca, name: &str) -> (Ca, Created) {
     (Ca { authority: Authority::read(&cert, &key).expect("the same"), cert, key }, created)
 }
 
-/// An authority that may sign others.
+/// Creates a root CA that is allowed to sign intermediate CAs.
 fn root(name: &str) -> Ca {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -192,7 +193,8 @@ fn root(name: &str) -> Ca {
 
 #[tokio::test]
 async fn lists_of_intermediate_authorities_count_as_well() {
-    // The second one has the name of the root: programs that go by names take its list for that of the root.
+    // Also test an intermediate CA with the same name as the root. Matching by name would confuse their revocation
+    // lists.
     for name in ["intermediate", "root"] {
         let root = root("root");
         let (issuing, issuing_cert) = intermediate(&root, name);
@@ -212,7 +214,7 @@ async fn lists_of_intermediate_authorities_count_as_well() {
     }
 }
 
-/// Reads the files of a running node as it does every ten seconds, and returns what it reports.
+/// Simulates a node's periodic reload of its TLS files and returns any problem reported.
 fn reload(node: &ServerTls, files: &Files, seconds: u64) -> Option<String> {
     let (contents, problem) = files.read_again(&node.contents()).expect("files");
     node.reload(contents, Duration::from_secs(seconds), UnixTime::now()).expect("a whole");
@@ -240,14 +242,14 @@ async fn a_running_node_keeps_its_list_when_the_file_is_gone_or_damaged() {
         assert!(problem.contains("no longer has the revocation list of \"our CA\""), "{problem}");
         assert!(is_revoked(&node, &gone, &[&ours]).await);
     }
-    // A renewed certificate is used all the same.
+    // A renewed certificate is still loaded while the revocation list is missing.
     let renewed = node_of(&ours, now() + 60);
     fs::write(folder.path().join("tls.crt"), &renewed.cert).expect("written");
     fs::write(folder.path().join("tls.key"), &renewed.key).expect("written");
     let before = node.certificate().serial;
     assert!(reload(&node, &files, 50).is_some());
     assert_ne!(node.certificate().serial, before);
-    // A newer list takes the place of the one from before, and ends a revocation.
+    // A newer list replaces the previous one, so a certificate that it omits is no longer revoked.
     fs::write(&crl, list(&ours, &[&app]).der).expect("written");
     assert_eq!(reload(&node, &files, 60), None);
     assert!(is_revoked(&node, &app, &[&ours]).await && !is_revoked(&node, &gone, &[&ours]).await);
@@ -270,17 +272,17 @@ async fn an_authority_is_replaced_while_there_is_a_list() {
                 assert_eq!(met(&node, &own, trusted).await, Ok(()), "{new_name}");
             }
         };
-        // Both authorities, and a certificate of the new one.
+        // Trust both CAs and install a node certificate from the new CA.
         files(&node_of(&new, now()), &[&new, &old]);
         assert_eq!(reload(&node, &in_dir, 10), None);
         check(&[&new, &old]).await;
         assert_eq!(reload(&node, &in_dir, 400), None);
         assert_eq!(node.certificate().issuer, new_name);
         check(&[&new, &old]).await;
-        // A node that starts now.
+        // A node that restarts during the rotation must also accept the new CA.
         let restarted = Arc::new(server(&in_dir).expect("a node"));
         assert_eq!(met(&restarted, &node_of(&new, now()), &[&new, &old]).await, Ok(()));
-        // The new authority alone, with a list of its own. For an hour the old one is still accepted, and its list counts as long.
+        // Remove the old CA and its revocation list. Both must stay in effect for another hour.
         let new_gone = user(&new, "gone");
         files(&node_of(&new, now()), &[&new]);
         fs::write(folder.path().join("crl.pem"), list(&new, &[&new_gone]).pem).expect("written");
