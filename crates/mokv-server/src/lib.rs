@@ -3,19 +3,19 @@
 //! The modules form layers, listed here from top to bottom. A layer may depend only on lower layers, which
 //! `tests/layers.rs` enforces. Lower layers pass information up through return values or `watch` channels.
 //!
-//! | layer | what it is for |
+//! | layer | purpose |
 //! |---|---|
-//! | [`server`] | the process: its configuration, the order of start and stop, systemd |
+//! | [`server`] | configuration, startup, shutdown and systemd integration |
 //! | [`rpc`] | gRPC and HTTP: services, validation, status codes, the metrics page |
-//! | [`offline`] | backup, restore and recovery of a data directory that no node uses |
-//! | [`node`] | one running node: the way to the leader, writes, reads, leases, watches |
-//! | [`cluster`] | how a node gets into a cluster, and who belongs to it |
-//! | [`raft`] | consensus: openraft, the log, snapshots, room on the disks |
+//! | [`offline`] | restore and recovery of a stopped node's data directory |
+//! | [`node`] | a running node: request forwarding, writes, reads, leases, watches |
+//! | [`cluster`] | bootstrapping and membership |
+//! | [`raft`] | consensus: openraft, the log, snapshots, disk space |
 //! | [`peer`] | calls between nodes |
-//! | [`identity`] | who this node is, which start of it this is, and whether it may start |
-//! | [`store`] | the data, and what each command does to it |
-//! | [`types`] | values that all know |
-//! | [`environment`] | tasks, time, disks: what a simulator replaces |
+//! | [`identity`] | the data directory, node identity and incarnations |
+//! | [`store`] | the replicated state machine |
+//! | [`types`] | types shared by all layers |
+//! | [`environment`] | tasks, clocks and disks, which the simulator replaces |
 //!
 //! Only [`raft`] and [`offline`] use openraft types.
 

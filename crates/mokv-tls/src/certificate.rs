@@ -37,12 +37,14 @@ impl Certificate {
     ///
     /// Returns an error message if the certificate is malformed.
     pub fn read(der: &CertificateDer<'_>) -> Result<Self, String> {
-        let (_, parsed) = parse_x509_certificate(der).map_err(|error| format!("it can't be read: {error}"))?;
+        let (_, parsed) =
+            parse_x509_certificate(der).map_err(|error| format!("failed to parse the certificate: {error}"))?;
         let common_name = |name: &x509_parser::x509::X509Name<'_>| {
             name.iter_common_name().find_map(|name| name.as_str().ok()).map(str::to_owned)
         };
-        let alternative =
-            parsed.subject_alternative_name().map_err(|error| format!("its names can't be read: {error}"))?;
+        let alternative = parsed
+            .subject_alternative_name()
+            .map_err(|error| format!("failed to parse the subject alternative names: {error}"))?;
         let names = alternative.iter().flat_map(|names| &names.value.general_names).filter_map(name).collect();
         let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         Ok(Self {
@@ -67,7 +69,8 @@ impl Certificate {
         let left = self.not_after.saturating_sub(now);
         match left {
             0 => Some(format!(
-                "the certificate {self} has expired: clients refuse it, and soon other nodes will, too. Renew it"
+                "the certificate {self} has expired and must be renewed. Clients already reject it, and other nodes \
+                 will after the grace period"
             )),
             _ if left < self.not_after.saturating_sub(self.not_before) / RENEWED_PART => {
                 Some(format!("the certificate {self} expires in {} days: renew it", left / 86_400))
@@ -106,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_to_be_renewed_in_time() {
+    fn warns_before_certificate_expires() {
         let certificate = Certificate {
             common_name: Some("n0".into()),
             names: vec![],

@@ -109,12 +109,12 @@ impl ClientTls {
                     match of_files(&contents, node_name) {
                         Ok(config) => (used.contents, used.config) = (contents, config),
                         Err(error) => {
-                            tracing::warn!(%error, "new certificates can't be used: going on with those from before");
+                            tracing::warn!(%error, "the new certificates are invalid; keeping the previous ones");
                         }
                     }
                 }
             }
-            Err(error) => tracing::warn!(%error, "the certificates can't be read: going on with those from before"),
+            Err(error) => tracing::warn!(%error, "failed to reload the certificates; keeping the previous ones"),
         }
         used.config.clone()
     }
@@ -165,7 +165,7 @@ impl ServerVerifier {
         expected: Expected,
         grace: Duration,
     ) -> Result<Self, TlsError> {
-        let wrong = |error: &dyn fmt::Display| TlsError::new(format!("the authorities can't be used: {error}"));
+        let wrong = |error: &dyn fmt::Display| TlsError::new(format!("invalid CA certificates: {error}"));
         let mut roots = RootCertStore::empty();
         for authority in authorities {
             roots.add(authority.clone()).map_err(|error| wrong(&error))?;
@@ -174,7 +174,7 @@ impl ServerVerifier {
         let inner = inner.build().map_err(|error| wrong(&error))?;
         let revocations = Revocations::new(revoked, authorities)?;
         let node_name = ServerName::try_from(node_name.to_owned())
-            .map_err(|_| TlsError::new(format!("{node_name:?} can't be the name of nodes: it is no host name")))?;
+            .map_err(|_| TlsError::new(format!("the TLS node name {node_name:?} is not a valid hostname")))?;
         let authorities = Authorities::new("your ca.crt", authorities);
         Ok(Self { inner, revocations, node_name, expected, grace, authorities })
     }
@@ -210,7 +210,7 @@ impl ServerVerifier {
                     Error::InvalidCertificate(
                         CertificateError::NotValidForNameContext { .. } | CertificateError::NotValidForName,
                     ) => format!(
-                        "is for {}, and neither for {} nor for nodes ({})",
+                        "is valid for {}, but not for {} or the TLS node name ({})",
                         if certificate.names.is_empty() { "no name".into() } else { certificate.names.join(", ") },
                         dialled.to_str(),
                         self.node_name.to_str()

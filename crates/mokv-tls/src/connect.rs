@@ -78,7 +78,7 @@ impl Service<Uri> for Connector {
             match handshake {
                 Ok(tls) => Ok(TokioIo::new(Either::Right(tls))),
                 Err(error) if fallback == Fallback::Plain && !is_of_certificate(&error) => {
-                    tracing::debug!(%uri, %error, "no TLS there: speaking without");
+                    tracing::debug!(%uri, %error, "TLS handshake failed; falling back to plaintext");
                     Ok(TokioIo::new(Either::Left(again.call(uri).await?.into_inner())))
                 }
                 Err(error) => Err(in_words(error)),
@@ -103,7 +103,7 @@ fn in_words(error: io::Error) -> BoxError {
             TlsError::new(ours.to_string()).into()
         }
         Some(Error::InvalidMessage(_)) => {
-            TlsError::new("the server speaks no TLS there: leave out --tls-dir, or set it on the server, too").into()
+            TlsError::new("the server does not use TLS: omit --tls-dir, or enable TLS on the server").into()
         }
         _ => error.into(),
     }

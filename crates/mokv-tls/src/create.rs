@@ -48,7 +48,7 @@ fn new_key() -> Result<KeyPair, TlsError> {
 }
 
 fn failed(error: &rcgen::Error) -> TlsError {
-    TlsError::new(format!("the certificate can't be made: {error}"))
+    TlsError::new(format!("failed to generate the certificate: {error}"))
 }
 
 impl Created {
@@ -74,7 +74,7 @@ impl Authority {
     ///
     /// Fails if either input is malformed or the key does not match the certificate.
     pub fn read(cert: &str, key: &str) -> Result<Self, TlsError> {
-        let key = KeyPair::from_pem(key).map_err(|error| TlsError::new(format!("the authority's key: {error}")))?;
+        let key = KeyPair::from_pem(key).map_err(|error| TlsError::new(format!("invalid CA key: {error}")))?;
         let public_key = key.subject_public_key_info();
         let is_its = |certificate: &CertificateDer<'static>| {
             ParsedCertificate::try_from(certificate)
@@ -85,12 +85,12 @@ impl Authority {
         let certificates = pem::certificates(Path::new("ca.crt"), cert.as_bytes())?;
         let certificate = certificates.iter().find(|certificate| is_its(certificate)).ok_or_else(|| {
             TlsError::new(
-                "ca.key is not the key of an authority in ca.crt: put its own ca.crt beside it, or make another authority with \
-                 mokv cert create-ca --next",
+                "ca.key does not match any CA in ca.crt: use the matching ca.crt, or create a new CA with `mokv cert \
+                 create-ca --next`",
             )
         })?;
         let issuer = Issuer::from_ca_cert_der(certificate, key);
-        Ok(Self { issuer: issuer.map_err(|error| TlsError::new(format!("the authority's certificate: {error}")))? })
+        Ok(Self { issuer: issuer.map_err(|error| TlsError::new(format!("invalid CA certificate: {error}")))? })
     }
 
     /// Issues a node certificate that is valid for `hosts`, `node_name` and the loopback addresses.
@@ -153,7 +153,7 @@ pub fn unused_name(name: &str, certificates: &str) -> Result<String, TlsError> {
 
 fn params(common_name: &str, now: u64, life: Duration) -> Result<CertificateParams, TlsError> {
     let now = i64::try_from(now).ok().and_then(|now| OffsetDateTime::from_unix_timestamp(now).ok());
-    let now = now.ok_or_else(|| TlsError::new("the clock is wrong"))?;
+    let now = now.ok_or_else(|| TlsError::new("the system time is out of range"))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);

@@ -121,7 +121,7 @@ impl Files {
         let lists = match self.read_revocation_lists(&contents) {
             Ok(lists) => lists,
             Err(error) => {
-                let problem = format!("{error}. The revocation lists from before stay in use");
+                let problem = format!("{error}. The previous revocation lists stay in use");
                 return Ok((Contents { revoked: in_use.revoked.clone(), ..contents }, Some(TlsError::new(problem))));
             }
         };
@@ -142,8 +142,8 @@ impl Files {
         let file = self.path(self.crl.as_ref(), "crl.pem").filter(|_| !missing.is_empty());
         let problem = file.map(|file| {
             TlsError::new(format!(
-                "{} no longer has the revocation list of {}, and the one from before stays in use: put a list back, or restart the node \
-                 to go on without",
+                "{} no longer has the revocation list of {}, so the previous list stays in use. Restore the list, or \
+                 restart the node to run without it",
                 file.display(),
                 missing.join(", ")
             ))
@@ -164,21 +164,20 @@ impl Files {
             (None, None) => None,
             (Some((path, _)), None) => {
                 return Err(TlsError::new(format!(
-                    "{} has no key: tls.key is missing, or the setting of its file",
+                    "no private key found for {}: tls.key is missing and no key file is configured",
                     path.display()
                 )));
             }
             (None, Some((path, _))) => {
                 let path = path.display();
                 return Err(TlsError::new(format!(
-                    "{path} has no certificate: tls.crt is missing, or the setting of its file"
+                    "no certificate found for {path}: tls.crt is missing and no certificate file is configured"
                 )));
             }
         };
         let ca = read(self.path(self.ca.as_ref(), "ca.crt"), true)?;
-        let (ca_path, ca) = ca.ok_or_else(|| {
-            TlsError::new("the certificate of an authority is missing: set the file of the CA, or a folder")
-        })?;
+        let (ca_path, ca) =
+            ca.ok_or_else(|| TlsError::new("no CA certificate is configured: specify a CA file or a TLS directory"))?;
         let node_ca = read(self.dir.as_ref().map(|dir| dir.join("node-ca.crt")), false)?;
         Ok(Contents {
             own,
@@ -197,7 +196,7 @@ impl Files {
         let authorities = [&contents.authorities[..], contents.authorities_of_nodes()].concat();
         match lists.iter().find(|list| list.has_wrong_signature(&authorities)) {
             Some(list) => Err(TlsError::new(format!(
-                "{}: the revocation list of {:?} was not signed by the authority with that name, or was changed since: get it again",
+                "{}: the revocation list of {:?} has an invalid signature: get a new copy from the CA",
                 path.display(),
                 list.issuer_name
             ))),

@@ -89,7 +89,9 @@ impl Trust {
             true => self.verify_node(chain, now).map(|is_out_of_date| Identity::Node { is_out_of_date }),
             false => self.verify(&self.of_users, chain, now).map(|()| match certificate.user() {
                 Some(user) => Identity::User(user.into()),
-                None => anonymous(format!("your certificate {certificate} names nobody: it needs a common name")),
+                None => anonymous(format!(
+                    "your certificate {certificate} does not identify a user: it needs a common name"
+                )),
             }),
         };
         identified.unwrap_or_else(|error| {
@@ -103,7 +105,8 @@ impl Trust {
     pub(crate) fn warnings_of_lists(&self, authorities: &[CertificateDer<'_>], now: UnixTime) -> Vec<String> {
         let warning = |list: &RevocationList| {
             format!(
-                "the revocation list of {:?} has expired: it still revokes, but newer revocations are missing. Put a newer list in its place",
+                "the revocation list of {:?} has expired. It is still enforced but may lack recent revocations, so \
+                 replace it with a current list",
                 list.issuer_name
             )
         };
@@ -136,7 +139,7 @@ impl Trust {
 
 /// Creates a client certificate verifier that ignores revocation. [`Revocations`] checks revocation separately.
 fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let wrong = |error: &dyn fmt::Display| TlsError::new(format!("the authorities can't be used: {error}"));
+    let wrong = |error: &dyn fmt::Display| TlsError::new(format!("invalid CA certificates: {error}"));
     let mut roots = RootCertStore::empty();
     for authority in authorities {
         roots.add(authority.clone()).map_err(|error| wrong(&error))?;

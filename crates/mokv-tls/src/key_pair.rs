@@ -28,9 +28,12 @@ pub(crate) fn check(
     let signing = provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
         let reason = match chain.first().and_then(unsupported_key) {
             Some(kind) => {
-                format!("can't be used: it is {kind}. Make one for P-256, or RSA with {RSA_BITS_MIN} bits or more")
+                format!(
+                    "can't be used because it is {kind}. Use a P-256 key, or an RSA key with at least {RSA_BITS_MIN} \
+                     bits"
+                )
             }
-            None => "is damaged, or of a kind that can't be used: P-256, P-384, Ed25519 and RSA can".into(),
+            None => "is damaged or of an unsupported type. Supported types are P-256, P-384, Ed25519 and RSA".into(),
         };
         TlsError::new(format!("{key_file}: the key {reason}"))
     })?;
@@ -41,8 +44,8 @@ pub(crate) fn check(
     match chain.iter().position(is_its) {
         Some(0) => Ok(()),
         Some(position) => Err(TlsError::new(format!(
-            "{cert_file} is in the wrong order: the certificate of {key_file} has to be the first one, and is number {}. Put those that \
-             signed it behind it",
+            "{cert_file} is in the wrong order: the certificate for {key_file} must come first, but is at position \
+             {}. Put its issuers after it",
             position + 1
         ))),
         None => {
@@ -50,7 +53,8 @@ pub(crate) fn check(
             let certificate = Certificate::read(certificate)
                 .map_err(|reason| TlsError::new(format!("{cert_file}: the certificate can't be used: {reason}")))?;
             Err(TlsError::new(format!(
-                "{key_file}: the key is not that of the certificate {certificate} in {cert_file}: put both in place together"
+                "{key_file}: the key does not match the certificate {certificate} in {cert_file}. Replace both files \
+                 together"
             )))
         }
     }

@@ -31,7 +31,7 @@ pub async fn presented_by(address: &str) -> Result<Vec<Certificate>, TlsError> {
     let name = ServerName::try_from(host.to_owned()).map_err(|error| wrong(&error))?;
     let tcp = TcpStream::connect(address).await.map_err(|error| wrong(&error))?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
-    let stream = stream.map_err(|error| wrong(&format!("no TLS there: {error}")))?;
+    let stream = stream.map_err(|error| wrong(&format!("TLS handshake failed: {error}")))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     chain.iter().map(|der| Certificate::read(der).map_err(|reason| wrong(&reason))).collect()
 }

@@ -88,7 +88,8 @@ fn read_all<T>(
     if bytes.first() == Some(&SEQUENCE) && !text.contains(BEGIN) {
         return read(bytes.to_vec()).map(|item| vec![item]).map_err(|reason| match reason {
             Unusable::Damaged => TlsError::new(format!(
-                "{file} should have a {name}, and has other or damaged binary data: put the right file in its place"
+                "{file} should contain a {name}, but contains unrecognized or damaged binary data: check that it is \
+                 the right file"
             )),
             Unusable::Unsupported(reason) => TlsError::new(format!("{file}: the {name} can't be used: {reason}")),
         });
@@ -98,7 +99,8 @@ fn read_all<T>(
     let items = wanted.map(|block| {
         if block.label == TRUSTED {
             return Err(TlsError::new(format!(
-                "{file} has a certificate in openssl's own format: convert it with openssl x509 -in {file} -out NEW_FILE"
+                "{file} contains a certificate in an OpenSSL-specific format: convert it with openssl x509 -in {file} \
+                 -out NEW_FILE"
             )));
         }
         if block.text.contains(ENCRYPTED) {
@@ -106,7 +108,7 @@ fn read_all<T>(
         }
         let der = pem::from_buf(&mut block.text.as_bytes()).ok().flatten().map(|(_, der)| der);
         der.ok_or(Unusable::Damaged).and_then(&read).map_err(|reason| {
-            let what = format!("{file}: the {name} that begins in line {}", block.line);
+            let what = format!("{file}: the {name} starting at line {}", block.line);
             TlsError::new(match reason {
                 Unusable::Damaged => format!("{what} is damaged: copy the file again"),
                 Unusable::Unsupported(reason) => format!("{what} can't be used: {reason}"),
@@ -147,12 +149,15 @@ fn blocks(text: &str) -> Result<Vec<Block>, String> {
                 if let Some(block) = open {
                     return Err(without_end(&block));
                 }
-                let label = label.strip_suffix(DASHES).ok_or_else(|| format!("is damaged in line {number}"))?;
+                let label = label.strip_suffix(DASHES).ok_or_else(|| format!("is damaged at line {number}"))?;
                 open = Some(Block { label: label.to_owned(), line: number, text: format!("{line}\n") });
             } else if let Some(label) = line.strip_prefix(END) {
                 let begun = open.take().filter(|block| label.strip_suffix(DASHES) == Some(block.label.as_str()));
                 let mut block = begun.ok_or_else(|| {
-                    format!("is damaged: line {number} ends a block that doesn't begin: copy the file again")
+                    format!(
+                        "is damaged: the END marker at line {number} has no matching BEGIN marker. Copy the file \
+                         again"
+                    )
                 })?;
                 block.text.push_str(line);
                 blocks.push(block);
@@ -161,7 +166,7 @@ fn blocks(text: &str) -> Result<Vec<Block>, String> {
                 block.text.push('\n');
             } else if is_base64_of_block(line) {
                 return Err(format!(
-                    "is damaged: the block around line {number} has no line that begins with {BEGIN}: copy the file again"
+                    "is damaged: the block around line {number} has no {BEGIN}line. Copy the file again"
                 ));
             }
         }
@@ -171,7 +176,7 @@ fn blocks(text: &str) -> Result<Vec<Block>, String> {
 
 fn without_end(block: &Block) -> String {
     let Block { label, line, .. } = block;
-    format!("is cut off: the {} that begins in line {line} has no end. Copy the file again", label.to_lowercase())
+    format!("is truncated: the {} starting at line {line} has no END marker. Copy the file again", label.to_lowercase())
 }
 
 /// Returns true if a line outside any PEM block looks like base64 data, which indicates a damaged BEGIN line.
@@ -196,8 +201,8 @@ fn holds_no(path: &Path, wanted: &str, text: &str, blocks: &[Block]) -> TlsError
     let found = match blocks.first().map(|block| block.label.as_str()) {
         Some("ENCRYPTED PRIVATE KEY") => return encrypted(path),
         Some(found) => found.to_lowercase(),
-        None if text.trim().is_empty() => "nothing: it is empty".into(),
+        None if text.trim().is_empty() => "an empty file".into(),
         None => "no PEM text".into(),
     };
-    TlsError::new(format!("{} should have a {wanted}, and has {found}", path.display()))
+    TlsError::new(format!("{}: expected a {wanted}, found {found}", path.display()))
 }

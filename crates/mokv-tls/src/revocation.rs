@@ -125,14 +125,14 @@ fn check_kind(list: &CertificateRevocationList<'_>) -> Result<(), String> {
     let entries = list.iter_revoked_certificates().flat_map(|revoked| revoked.extensions());
     for extension in list.extensions().iter().chain(entries) {
         if extension.oid == OID_X509_EXT_DELTA_CRL_INDICATOR {
-            return Err("it has only the changes since another one (a delta CRL): take the complete one".into());
+            return Err("delta CRLs are not supported: use the complete CRL".into());
         }
         match extension.parsed_extension() {
             ParsedExtension::IssuingDistributionPoint(point) if point.indirect_crl => {
-                return Err("it is for several authorities (an indirect CRL): take one for each authority".into());
+                return Err("indirect CRLs are not supported: use a separate CRL for each CA".into());
             }
             ParsedExtension::UnsupportedExtension { .. } | ParsedExtension::ParseError { .. } if extension.critical => {
-                return Err(format!("it has the critical extension {}, which is not supported", extension.oid));
+                return Err(format!("the critical extension {} is not supported", extension.oid));
             }
             _ => {}
         }
@@ -178,7 +178,7 @@ impl Revocations {
         // Fail if a CA's public key cannot be parsed, because its revocation list would otherwise be silently ignored.
         let key = |authority: &CertificateDer<'_>| {
             public_key(authority)
-                .ok_or_else(|| TlsError::new("the key of an authority can't be read, and crl.pem needs it"))
+                .ok_or_else(|| TlsError::new("failed to parse a CA's public key, which is needed to verify crl.pem"))
         };
         Ok(Self {
             lists: lists.iter().map(read).collect::<Result<_, _>>()?,

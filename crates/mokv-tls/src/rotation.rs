@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_authority_is_trusted_at_once_and_its_certificate_presented_later() {
+    fn new_ca_is_trusted_before_its_certificate_is_presented() {
         let minute = Duration::from_secs(60);
         let mut rotation = Rotation::new(files(&[1]));
         assert!(rotation.knows(&files(&[1])) && !rotation.knows(&files(&[2])));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_authority_of_users_never_signs_a_node() {
+    fn removed_user_ca_is_not_trusted_for_nodes() {
         let of =
             |users: u8, nodes: u8| Contents { node_authorities: files(&[nodes]).authorities.into(), ..files(&[users]) };
         let mut rotation = Rotation::new(of(1, 2));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_expired_is_kept_and_what_all_know_is_presented_at_once() {
+    fn switches_immediately_if_expired_or_ca_is_trusted() {
         let mut rotation = Rotation::new(files(&[1]));
         rotation.take(files(&[2]), false, Duration::ZERO);
         assert!(rotation.advance(true, Duration::ZERO));

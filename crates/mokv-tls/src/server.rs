@@ -84,8 +84,8 @@ impl Side {
         let (presented, newest) = (rotation.presented(), rotation.newest());
         let (chain, key) =
             presented.own.as_ref().ok_or_else(|| TlsError::new("a node needs a certificate and its key"))?;
-        let certificate =
-            Certificate::read(&chain[0]).map_err(|reason| TlsError::new(format!("the certificate: {reason}")))?;
+        let certificate = Certificate::read(&chain[0])
+            .map_err(|reason| TlsError::new(format!("invalid node certificate: {reason}")))?;
         let wrong = |error: Error| TlsError::new(format!("the certificate {certificate} can't be used: {error}"));
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -117,7 +117,8 @@ impl ServerTls {
         let side = Side::new(&rotation, &options)?;
         if !side.certificate.has_name(&options.node_name) {
             return Err(TlsError::new(format!(
-                "the certificate {} is no node's: it lacks the name {}. mokv cert create-node makes one that has it",
+                "the certificate {} is not a node certificate because it lacks the name {}. Create one with `mokv \
+                 cert create-node`",
                 side.certificate, options.node_name
             )));
         }
@@ -159,7 +160,7 @@ impl ServerTls {
         let hint = match signers.any(|signer| signer.user() == Some(&certificate.issuer)) {
             true => String::new(),
             false => format!(
-                ". If {:?} is an intermediate authority, append its certificate to the node's own (tls.crt)",
+                ". If {:?} is an intermediate CA, append its certificate to the node's tls.crt",
                 certificate.issuer
             ),
         };

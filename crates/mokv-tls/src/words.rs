@@ -26,8 +26,8 @@ impl Authorities {
     pub(crate) fn new(file: &'static str, certificates: &[CertificateDer<'static>]) -> Self {
         let named = certificates.iter().map(|der| Named {
             name: Certificate::read(der).map_or_else(
-                |_| "one that can't be read".into(),
-                |certificate| certificate.user().unwrap_or("an authority without a name").to_owned(),
+                |_| "an unreadable CA".into(),
+                |certificate| certificate.user().unwrap_or("an unnamed CA").to_owned(),
             ),
             unsupported_key: unsupported_key(der),
         });
@@ -41,12 +41,13 @@ impl Authorities {
         let mut same_name = self.named.iter().filter(|named| named.name == *issuer).peekable();
         if same_name.peek().is_none() {
             let names: Vec<_> = self.named.iter().map(|named| format!("{:?}", named.name)).collect();
-            return format!("is not from an authority in {file} ({})", names.join(", "));
+            return format!("was not issued by any CA in {file} ({})", names.join(", "));
         }
         match same_name.find_map(|named| named.unsupported_key.as_ref()) {
-            Some(key) => format!("was signed with a key that is not supported: that of {issuer:?} is {key}"),
+            Some(key) => format!("was signed with an unsupported key: the key of CA {issuer:?} is {key}"),
             None => format!(
-                "was signed by another authority with the name {issuer:?} than that in {file}: use a certificate and a ca.crt of one authority"
+                "was issued by a CA named {issuer:?}, but the CA with that name in {file} has a different key: use a \
+                 certificate and ca.crt from the same CA"
             ),
         }
     }
@@ -61,17 +62,24 @@ pub(crate) fn refusal(certificate: &Certificate, error: &Error, authorities: &Au
             format!("expired {} ago", span(now.as_secs().saturating_sub(not_after.as_secs())))
         }
         CertificateError::NotValidYetContext { not_before, .. } => format!(
-            "is valid only in {}: is the clock of one of the machines wrong?",
+            "is not valid for another {}: check the clocks on both machines",
             span(not_before.as_secs().saturating_sub(now.as_secs()))
         ),
         CertificateError::Revoked => "was revoked".into(),
-        _ if certificate.is_ca => "is that of an authority, which only signs others: make one with mokv cert create-client".into(),
+        _ if certificate.is_ca => {
+            "is a CA certificate and cannot be used for authentication: create a client certificate with `mokv cert \
+             create-client`"
+                .into()
+        }
         CertificateError::UnknownIssuer
         | CertificateError::BadSignature
         | CertificateError::UnsupportedSignatureAlgorithmContext { .. }
-        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => authorities.none_signed(certificate),
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            authorities.none_signed(certificate)
+        }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "has the wrong extended key usage: a node needs client and server authentication, a user client authentication"
+            "has the wrong extended key usage: nodes need both client and server authentication, and users need \
+             client authentication"
                 .into()
         }
         reason => format!("is not accepted: {reason}"),
@@ -94,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_told_in_their_largest_unit() {
+    fn formats_duration_in_largest_unit() {
         let spans = [0, 1, 59, 60, 7_200, 86_399, 86_400, 864_000].map(span);
         let expected = ["0 seconds", "1 second", "59 seconds", "1 minute", "2 hours", "23 hours", "1 day", "10 days"];
         assert_eq!(spans, expected);

@@ -59,10 +59,10 @@ impl Bucket {
     /// If no credentials are given, they are fetched from the cloud's instance metadata service.
     pub(super) fn open(url: &str, variables: &BTreeMap<String, String>, ca: Option<&[u8]>) -> Result<Self, String> {
         let failed = |error: object_store::Error| format!("{url}: {error}");
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url} is no URL"))?;
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url} is not a valid URL"))?;
         let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() {
-            return Err(format!("{url} names no bucket: write {scheme}://BUCKET/FOLDER"));
+            return Err(format!("{url} has no bucket name: expected {scheme}://BUCKET/FOLDER"));
         }
         let connector = Connector { tls: Arc::new(tls(ca)?) };
         let retry = RetryConfig { retry_timeout: RETRY_MAX, max_retries: 5, backoff: BackoffConfig::default() };
@@ -97,7 +97,12 @@ impl Bucket {
                 let built = builder.with_allow_http(true).with_retry(retry).with_http_connector(connector).build();
                 Arc::new(built.map_err(failed)?)
             }
-            _ => return Err(format!("{scheme}:// is no place for a backup: use one of {}", SCHEMES.join(", "))),
+            _ => {
+                return Err(format!(
+                    "unsupported backup URL scheme {scheme}://, expected one of {}",
+                    SCHEMES.join(", ")
+                ));
+            }
         };
         Ok(Self { url: url.to_owned(), store, folder: Path::from(folder) })
     }
@@ -191,7 +196,7 @@ fn tls(ca: Option<&[u8]>) -> Result<ClientConfig, String> {
         let added = certificate
             .map_err(|error| error.to_string())
             .and_then(|certificate| roots.add(certificate).map_err(|error| error.to_string()));
-        added.map_err(|error| format!("ca.crt of backup-secrets: {error}"))?;
+        added.map_err(|error| format!("invalid ca.crt in backup-secrets: {error}"))?;
     }
     Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
 }

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_two_leaders_overlap_and_are_one_range() {
+    fn overlapping_log_objects_form_one_span() {
         let logs = [log(1, 5), log(3, 9), log(4, 6), log(10, 12), log(14, 20)];
         let catalog = catalog(&[base(2), base(16)], &logs, &[]);
         assert_eq!(catalog.after(2), [log(3, 9), log(10, 12)]);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_counts_when_all_parts_are_there() {
+    fn ignores_incomplete_snapshots() {
         let part = |number, is_last| PartName { base: base(7), number, is_last }.to_string();
         for parts in [vec![part(0, false)], vec![part(1, true)], vec![part(0, false), part(2, true)]] {
             assert_eq!(Catalog::new(&[], &parts, &[]).newest_base(), None, "{parts:?}");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_moment_that_is_to_be_kept_stays() {
+    fn expiry_respects_retention_period() {
         let days: Vec<BaseName> = (0..40).map(|day| BaseName { time_ms: day * DAY_MS, ..base(day * 10) }).collect();
         let logs: Vec<LogName> = (1..400).map(|index| log(index, index)).collect();
         let gone = |catalog: &Catalog| {
@@ -258,14 +258,14 @@ mod tests {
     #[should_panic(expected = "day 1 is 30 days old")]
     fn planted_backup_forgets_early() {
         crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::BackupForgetsEarly));
-        every_moment_that_is_to_be_kept_stays();
+        expiry_respects_retention_period();
     }
 
     proptest! {
         /// For any set of objects, each replay chain is gapless and as long as possible. Deleting expired objects does
         /// not shorten the chain of any remaining snapshot.
         #[test]
-        fn what_is_promised_is_there(
+        fn replay_chains_are_gapless_and_survive_expiry(
             logs in proptest::collection::vec((1..60_u64, 0..9_u64), 0..30),
             bases in proptest::collection::btree_set(0..60_u64, 0..8),
             keep in 0..60_u64,

@@ -23,7 +23,7 @@ pub(super) async fn run(backup: Backup) {
         let pause = LOOK_INTERVAL.mul_f64(backup.node().tasks().rng().random_range(0.5..1.5));
         sleep(pause).await;
         if let Err(error) = backup.drill_if_due().await {
-            tracing::error!(%error, "the backup can't be restored");
+            tracing::error!(%error, "test restore of the backup failed");
         }
     }
 }
@@ -64,7 +64,7 @@ impl Backup {
         };
         self.inner.target.put(&proof_path(&folder, &proof), bytes::Bytes::new()).await?;
         self.inner.progress.send_modify(|progress| progress.proven_ms = proof.time_ms);
-        tracing::info!(revision = stats.revision, "the backup was restored, and is whole");
+        tracing::info!(revision = stats.revision, "test restore of the backup succeeded");
         Ok((proof, stats.revision))
     }
 }

@@ -114,7 +114,7 @@ impl Restoring<'_> {
                     return Ok((Restored { store, cluster_id, time_ms: end.time_ms }, end));
                 }
                 Err(error @ BackupError::Damaged { .. }) => {
-                    tracing::warn!(%error, "trying the snapshot before this one");
+                    tracing::warn!(%error, "backup snapshot is damaged; falling back to the previous snapshot");
                     damaged = damaged.or(Some(error));
                 }
                 Err(error) => return Err(error),
@@ -168,7 +168,7 @@ impl Restoring<'_> {
                 let found = store.stats().state_hash;
                 if found != expected {
                     return Err(damaged(format!(
-                        "after these log entries, the state has the hash {found} instead of {expected}"
+                        "state hash mismatch after replaying the log: found {found}, expected {expected}"
                     )));
                 }
             }
@@ -213,7 +213,7 @@ async fn load_base(
         }
     }
     decoder.finish().map_err(|error| damaged(error.to_string()))?;
-    let loader = loader.ok_or_else(|| damaged("it has no head".into()))?;
+    let loader = loader.ok_or_else(|| damaged("the snapshot header is missing".into()))?;
     Ok((cluster_id, loader.finish().map_err(|error| damaged(error.to_string()))?))
 }
 
@@ -224,7 +224,7 @@ fn take(block: Block, loader: &mut Option<Loader>, cluster_id: &mut String) -> R
             *loader = Some(Loader::new(*head).map_err(|error| error.to_string())?);
         }
         (block, Some(loader)) => push_block(loader, block).map_err(|error| error.to_string())?,
-        (_, None) => return Err("it has no head".into()),
+        (_, None) => return Err("the snapshot header is missing".into()),
     }
     Ok(())
 }

@@ -4,16 +4,16 @@
 //! Applied entries never change, so duplicate or overlapping uploads are harmless, even from two leaders. Objects are
 //! therefore never locked or modified. Client writes never wait for the backup.
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | [`names`], `object` | the format |
-//! | [`catalog`] | what can be restored, and what is too old |
-//! | [`target`], [`place`], `bucket`, `sealed` | where objects are kept, and their encryption |
-//! | `ship` | the leader's part |
-//! | [`load`] | a state from a backup |
-//! | `drill` | a follower restores the backup each day, to prove that it works |
-//! | `past` | what a range had at a moment |
-//! | [`revive`] | a new cluster begins with the newest moment |
+//! | [`names`], `object` | object names and encoding |
+//! | [`catalog`] | restore planning and retention |
+//! | [`target`], [`place`], `bucket`, `sealed` | storage backends and encryption |
+//! | `ship` | uploads by the leader |
+//! | [`load`] | point-in-time restore |
+//! | `drill` | daily test restore on a follower |
+//! | `past` | historical reads of a key range |
+//! | [`revive`] | automatic restore into a new cluster |
 
 mod bucket;
 pub mod catalog;
@@ -59,7 +59,7 @@ pub enum BackupError {
     Target(#[from] TargetError),
     /// A backup object is corrupt.
     #[error(
-        "{object} is damaged ({problem}): the next snapshot will not need it. Restore a moment after that, or before revision {revision}"
+        "{object} is damaged ({problem}). Restore to a point before revision {revision} or after the next snapshot"
     )]
     Damaged {
         /// Path of the corrupt object.
@@ -70,10 +70,10 @@ pub enum BackupError {
         revision: u64,
     },
     /// The directory or bucket does not contain a complete snapshot.
-    #[error("{0} has no backup: the first one is there some seconds after a node has started with --backup-to")]
+    #[error("{0} has no backup. The first backup is written a few seconds after a node starts with --backup-to")]
     Empty(String),
     /// The location holds backups of several clusters that ran at the same time, so the user must choose one.
-    #[error("{target} has backups of several clusters that ran at the same time: name one of {}", .clusters.join(", "))]
+    #[error("{target} has backups of several clusters that ran at the same time: specify one of {}", .clusters.join(", "))]
     SeveralClusters {
         /// Path or URL of the backup location.
         target: String,
@@ -81,10 +81,10 @@ pub enum BackupError {
         clusters: Vec<String>,
     },
     /// The requested point is before the oldest snapshot. Contains that snapshot's Unix time in milliseconds.
-    #[error("the backup begins later than that, at {}", written(*.0))]
+    #[error("the requested point is before the start of the backup ({})", written(*.0))]
     TooEarly(u64),
     /// The requested point is after the end of the backup.
-    #[error("the backup ends before that, at {} with revision {revision}", written(*.time_ms))]
+    #[error("the requested point is after the end of the backup ({}, revision {revision})", written(*.time_ms))]
     TooLate {
         /// Last revision in the backup.
         revision: u64,
@@ -92,7 +92,7 @@ pub enum BackupError {
         time_ms: u64,
     },
     /// The requested point falls into a gap in the backed-up log. Contains the last revision before the gap.
-    #[error("the backup has a gap there. The last revision before it is {0}")]
+    #[error("the requested point falls into a gap in the backup. The last revision before the gap is {0}")]
     Gap(u64),
     /// This node's own log or snapshot could not be read for upload.
     #[error("{0}")]

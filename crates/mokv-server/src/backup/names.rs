@@ -3,7 +3,7 @@
 //! ```text
 //! CLUSTER_ID/log/LAST-FIRST-REVISION-MS-RANDOM        log entries FIRST to LAST
 //!            base/INDEX-REVISION-MS-RANDOM-PART[-end]  a snapshot, in parts
-//!            proof/MS-INDEX                            a restore that was tried, and worked
+//!            proof/MS-INDEX                            marker for a successful test restore
 //! ```
 //!
 //! The first number is zero-padded to 20 digits, so that names sort by log index or time. `MS` is a Unix time in
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_they_were_written() {
+    fn object_names_round_trip() {
         let log = LogName { last: 12, first: 7, revision: 9, time_ms: 1_800_000_000_000, random: 0xab };
         assert_eq!(log.to_string(), "00000000000000000012-7-9-1800000000000-000000ab");
         assert_eq!(LogName::parse(&log.to_string()), Some(log));

@@ -178,7 +178,7 @@ mod tests {
     use crate::store::{ClusterTime, command};
 
     #[test]
-    fn entries_come_back_without_the_key_of_tokens() {
+    fn entries_round_trip_without_token_key() {
         let access = internal::Access { enforced: true, token_key: vec![7; 32].into(), ..Default::default() };
         let commands = [command::set("k", "v"), command::set_access(0, access)];
         let batch = Batch::of_groups(&[Group::new(&commands)], ClusterTime::from_millis(5), 99);
@@ -193,20 +193,20 @@ mod tests {
         assert_eq!(commands[0], command::set("k", "v"));
         let Some(Op::SetAccess(set)) = &commands[1].op else { panic!("rules of access") };
         let access = set.access.as_ref().expect("rules");
-        assert!(access.enforced && access.token_key.is_empty(), "who has the backup could make tokens");
+        assert!(access.enforced && access.token_key.is_empty(), "a reader of the backup could forge tokens");
 
         let mut damaged = bytes.to_vec();
         let middle = damaged.len() / 2;
         damaged[middle] ^= 1;
         assert!(decode_log(&damaged).is_err());
-        assert!(decode_log(&bytes[..bytes.len() - 1]).is_err(), "it was cut");
+        assert!(decode_log(&bytes[..bytes.len() - 1]).is_err(), "a truncated object must be rejected");
     }
 
     #[cfg(mokv_mutants)]
     #[test]
-    #[should_panic(expected = "could make tokens")]
+    #[should_panic(expected = "could forge tokens")]
     fn planted_backup_keeps_secret() {
         crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::BackupKeepsSecret));
-        entries_come_back_without_the_key_of_tokens();
+        entries_round_trip_without_token_key();
     }
 }

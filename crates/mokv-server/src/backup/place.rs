@@ -72,10 +72,12 @@ pub fn variables() -> BTreeMap<String, String> {
 pub fn check(to: &str) -> Result<String, String> {
     match to.split_once("://") {
         None if PathBuf::from(to).is_absolute() => Ok(to.to_owned()),
-        None => Err(format!("{to} is no absolute path and no URL: write /mnt/backups or s3://BUCKET/FOLDER")),
+        None => Err(format!(
+            "{to} is not an absolute path or a URL: expected a location such as /mnt/backups or s3://BUCKET/FOLDER"
+        )),
         Some((scheme, _)) if SCHEMES.contains(&scheme) => Ok(to.to_owned()),
         Some((scheme, _)) => Err(format!(
-            "{scheme}:// is no place for a backup: use a directory, or a URL with one of {}",
+            "unsupported backup URL scheme {scheme}://, expected a directory or one of {}",
             SCHEMES.join(", ")
         )),
     }
@@ -99,7 +101,9 @@ impl Place {
         }
         let secrets = self.read_secrets().await?;
         if opened.as_ref().is_some_and(|opened| opened.secrets.contains_key(KEY)) && !secrets.contains_key(KEY) {
-            return Err(self.failed("backup.key has left the directory backup-secrets: put it back".into()));
+            return Err(self.failed(
+                "backup.key was removed from the backup-secrets directory: restore the file to resume backups".into(),
+            ));
         }
         let target = match &*opened {
             Some(opened) if opened.secrets == secrets => opened.target.clone(),

@@ -67,13 +67,13 @@ pub async fn run(node: Node, target: Arc<dyn Target>) {
         }
         match revive(&node, &*target).await {
             Ok(Some(revision)) => {
-                tracing::info!(revision, from = target.name(), "this new cluster has the data of the backup")
+                tracing::info!(revision, from = target.name(), "restored the new cluster from the backup")
             }
-            Ok(None) => tracing::warn!(from = target.name(), "there is no backup: this new cluster begins empty"),
+            Ok(None) => tracing::warn!(from = target.name(), "no backup found; the new cluster starts empty"),
             Err(error) => {
                 let error = error.to_string();
                 if error != last_error {
-                    tracing::warn!(%error, "this new cluster refuses clients until it has the data of its backup");
+                    tracing::warn!(%error, "failed to restore the backup; the cluster rejects clients until a retry succeeds");
                 }
                 last_error = error;
                 sleep(RETRY).await;

@@ -3,7 +3,7 @@
 //! ```text
 //! 0   8  magic "mokvseal"
 //! 8   12 nonce
-//! 20  n  the object, and 16 bytes that prove it
+//! 20  n  ciphertext, followed by a 16-byte authentication tag
 //! ```
 //!
 //! Each object's key is derived from `backup.key` and the object's name with HKDF-SHA256. The name is also
@@ -42,8 +42,9 @@ impl Keys {
         match keys {
             Some(keys) if !keys.is_empty() => Ok(Self(keys)),
             _ => Err(
-                "backup.key has to have 32 random bytes in base64 on each line: `openssl rand -base64 32` makes one"
-                    .into(),
+                "each line of backup.key must be 32 random bytes in base64: generate a key with `openssl rand -base64 \
+                 32`"
+                .into(),
             ),
         }
     }
@@ -58,8 +59,8 @@ impl Keys {
     }
 
     fn open(&self, name: &str, sealed: &[u8]) -> Result<Bytes, &'static str> {
-        let rest = sealed.strip_prefix(MAGIC).ok_or("it is not encrypted, or damaged")?;
-        let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>().ok_or("it was cut")?;
+        let rest = sealed.strip_prefix(MAGIC).ok_or("the object is damaged or not encrypted")?;
+        let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>().ok_or("the encrypted object is truncated")?;
         let opened = self.0.iter().find_map(|key| {
             let mut bytes = sealed.to_vec();
             let key = object_key(key, name).ok()?;
@@ -68,7 +69,7 @@ impl Keys {
             bytes.truncate(length);
             Some(bytes.into())
         });
-        opened.ok_or("it is damaged, or backup.key lacks its key")
+        opened.ok_or("decryption failed: the object is damaged, or its key is not in backup.key")
     }
 }
 
@@ -124,7 +125,8 @@ impl Target for Sealed {
                     keys.open(proven_name(name), &bytes).map_err(|problem| self.failed(name, problem))
                 }
                 None if is_sealed(&bytes) => {
-                    Err(self.failed(name, "it is encrypted, and backup.key is not in the directory backup-secrets"))
+                    Err(self
+                        .failed(name, "the object is encrypted, but the backup-secrets directory has no backup.key"))
                 }
                 // Return unencrypted objects unchanged. They may have been written before a key was configured.
                 _ => Ok(bytes),
@@ -136,7 +138,9 @@ impl Target for Sealed {
         let Some(keys) = &self.keys else { return self.target.put(name, bytes) };
         Box::pin(async move {
             let sealed = keys.seal(proven_name(name), &bytes);
-            let sealed = sealed.map_err(|_| self.failed(name, "the system gives no random numbers"))?;
+            let sealed = sealed.map_err(|_| {
+                self.failed(name, "encryption failed because the system's random number generator is unavailable")
+            })?;
             self.target.put(name, sealed).await
         })
     }
@@ -154,12 +158,12 @@ mod tests {
     const TWO: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
 
     #[test]
-    fn an_object_is_read_with_its_key_under_its_name() {
+    fn decryption_requires_matching_key_and_name() {
         let old = Keys::parse(ONE).expect("a key");
         let sealed = old.seal("log/1", b"secret").expect("random numbers");
         assert!(!sealed.windows(6).any(|part| part == b"secret"));
         assert_eq!(old.open("log/1", &sealed).as_deref(), Ok(&b"secret"[..]));
-        assert!(old.open("log/2", &sealed).is_err(), "it is in the place of another one");
+        assert!(old.open("log/2", &sealed).is_err(), "a renamed object must not decrypt");
         let newer = Keys::parse(&format!("{TWO}\n{ONE}\n")).expect("keys");
         assert_eq!(newer.open("log/1", &sealed).as_deref(), Ok(&b"secret"[..]), "old keys still open");
         assert!(Keys::parse(TWO).expect("a key").open("log/1", &sealed).is_err());

@@ -57,7 +57,7 @@ pub(super) async fn run(backup: Backup) {
             pause = match backup.ship(&mut stored).await {
                 Ok(()) => {
                     if backup.inner.problem.send_replace(None).is_some() {
-                        tracing::info!("the backup goes on");
+                        tracing::info!("backup uploads have resumed");
                     }
                     // Poll quickly until the first upload, so that a new cluster is backed up as soon as possible.
                     if stored.is_some() { backup.inner.options.interval } else { POLL }
@@ -68,7 +68,7 @@ pub(super) async fn run(backup: Backup) {
                     stored = None;
                     let problem = error.to_string();
                     if backup.inner.problem.send_replace(Some(problem.clone())).as_ref() != Some(&problem) {
-                        tracing::warn!(%problem, "the backup can't go on; it is tried again");
+                        tracing::warn!(%problem, "backup upload failed; retrying");
                     }
                     RETRY_MAX.min(2 * pause)
                 }
@@ -164,8 +164,9 @@ impl Backup {
             }
             sleep(POLL).await;
         };
-        let failed =
-            |error: &dyn std::fmt::Display| BackupError::Local(format!("the snapshot can't be copied: {error}"));
+        let failed = |error: &dyn std::fmt::Display| {
+            BackupError::Local(format!("failed to copy the snapshot to the backup: {error}"))
+        };
         let head = node.snapshots().head(&snapshot).await.map_err(|error| failed(&error))?;
         let base = BaseName {
             index: snapshot.last_log_id.index,
@@ -186,7 +187,7 @@ impl Backup {
         let name = PartName { base, number, is_last: true };
         let last = writer.finish().map_err(|error| failed(&error))?;
         self.inner.target.put(&part_path(folder, &name), last).await?;
-        tracing::info!(revision = base.revision, "the backup has a new snapshot");
+        tracing::info!(revision = base.revision, "uploaded a new snapshot to the backup");
         stored.base = Some(base);
         if stored.end < base.index {
             (stored.end, stored.last) = (base.index, None);
@@ -197,7 +198,8 @@ impl Backup {
 
     /// Uploads the pending log entries up to and including `stats.applied`.
     async fn add_log(&self, folder: &str, stored: &mut Stored, stats: &Stats) -> Result<(), BackupError> {
-        let failed = |error: std::io::Error| BackupError::Local(format!("the log can't be copied: {error}"));
+        let failed =
+            |error: std::io::Error| BackupError::Local(format!("failed to copy the log to the backup: {error}"));
         let Some(applied) = stats.applied else { return Ok(()) };
         let last = match mutant!(BackupUnapplied) {
             true => self.node().log().last().map_or(0, |last| last.index),
@@ -210,7 +212,9 @@ impl Backup {
         while let Some(entry) = entries.try_next().await.map_err(failed)? {
             let expected = stored.end + 1 + waiting.len() as u64;
             if entry.log_id.index != expected {
-                return Err(BackupError::Local(format!("entry {expected} has left the log: a new snapshot follows")));
+                return Err(BackupError::Local(format!(
+                    "log entry {expected} was purged before it was backed up; a new snapshot will be uploaded"
+                )));
             }
             bytes += if let EntryPayload::Normal(batch) = &entry.payload { batch.encoded().len() } else { 0 };
             waiting.push(entry);
@@ -246,7 +250,8 @@ impl Backup {
         };
         let last = last.log_id;
         let object = object::encode_log(stored.last.as_ref(), &entries, stats.map(|stats| stats.state_hash));
-        let object = object.map_err(|error| BackupError::Local(format!("the log can't be copied: {error}")))?;
+        let object =
+            object.map_err(|error| BackupError::Local(format!("failed to copy the log to the backup: {error}")))?;
         self.inner.target.put(&log_path(folder, &name), object).await?;
         (stored.end, stored.last) = (last.index, Some(last));
         self.node().hold_log(Some(stored.end));

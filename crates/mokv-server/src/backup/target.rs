@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_is_whole_or_not_there_whenever_the_power_fails() {
+    async fn put_is_atomic_and_durable_across_power_loss() {
         let names = ["c/log/1", "c/log/2"];
         let disk = SimDisk::default();
         disk.record();

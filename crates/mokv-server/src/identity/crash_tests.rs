@@ -105,7 +105,7 @@ async fn recorded_lives() -> (Vec<SimDisk>, Vec<Promise>) {
 }
 
 #[tokio::test]
-async fn a_crash_at_any_call_leaves_a_whole_identity_or_none() {
+async fn identity_write_is_atomic_across_crashes() {
     let mut points = CrashPoints::new(1);
     let (images, promises) = recorded_lives().await;
     for (calls, image) in images.iter().enumerate() {
@@ -127,7 +127,7 @@ async fn a_crash_at_any_call_leaves_a_whole_identity_or_none() {
 /// A killed process can leave an identity file that is visible but not yet synced. Once a restarted node has read that
 /// identity, it must survive a power loss, because peers may have seen it.
 #[tokio::test]
-async fn what_was_found_after_a_kill_no_later_crash_takes_away() {
+async fn identity_read_after_kill_survives_power_loss() {
     let mut points = CrashPoints::new(2);
     let (images, promises) = recorded_lives().await;
     for (calls, killed) in images.iter().enumerate() {
@@ -147,7 +147,7 @@ async fn what_was_found_after_a_kill_no_later_crash_takes_away() {
 }
 
 #[tokio::test]
-async fn any_call_may_fail_or_find_no_room() {
+async fn identity_survives_any_io_error() {
     let mut points = CrashPoints::new(3);
     let calls = recorded_lives().await.0.len() - 1;
     for kind in [io::ErrorKind::Other, io::ErrorKind::StorageFull] {
@@ -167,7 +167,7 @@ async fn any_call_may_fail_or_find_no_room() {
 }
 
 #[tokio::test]
-async fn a_disk_that_is_full_at_any_byte_changes_nothing() {
+async fn full_disk_leaves_identity_unchanged() {
     let full = SimDisk::default();
     let id = open_as(&full, 1, "first").await.expect("new").identity().node_id;
     let (before, file) = (full.used(), Path::new(DIR).join(FILE));
@@ -186,7 +186,7 @@ async fn a_disk_that_is_full_at_any_byte_changes_nothing() {
 }
 
 #[tokio::test]
-async fn every_changed_bit_and_every_cut_is_refused_with_the_file() {
+async fn corrupt_identity_is_rejected_with_its_path() {
     let disk = SimDisk::default();
     open_as(&disk, 1, "first").await.expect("new").set_cluster_id(CLUSTER).await.expect("cluster");
     let file = Path::new(DIR).join(FILE);
@@ -213,7 +213,7 @@ async fn every_changed_bit_and_every_cut_is_refused_with_the_file() {
 
 /// Replacing a node's identity is atomic. After a crash, the directory has either the old or the new identity.
 #[tokio::test]
-async fn a_crash_while_the_directory_changes_its_node_leaves_one_of_the_two() {
+async fn identity_replacement_is_atomic() {
     let mut points = CrashPoints::new(4);
     let disk = SimDisk::default();
     let dir = open_as(&disk, 1, "first").await.expect("new");

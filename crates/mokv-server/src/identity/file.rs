@@ -118,10 +118,10 @@ pub(super) enum DecodeError {
 
 pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
     let damaged = DecodeError::Damaged;
-    let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is no text"))?;
+    let text = std::str::from_utf8(bytes).map_err(|_| damaged("the file is not valid UTF-8"))?;
     let lines = text.strip_suffix('\n').and_then(|text| text.rsplit_once('\n'));
-    let (body, crc) = lines.ok_or_else(|| damaged("it is cut short"))?;
-    let crc = crc.strip_prefix("crc32 = ").ok_or_else(|| damaged("it is cut short"))?;
+    let (body, crc) = lines.ok_or_else(|| damaged("the file is truncated"))?;
+    let crc = crc.strip_prefix("crc32 = ").ok_or_else(|| damaged("the file is truncated"))?;
     let fields = |name: &'static str| {
         let lines = body.lines().filter_map(|line| line.split_once(" = "));
         lines.filter(move |(found, _)| *found == name).map(|(_, value)| value)
@@ -131,12 +131,12 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
     // file.
     let version: u32 = field("format-version")
         .and_then(|version| version.parse().ok())
-        .ok_or_else(|| damaged("it has no format version"))?;
+        .ok_or_else(|| damaged("the format version is missing"))?;
     if version > FORMAT_VERSION {
         return Err(DecodeError::NewerVersion(version));
     }
     if crc != format!("{:08x}", crc32fast::hash(&bytes[..body.len() + 1])) {
-        return Err(damaged("its checksum does not match"));
+        return Err(damaged("the checksum does not match"));
     }
     let node_id = field("node-id").and_then(|id| id.parse().ok()).filter(|id| *id != 0);
     // The `incarnation` and `starts` fields are optional, because early releases did not write them.
@@ -147,14 +147,14 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
         .zip(numbers)
         .and_then(|(incarnation, numbers)| IncarnationHistory::from_parts(incarnation, numbers));
     Ok(Identity {
-        node_id: node_id.ok_or_else(|| damaged("it has no node id"))?,
+        node_id: node_id.ok_or_else(|| damaged("the node ID is missing"))?,
         cluster_id: field("cluster-id").map(str::to_owned),
         name: field("name").unwrap_or_default().to_owned(),
-        pledge: Pledge::decode(fields).ok_or_else(|| damaged("its promise makes no sense"))?,
+        pledge: Pledge::decode(fields).ok_or_else(|| damaged("the bootstrap state is invalid"))?,
         generation: field("generation")
             .map_or(Some(1), |generation| generation.parse().ok())
-            .ok_or_else(|| damaged("its generation makes no sense"))?,
-        incarnations: incarnations.ok_or_else(|| damaged("its starts make no sense"))?,
+            .ok_or_else(|| damaged("the generation is invalid"))?,
+        incarnations: incarnations.ok_or_else(|| damaged("the incarnation history is invalid"))?,
         refused: field("refused").map(str::to_owned),
         origin: field("source-cluster-id").map(|source_cluster_id| Origin {
             source_cluster_id: source_cluster_id.to_owned(),
@@ -172,7 +172,7 @@ mod tests {
 
     /// Identity files from early releases have no incarnation fields and must still load.
     #[test]
-    fn a_directory_of_an_earlier_release_is_in_incarnation_0() {
+    fn missing_incarnation_defaults_to_zero() {
         let body = format!("{HEADER}\nformat-version = 1\nnode-id = 7\nname = a\n");
         let text = format!("{body}crc32 = {:08x}\n", crc32fast::hash(body.as_bytes()));
         let identity = decode(text.as_bytes()).expect("decode");
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_and_every_cut_is_found() {
+    fn detects_corruption_and_truncation() {
         let initial_member = |id, turn| {
             let node = NodeAddress { id, name: format!("node-{id}"), rpc_addr: format!("[fd00::{id}]:8400") };
             InitialMember { node, turn }

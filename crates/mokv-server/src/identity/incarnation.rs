@@ -155,14 +155,14 @@ impl fmt::Debug for Starts {
 pub fn old_copy(by: NodeId, contradiction: StaleIncarnation) -> String {
     let StaleIncarnation { known, found } = contradiction;
     format!(
-        "this data directory is an old copy, or a second process runs on a copy of it: this is {found} of the node, but node \
-         {by} knows {known}, which does not come before it. {REMEDY}"
+        "this data directory is an old copy, or another process is running on a copy of it: this node is at {found}, \
+         which conflicts with {known} as seen by node {by}. {REMEDY}"
     )
 }
 
 /// Advice appended to error messages about a stale data directory.
-pub const REMEDY: &str = "What this node has promised since may be lost, so it must not vote any more: move the data \
-                          directory away and let the node join as a new one";
+pub const REMEDY: &str = "This node may have lost votes or acknowledged writes, so it must not vote again: move the data directory away \
+     and let the node join as a new member";
 
 #[cfg(test)]
 mod tests {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_comes_after_those_of_its_history_and_after_no_other() {
+    fn history_rejects_newer_or_conflicting_start() {
         let now = incarnations(&[11, 12, 13]);
         for (incarnation, number, is_after) in
             [(0, 0, true), (1, 11, true), (2, 12, true), (3, 13, true), (3, 99, false), (2, 99, false), (4, 14, false)]
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_history_is_bounded_and_comes_back_as_it_was() {
+    fn history_is_bounded_and_round_trips() {
         let long = incarnations(&(1..100).collect::<Vec<_>>());
         assert_eq!((long.start(), long.numbers().len()), (Start { incarnation: 99, number: 99 }, HISTORY_MAX));
         assert_eq!(IncarnationHistory::from_parts(99, long.numbers().to_vec()), Some(long));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recorded_counts_for_all_and_what_is_heard_until_then() {
+    fn recorded_incarnation_overrides_observed_one() {
         let store = Store::new();
         let starts = Starts::new(1, incarnations(&[5]), store.clone());
         assert_eq!(starts.known(2), None);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hears_of_a_later_start_of_its_own_is_refused() {
+    fn node_is_barred_if_peer_knows_newer_incarnation() {
         let starts = Starts::new(1, incarnations(&[5, 6]), Store::new());
         starts.hear_of_self(2, Start { incarnation: 1, number: 5 });
         starts.hear_of_self(2, Start { incarnation: 2, number: 6 });

@@ -57,7 +57,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// Another process has locked the data directory.
-    #[error("{} is in use by another process: stop that one, or use another data directory", .0.display())]
+    #[error("{} is in use by another process: stop that process or use a different data directory", .0.display())]
     InUse(PathBuf),
     /// A disk operation failed.
     #[error("{}: {source}", .path.display())]
@@ -70,7 +70,7 @@ pub enum IdentityError {
     /// The identity file is corrupt or was edited outside mökv.
     #[error(
         "{} is damaged ({problem}): if the rest of the cluster is up, move the data directory away and let this node \
-         join as a new one",
+         join as a new member",
         .path.display()
     )]
     Damaged {
@@ -80,7 +80,7 @@ pub enum IdentityError {
         problem: String,
     },
     /// The identity file was written by a newer release, in an unsupported format.
-    #[error("{} was written by a newer mökv, in format version {version}: start that one", .path.display())]
+    #[error("{} was written by a newer mökv (format version {version}): upgrade mökv to use it", .path.display())]
     NewerVersion {
         /// Path of the identity file.
         path: PathBuf,
@@ -89,26 +89,26 @@ pub enum IdentityError {
     },
     /// The directory to restore into is not empty.
     #[error(
-        "{} is not empty: give an empty directory, or one that does not exist. If it is what a restore has left that was \
-         interrupted, remove it first",
+        "{} is not empty: specify an empty or nonexistent directory. If it was left by an interrupted restore, remove \
+         it first",
         .0.display()
     )]
     NotEmpty(PathBuf),
     /// The directory does not contain an identity file.
-    #[error("{} is not the data directory of a node: there is no identity in it", .0.display())]
+    #[error("{} is not the data directory of a node: it has no identity file", .0.display())]
     NoNode(PathBuf),
     /// The directory contains a log but no identity file.
     #[error(
-        "{} has a log but no identity: it was copied in part, or its identity was deleted. Move it away and let this \
-         node join as a new one",
+        "{} has a log but no identity file. It was only partly copied, or the file was deleted. Move the directory \
+         away and let this node join as a new member",
         .0.display()
     )]
     Missing(PathBuf),
     /// An earlier identity change was persisted, but its follow-up step did not complete.
-    #[error("an earlier change of this node's identity was interrupted: restart the node, which completes it")]
+    #[error("an earlier update of this node's identity was interrupted: restart the node to complete it")]
     HalfChanged,
     /// Raft rejected the initial membership of a new cluster.
-    #[error("consensus did not take the cluster's first membership: {0}")]
+    #[error("Raft rejected the cluster's initial membership: {0}")]
     NotFounded(String),
     /// The node has already promised to join a different cluster that is still forming.
     #[error("this node is forming cluster {promised} and cannot join {theirs} unless that attempt is abandoned")]
@@ -120,13 +120,13 @@ pub enum IdentityError {
     },
     /// The node has left its cluster, or was removed from it.
     #[error(
-        "the node of {} has left its cluster, or was removed from it: move that directory away, or name another, and \
-         this node joins as a new one",
+        "the node in {} has left its cluster or was removed. To join as a new node, move that directory away or use a \
+         different one",
         .0.display()
     )]
     Left(PathBuf),
     /// Other nodes previously detected that this data directory is a stale copy.
-    #[error("{} was refused before: {reason}", .path.display())]
+    #[error("{} was marked unusable during an earlier run: {reason}", .path.display())]
     Refused {
         /// Path of the identity file.
         path: PathBuf,
@@ -174,7 +174,7 @@ impl DataDir {
                 return;
             }
             if !std::mem::replace(&mut is_told, true) {
-                tracing::info!(dir = %path.display(), "waiting for the process that uses the data directory to end");
+                tracing::info!(dir = %path.display(), "waiting for another process to release the data directory");
             }
             tokio::time::sleep(RELEASE_INTERVAL).await;
         }
@@ -572,7 +572,7 @@ async fn open(
         lock => lock.map_err(failed(&path))?,
     };
     if disk::os::is_in_memory(&path) {
-        tracing::warn!(path = %path.display(), "the data directory is in memory: a reboot makes this node forget its votes");
+        tracing::warn!(path = %path.display(), "the data directory is on an in-memory file system; this node will lose its log and votes on reboot");
     }
     let marker = path.join(LEFT);
     if what == Use::Start && exists(&*disk, &marker).await.map_err(failed(&marker))? {
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_identity_outlives_its_process_and_its_name() {
+    async fn identity_survives_restart_and_rename() {
         let dir = tempfile::TempDir::new().expect("directory");
         let path = dir.path().join("a/b");
         let first = open_dir(&path, "old").await.expect("new").identity();
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_start_is_counted_and_a_refusal_is_for_ever() {
+    async fn incarnation_and_refusal_are_persisted() {
         let dir = tempfile::TempDir::new().expect("directory");
         let first = open_dir(dir.path(), "a").await.expect("new");
         assert_eq!(first.identity().incarnations, IncarnationHistory::default());
@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_left_does_not_start_again_even_without_power() {
+    async fn left_marker_survives_power_loss() {
         let disk = SimDisk::default();
         let data_dir = open_on(&disk).await.expect("new");
         data_dir.note_left(None).await.expect("note");
@@ -676,7 +676,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_has_one_process() {
+    async fn directory_lock_is_exclusive() {
         let dir = tempfile::TempDir::new().expect("directory");
         let first = open_dir(dir.path(), "a").await.expect("first");
         assert!(matches!(open_dir(dir.path(), "a").await, Err(IdentityError::InUse(_))));

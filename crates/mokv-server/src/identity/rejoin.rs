@@ -85,7 +85,7 @@ async fn replace(
     };
     tasks.run_disk("identity", removing).await.map_err(failed(&marker))?;
     data_dir.close();
-    tracing::info!(left, dir = %data_dir.path().display(), "the node has left its cluster: starting as a new one");
+    tracing::info!(left, dir = %data_dir.path().display(), "the node has left its cluster; deleted its data to start as a new node");
     Ok(())
 }
 
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_left_begins_again_without_what_it_had() {
+    async fn rejoin_resets_identity_and_deletes_data() {
         let disk = SimDisk::default();
         let data_dir = open(&disk).await;
         let old = data_dir.identity();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn in_the_pod_in_which_it_left_a_node_waits_until_it_is_added() {
+    async fn rejoin_in_same_pod_waits_for_operator() {
         let disk = SimDisk::default();
         let data_dir = open(&disk).await;
         data_dir.note_left(Some("pod-1")).await.expect("note");

@@ -62,7 +62,7 @@ impl Founding<'_> {
         let at = Position { term, index: applied.map_or(0, |applied| applied.index + 1) };
         let log_id = types::log_id(at.term, at.index);
         let membership = Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, info)]));
-        let membership = StoredMembership::new(Some(log_id), membership.expect("its voter is a member"));
+        let membership = StoredMembership::new(Some(log_id), membership.expect("the only voter is in the node list"));
         let encoded = types::stored_membership_to_proto(&membership).encode_to_vec();
         store.apply_membership(at, encoded.into(), &[node_id]);
 
@@ -100,7 +100,7 @@ async fn clear(disk: &dyn Disk, dir: &Path) {
     let Ok(names) = disk.list(dir).await else { return };
     for name in names {
         if let Err(error) = disk.remove(&dir.join(&name)).await {
-            tracing::warn!(dir = %dir.display(), name, %error, "a left-over could not be removed");
+            tracing::warn!(dir = %dir.display(), name, %error, "failed to remove a partially written file");
         }
     }
     drop(disk.sync_dir(dir).await);

@@ -87,12 +87,12 @@ pub struct Founded {
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     /// The snapshot file does not exist.
-    #[error("there is no file {}", .0.display())]
+    #[error("file not found: {}", .0.display())]
     NoFile(PathBuf),
     /// The snapshot file is corrupt.
     #[error(
-        "{} is damaged {problem}: use another backup. `mokv snapshot save` makes one while a majority of a cluster is up, and \
-         the last two of a node are in its data directory, under snapshots/",
+        "{} is damaged {problem}: use another backup. If the cluster still has a quorum, create one with `mokv \
+         snapshot save`. Each node also keeps its last two snapshots under snapshots/ in its data directory",
         .path.display()
     )]
     Damaged {
@@ -102,7 +102,7 @@ pub enum OfflineError {
         problem: DecodeError,
     },
     /// The snapshot file was decoded, but its contents do not match its header.
-    #[error("{} is not of the state that it names ({problem}): use another backup", .path.display())]
+    #[error("the contents of {} do not match its header ({problem}): use another backup", .path.display())]
     WrongState {
         /// Path of the snapshot file.
         path: PathBuf,
@@ -125,22 +125,22 @@ pub enum OfflineError {
     #[error("{0}")]
     Node(Box<NodeError>),
     /// The node does not belong to a cluster.
-    #[error("the node in {} is in no cluster: there is nothing to recover", .0.display())]
+    #[error("the node in {} does not belong to a cluster, so there is nothing to recover", .0.display())]
     InNoCluster(PathBuf),
     /// The node has not received any data from its cluster yet.
-    #[error("the node in {} has not got anything of its cluster's data yet: recover another one", .0.display())]
+    #[error("the node in {} has not received any data from its cluster: recover from a different node", .0.display())]
     Empty(PathBuf),
     /// The node is its cluster's only voter, so it does not need recovery.
-    #[error("the node in {} is the only voter of its cluster: start it, it needs nobody else", .0.display())]
+    #[error("the node in {} is the only voter of its cluster and does not need recovery: start it normally", .0.display())]
     OnlyVoter(PathBuf),
     /// Skipping the requested number of revisions would overflow the revision counter.
-    #[error("the revision can't be raised by {0}: there are not so many numbers left")]
+    #[error("cannot increase the revision by {0} because it would overflow")]
     NoNumbers(u64),
     /// The log cannot be read, or contains an entry that this release does not support.
-    #[error("the log can't be applied to the state: {0}")]
+    #[error("failed to replay the log: {0}")]
     Apply(io::Error),
     /// The disk is full. The partially written files have been deleted.
-    #[error("no room on the disk for {}: free some, or use another disk", .0.display())]
+    #[error("not enough disk space for {}: free up space or use another disk", .0.display())]
     DiskFull(PathBuf),
     /// A disk operation failed.
     #[error("{}: {source}", .path.display())]

@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_an_id_is_known_again() {
+    fn recognizes_generated_name() {
         for host in ["box", "a-b.example", &"x".repeat(NODE_NAME_CHARS_MAX)] {
             let name = with_id(host, 0x0123_4567_89ab_cdef);
             assert!(name.ends_with("-01234567") && name.len() <= NODE_NAME_CHARS_MAX, "{name}");

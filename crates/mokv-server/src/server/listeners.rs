@@ -82,7 +82,7 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
 ) -> io::Result<Vec<L>> {
     let binds_all = addresses.iter().all(|address| address.ip().is_loopback());
     let (mut bound, mut tried) = (Vec::new(), BTreeSet::new());
-    let mut foreign = io::Error::new(io::ErrorKind::NotFound, "the name stands for no address");
+    let mut foreign = io::Error::new(io::ErrorKind::NotFound, "the hostname did not resolve to any address");
     // Skip duplicates, because the resolver may return the same address twice.
     for address in addresses.iter().filter(|address| tried.insert(**address)) {
         match bind(*address).await {
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_loopback_addresses_of_a_name_are_listened_to_and_one_other() {
+    async fn binds_all_loopback_addresses_or_first_local_one() {
         let port = TcpListener::bind(address(91, 0)).await.expect("a port").local_addr().expect("an address").port();
         // 192.0.2.1 is reserved for documentation, so it cannot be bound.
         let foreign = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), port));

@@ -76,7 +76,7 @@ pub enum RunError {
         source: io::Error,
     },
     /// An operating system facility, such as the random number generator, failed.
-    #[error("the operating system failed: {0}")]
+    #[error("operating system error: {0}")]
     System(#[from] io::Error),
     /// The TLS certificates could not be loaded.
     #[error("TLS: {0}")]
@@ -89,7 +89,8 @@ pub enum RunError {
     Node(#[from] NodeError),
     /// Permission was denied, and the data directory contains files owned by another user.
     #[error(
-        "{error}. {} belongs to user {owner}, and this process runs as user {user}: chown -R {user} {}",
+        "{error}. {} belongs to user {owner}, but this process runs as user {user}. To fix this, run: chown -R {user} \
+         {}",
         .path.display(),
         .dir.display()
     )]
@@ -107,7 +108,7 @@ pub enum RunError {
     },
     /// The node stopped because it could not continue safely, for example after a disk failure or an inconsistency in
     /// its state.
-    #[error("the node stopped because going on would not be safe: {0}")]
+    #[error("the node stopped because it cannot continue safely: {0}")]
     Failed(String),
 }
 
@@ -132,7 +133,7 @@ pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) 
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if config.lease_reads {
         tracing::warn!(
-            "lease-reads has no effect any more: such reads are answered as linearizable ones. Remove the setting"
+            "lease-reads has no effect and should be removed; leader-lease reads are served as linearizable reads"
         );
     }
     let connections_max = open_files::prepare();
@@ -188,7 +189,8 @@ pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) 
         };
         if waits_to_be_added {
             tracing::warn!(
-                "this node has left its cluster. It joins again when its pod is replaced. To add it now: mokv member add {}",
+                "this node has left its cluster and will rejoin when its pod is replaced. To add it now, run: mokv \
+                 member add {}",
                 config.advertise_addr
             );
         }
@@ -228,15 +230,18 @@ pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) 
         let ended = tasks.scope(serving.run(environment, stop)).await;
         match ended.map_err(|error| permissions::explained(error, &config.data_dir))? {
             ExitReason::Stopped if moved_to.is_some() => {
-                tracing::info!(now = ?moved_to, "the address of {name} has changed: starting again with the new one");
+                tracing::info!(now = ?moved_to, "the address of {name} has changed; restarting with the new address");
             }
             ExitReason::Stopped | ExitReason::Left => return Ok(()),
-            ExitReason::Dissolved => tracing::info!("starting again as a new node"),
+            ExitReason::Dissolved => tracing::info!("restarting as a new node"),
             ExitReason::Added => {
-                tracing::info!("this node was added to a cluster: starting again with gossip")
+                tracing::info!("this node was added to a cluster; restarting with gossip enabled")
             }
             ExitReason::Renamed(name) => {
-                tracing::info!(name, "another node has the name of this host: starting again with another name");
+                tracing::info!(
+                    name,
+                    "another node already uses this hostname as its name; restarting with a unique name"
+                );
                 config.node_name = name;
             }
         }
@@ -295,7 +300,8 @@ async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
     let key = gossip_key(config).await?;
     if key.is_none() && config.tls.is_some() {
         tracing::warn!(
-            "gossip is not encrypted, so that forged news could get members removed: put the same {GOSSIP_KEY} into each tls-dir"
+            "gossip is not encrypted, so an attacker could forge messages to get members removed: put the same \
+             {GOSSIP_KEY} in every node's tls-dir"
         );
     }
     Ok(GossipOptions {
@@ -321,7 +327,7 @@ pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError>
         },
         Some(KeySource::Given(key)) => Ok(Some(key.clone())),
         Some(KeySource::File(path)) => {
-            let missing = || RunError::Gossip(format!("{}: there is no such file", path.display()));
+            let missing = || RunError::Gossip(format!("{}: no such file", path.display()));
             read_key(path).await?.ok_or_else(missing).map(Some)
         }
     }
@@ -429,7 +435,7 @@ impl Server {
         let node = tokio::select! {
             biased;
             node = Node::start(environment, self.options) => node?,
-            () = systemd::ask_for_time() => unreachable!("it asks for ever"),
+            () = systemd::ask_for_time() => unreachable!("ask_for_time never returns"),
         };
         node.journal().keep_in(&tasks, disk, node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
@@ -464,7 +470,7 @@ impl Server {
             () = node.membership().left() => Ok(ExitReason::Left),
             () = added(&node), if self.waits_to_be_added => Ok(ExitReason::Added),
             reason = node.failed() => Err(RunError::Failed(reason)),
-            served = &mut serving => Err(RunError::Failed(format!("gRPC ended: {served:?}"))),
+            served = &mut serving => Err(RunError::Failed(format!("the gRPC server exited unexpectedly: {served:?}"))),
         };
         let why = ended.as_ref().map_or_else(ToString::to_string, |reason| reason.in_words().to_owned());
         observer::note_end(&node, WallClock::System, &why);
@@ -563,8 +569,9 @@ fn announce(node: &Node, listeners: &Listeners, gossip: Option<&GossipSetup>) {
     );
     if is_alone && node.options().mode == Mode::Join && node.membership().members().is_empty() {
         tracing::warn!(
-            "this node is in no cluster, and was told of none. Start it with --bootstrap to form one, or with --retry-join HOST:PORT to \
-             join one; a member can also take it in: mokv member add {rpc}. To try mökv on this machine: mokv dev"
+            "this node is not in a cluster and has no addresses to join. Start it with --bootstrap to form a cluster \
+             or --retry-join HOST:PORT to join one, or add it from an existing cluster with `mokv member add {rpc}`. \
+             To try mökv locally, run `mokv dev`"
         );
     }
 }

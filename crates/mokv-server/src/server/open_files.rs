@@ -18,7 +18,11 @@ pub(super) fn prepare() -> usize {
     let open_files = getrlimit(Resource::Nofile).current;
     let connections = connections(open_files);
     if let (Some(open_files), true) = (open_files, connections < rpc::CONNECTIONS_MAX) {
-        tracing::warn!(open_files, connections, "few files may be open: raise the limit (ulimit -n) for more clients");
+        tracing::warn!(
+            open_files,
+            connections,
+            "the open file limit is low; raise it (ulimit -n) to allow more client connections"
+        );
     }
     connections
 }
@@ -45,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_system_that_refuses_an_unlimited_number_gives_what_is_needed() {
+    fn falls_back_if_unlimited_is_rejected() {
         let raised = |limit, most| {
             let now = Cell::new(limit);
             raise(&now.get(), |wanted| {
@@ -59,13 +63,17 @@ mod tests {
         };
         let macos = Rlimit { current: Some(256), maximum: None };
         assert_eq!(connections(raised(macos, 10_240)), rpc::CONNECTIONS_MAX);
-        assert_eq!(raised(Rlimit { current: Some(20_000), ..macos }, 30_000), Some(20_000), "it is never lowered");
+        assert_eq!(
+            raised(Rlimit { current: Some(20_000), ..macos }, 30_000),
+            Some(20_000),
+            "the limit must never be lowered"
+        );
         let linux = Rlimit { current: Some(1024), maximum: Some(1 << 19) };
         assert_eq!(raised(linux, u64::MAX), Some(1 << 19));
     }
 
     #[test]
-    fn clients_get_what_the_node_does_not_need() {
+    fn connection_limit_excludes_reserved_descriptors() {
         let table = [(None, 8192), (Some(1 << 20), 8192), (Some(1024), 768), (Some(256), 128)];
         for (open_files, clients) in table {
             assert_eq!(connections(open_files), clients, "{open_files:?}");

@@ -22,7 +22,7 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Resolves a `host:port` string and returns the first address.
 pub(super) async fn look_up(address: &str) -> io::Result<SocketAddr> {
-    let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("{address} stands for no address"));
+    let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("{address} did not resolve to any address"));
     join_addrs::system_lookup(address.to_owned()).await?.into_iter().next().ok_or_else(unknown)
 }
 
@@ -51,8 +51,8 @@ pub(super) async fn warn_of_loopback(name: &str, advertised: SocketAddr, join_ad
     let joined = join_addrs::resolve(join_addrs, |_| false, &join_addrs::system_lookup).await;
     if joined.addresses.iter().any(|other| !other.ip().is_loopback()) {
         tracing::warn!(
-            "{name} stands for {advertised} on this machine, where no other machine reaches it: set advertise-addr to an address that \
-             others reach, or correct /etc/hosts"
+            "{name} resolves to the loopback address {advertised}, which other machines cannot reach: set \
+             advertise-addr to a reachable address, or fix /etc/hosts"
         );
     }
 }
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_moved_if_its_name_no_longer_stands_for_its_address() {
+    fn detects_address_change() {
         let [old, new] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         let at = |ips: &[IpAddr]| ips.iter().map(|ip| SocketAddr::new(*ip, 8401)).collect::<Vec<_>>();
         assert_eq!(moved(old, &at(&[new])), Some(new));
@@ -123,14 +123,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_address_is_one_from_which_others_are_reached() {
+    async fn new_address_must_reach_peers() {
         let [old, new, other] = [71, 72, 73].map(|last| IpAddr::from([127, 0, 0, last]));
         let listener = tokio::net::TcpListener::bind((other, 0)).await.expect("a port");
         let join = [listener.local_addr().expect("an address").to_string(), format!("{old}:1")];
         assert!(reaches_others(new, old, &join).await);
         drop(listener);
-        assert!(!reaches_others(new, old, &join).await, "nobody answers");
-        assert!(reaches_others(new, old, &[]).await, "there is nobody else");
-        assert!(!reaches_others(new, IpAddr::from([10, 0, 0, 1]), &[]).await, "nobody else could reach it");
+        assert!(!reaches_others(new, old, &join).await, "the peer is no longer listening");
+        assert!(reaches_others(new, old, &[]).await, "no peers are configured");
+        assert!(!reaches_others(new, IpAddr::from([10, 0, 0, 1]), &[]).await, "peers cannot reach a loopback address");
     }
 }

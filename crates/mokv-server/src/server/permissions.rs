@@ -1,7 +1,7 @@
 //! Explains permission errors by looking for files owned by another user. The usual cause is a restore that was run as
 //! root.
 
-#![allow(clippy::disallowed_methods, reason = "it looks at a directory after the node has ended, and reads no file")]
+#![allow(clippy::disallowed_methods, reason = "only reads file metadata, after the node has stopped")]
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_somebody_else_is_found() {
+    fn finds_file_owned_by_another_user() {
         let dir = tempfile::tempdir().expect("directory");
         let file = dir.path().join("log/1");
         fs::create_dir(dir.path().join("log")).expect("directory");

@@ -90,6 +90,6 @@ async fn feed_watchdog(every: Duration) {
 
 fn tell(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "the service manager can't be told");
+        tracing::warn!(%error, "failed to notify systemd");
     }
 }

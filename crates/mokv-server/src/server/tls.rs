@@ -103,13 +103,13 @@ async fn keep_current(tasks: Tasks, tls: Tls, files: Files) {
                 tracing::info!(%certificate, "new certificates are in use");
                 if had_node_ca && server.contents().node_authorities.is_none() {
                     tracing::warn!(
-                        "node-ca.crt is gone: from now on, the authorities in ca.crt may sign certificates of nodes"
+                        "node-ca.crt was removed; the CAs in ca.crt are now trusted to issue node certificates"
                     );
                 }
             }
             Ok(false) => {}
             Err(error) => {
-                errors.push(format!("the new certificates can't be used, and the old ones stay in use: {error}"));
+                errors.push(format!("failed to load the new certificates, so the old ones stay in use: {error}"));
             }
         }
         errors.extend(server.refusal(UnixTime::since_unix_epoch(now)));

@@ -27,7 +27,7 @@ fn utf16(pem: &str) -> Vec<u8> {
 }
 
 #[test]
-fn each_file_may_be_der_or_saved_by_windows() {
+fn accepts_der_and_windows_encodings() {
     let (ours, other, folder) = (ca("our CA"), ca("other CA"), dir());
     let own = node_of(&ours, now());
     let files = files(folder.path(), Some(&own), &[&ours]);
@@ -56,30 +56,30 @@ fn each_file_may_be_der_or_saved_by_windows() {
 }
 
 #[test]
-fn a_file_with_a_damaged_part_is_an_error_that_names_it() {
+fn damaged_file_is_rejected_with_its_name() {
     let (ours, other) = (ca("our CA"), ca("other CA"));
     let own = node_of(&ours, now());
     let damaged = other.cert.replacen("MII", "MI", 1);
     let cut = &ours.cert[..ours.cert.len() / 2];
     for name in ["tls.crt", "ca.crt", "node-ca.crt"] {
         let cases = [
-            (String::new(), "should have a certificate, and has nothing: it is empty"),
-            (own.key.clone(), "should have a certificate, and has private key"),
-            (cut.to_owned(), "is cut off: the certificate that begins in line 1 has no end"),
-            (format!("{cut}\n{}", ours.cert), "is cut off: the certificate that begins in line 1 has no end"),
+            (String::new(), "expected a certificate, found an empty file"),
+            (own.key.clone(), "expected a certificate, found private key"),
+            (cut.to_owned(), "is truncated: the certificate starting at line 1 has no END marker"),
+            (format!("{cut}\n{}", ours.cert), "is truncated: the certificate starting at line 1 has no END marker"),
             (format!("{}{damaged}", ours.cert), "is damaged"),
             (format!("{}{}", ours.cert, other.cert.replace("-----BEGIN", "----BEGIN")), "is damaged"),
-            (format!("{}{}", ours.cert, other.cert.replace("-----END", "----END")), "is cut off"),
+            (format!("{}{}", ours.cert, other.cert.replace("-----END", "----END")), "is truncated"),
         ];
         for (text, reason) in cases {
             expect_error(name, text.as_bytes(), reason);
         }
-        expect_error(name, &cert_der(&ours.cert)[..100], "has other or damaged binary data");
+        expect_error(name, &cert_der(&ours.cert)[..100], "unrecognized or damaged binary data");
     }
     let key = [
-        ("", "should have a private key, and has nothing: it is empty"),
-        (&own.key[..own.key.len() / 2], "is cut off: the private key that begins in line 1 has no end"),
-        (&own.cert, "should have a private key, and has certificate"),
+        ("", "expected a private key, found an empty file"),
+        (&own.key[..own.key.len() / 2], "is truncated: the private key starting at line 1 has no END marker"),
+        (&own.cert, "expected a private key, found certificate"),
         (
             "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nAAAA\n-----END RSA PRIVATE KEY-----\n",
             "has an encrypted key: decrypt it with openssl pkey",
@@ -103,14 +103,14 @@ fn expect_error(name: &str, bytes: &[u8], reason: &str) {
 }
 
 #[test]
-fn a_key_that_does_not_fit_is_explained() {
+fn explains_wrong_chain_order_and_unsupported_keys() {
     let (ours, folder) = (ca("our CA"), dir());
     let own = node_of(&ours, now());
     let said = |files: &Files| server(files).map(drop).expect_err("refused");
     let swapped = Created { cert: format!("{}{}", ours.cert, own.cert), key: own.key.clone() };
     let wrong_order = said(&files(folder.path(), Some(&swapped), &[&ours]));
     assert!(wrong_order.contains("tls.crt is in the wrong order"), "{wrong_order}");
-    assert!(wrong_order.contains("has to be the first one, and is number 2"), "{wrong_order}");
+    assert!(wrong_order.contains("must come first, but is at position 2"), "{wrong_order}");
     for (name, reason) in [("p521", "it is P-521"), ("rsa1024", "it is RSA with 1024 bits")] {
         let read = |end: &str| {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tls/openssl").join(format!("{name}.{end}"));

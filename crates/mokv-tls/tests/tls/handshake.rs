@@ -14,7 +14,7 @@ use tower_service::Service;
 use crate::{Ca, DAY, ca, dir, files, meet, meet_at, node_of, now, server, why};
 
 #[tokio::test]
-async fn a_certificate_says_who_calls_or_what_is_wrong_with_it() {
+async fn server_identifies_client_or_explains_rejection() {
     let (ours, other) = (ca("our CA"), ca("old CA"));
     let node = dir();
     let tls = Arc::new(server(&files(node.path(), Some(&node_of(&ours, now())), &[&ours])).expect("a server"));
@@ -22,7 +22,7 @@ async fn a_certificate_says_who_calls_or_what_is_wrong_with_it() {
         let dir = dir();
         meet(tls.clone(), ClientTls::new(files(dir.path(), own.as_ref(), &[&ours]), NODE_NAME).expect("a client")).await
     };
-    let user = |ca: &Ca, made| ca.authority.client("app", made).expect("a user's");
+    let user = |ca: &Ca, made| ca.authority.client("app", made).expect("client certificate");
     assert_eq!(met(Some(user(&ours, now()))).await, Ok(Identity::User("app".into())));
     assert_eq!(met(Some(node_of(&ours, now()))).await, Ok(Identity::Node { is_out_of_date: false }));
     assert_eq!(met(Some(node_of(&ours, now() - 370 * DAY))).await, Ok(Identity::Node { is_out_of_date: true }));
@@ -32,20 +32,17 @@ async fn a_certificate_says_who_calls_or_what_is_wrong_with_it() {
         "a clock a day off"
     );
     // A node certificate from another cluster is treated as a user certificate, even if the same CA issued it.
-    let elsewhere = ours.authority.node("node-0", &[], "node.staging.internal", now()).expect("a node's");
+    let elsewhere = ours.authority.node("node-0", &[], "node.staging.internal", now()).expect("node certificate");
     assert_eq!(met(Some(elsewhere)).await, Ok(Identity::User("node-0".into())));
     assert!(why(met(None).await).contains("you sent no certificate"));
     for (own, reason) in [
-        (user(&other, now()), "is not from an authority in the node's ca.crt (\"our CA\")"),
+        (user(&other, now()), "was not issued by any CA in the node's ca.crt (\"our CA\")"),
         (user(&ours, now() - 370 * DAY), "expired 5 days ago"),
-        (user(&ours, now() + 3 * DAY), "is valid only in 2 days"),
+        (user(&ours, now() + 3 * DAY), "is not valid for another 2 days"),
         (node_of(&ours, now() - 380 * DAY), "expired 15 days ago"),
-        (node_of(&other, now()), "is not from an authority"),
+        (node_of(&other, now()), "was not issued by any CA"),
         // A self-signed CA certificate, like the ones that `openssl req -x509` generates.
-        (
-            Created::authority("self-made", now()).expect("an authority"),
-            "is that of an authority, which only signs others",
-        ),
+        (Created::authority("self-made", now()).expect("an authority"), "is a CA certificate"),
     ] {
         let said = why(met(Some(own)).await);
         assert!(said.contains(reason), "{said}");
@@ -53,7 +50,7 @@ async fn a_certificate_says_who_calls_or_what_is_wrong_with_it() {
 }
 
 #[tokio::test]
-async fn a_client_says_what_is_wrong_with_the_server() {
+async fn client_explains_rejected_server_certificate() {
     let (ours, other) = (ca("our CA"), ca("new CA"));
     let node = dir();
     let tls = Arc::new(server(&files(node.path(), Some(&node_of(&ours, now())), &[&ours])).expect("a server"));
@@ -61,7 +58,7 @@ async fn a_client_says_what_is_wrong_with_the_server() {
     let tried = ClientTls::new(files(client.path(), None, &[&other]), NODE_NAME).expect("a client");
     let said = meet(tls.clone(), tried).await.expect_err("another authority");
     assert!(said.starts_with("the server's certificate \"node-0\" (serial "), "{said}");
-    assert!(said.ends_with("is not from an authority in your ca.crt (\"new CA\")"), "{said}");
+    assert!(said.ends_with("was not issued by any CA in your ca.crt (\"new CA\")"), "{said}");
     // If the certificate lacks the expected node DNS name, it must match the dialed address instead.
     let client = dir();
     let tried = ClientTls::new(files(client.path(), None, &[&ours]), "elsewhere.example").expect("a client");
@@ -69,11 +66,11 @@ async fn a_client_says_what_is_wrong_with_the_server() {
     let client = dir();
     let tried = ClientTls::new(files(client.path(), None, &[&ours]), "elsewhere.example").expect("a client");
     let said = meet(tls, tried).await.expect_err("another name");
-    assert!(said.contains("neither for 0.0.0.0 nor for nodes (elsewhere.example)"), "{said}");
+    assert!(said.contains("not for 0.0.0.0 or the TLS node name (elsewhere.example)"), "{said}");
 }
 
 #[test]
-fn files_that_make_no_whole_are_named() {
+fn reports_missing_or_mismatched_files() {
     let (ours, node) = (ca("our CA"), dir());
     let own = node_of(&ours, now());
     let said = |files: &Files| server(files).expect_err("refused");
@@ -82,20 +79,20 @@ fn files_that_make_no_whole_are_named() {
     fs::write(node.path().join("tls.crt"), &own.cert).expect("written");
     assert!(said(&files).contains("tls.key is missing"));
     fs::write(node.path().join("tls.key"), &own.cert).expect("written");
-    assert!(said(&files).contains("should have a private key, and has certificate"));
+    assert!(said(&files).contains("expected a private key, found certificate"));
     fs::write(node.path().join("tls.key"), node_of(&ours, now()).key).expect("written");
-    assert!(said(&files).contains("the key is not that of the certificate \"node-0\""));
+    assert!(said(&files).contains("the key does not match the certificate \"node-0\""));
     fs::write(node.path().join("tls.key"), &own.key).expect("written");
     assert!(server(&files).is_ok());
     fs::remove_file(node.path().join("ca.crt")).expect("removed");
     assert!(said(&files).contains("ca.crt"));
-    let user = ours.authority.client("app", now()).expect("a user's");
+    let user = ours.authority.client("app", now()).expect("client certificate");
     let said = said(&self::files(node.path(), Some(&user), &[&ours]));
-    assert!(said.contains("is no node's: it lacks the name node.mokv.internal"), "{said}");
+    assert!(said.contains("is not a node certificate because it lacks the name node.mokv.internal"), "{said}");
 }
 
 #[tokio::test]
-async fn a_half_written_renewal_changes_nothing_and_a_whole_one_is_taken_over() {
+async fn renewal_is_applied_only_when_complete() {
     let (old, new) = (ca("old CA"), ca("new CA"));
     let node = dir();
     let files = files(node.path(), Some(&node_of(&old, now())), &[&old]);
@@ -107,7 +104,7 @@ async fn a_half_written_renewal_changes_nothing_and_a_whole_one_is_taken_over() 
     assert_eq!(reload(10), Ok(false));
     let renewed = node_of(&new, now());
     fs::write(node.path().join("tls.crt"), &renewed.cert).expect("written");
-    assert!(reload(20).expect_err("half of it").contains("the key is not that of the certificate"));
+    assert!(reload(20).expect_err("half of it").contains("the key does not match the certificate"));
     assert_eq!(tls.certificate().issuer, "old CA");
     fs::write(node.path().join("tls.key"), &renewed.key).expect("written");
     fs::write(node.path().join("ca.crt"), &new.cert).expect("written");
@@ -116,7 +113,7 @@ async fn a_half_written_renewal_changes_nothing_and_a_whole_one_is_taken_over() 
     // still connect.
     for ca in [&old, &new] {
         let client = dir();
-        let own = ca.authority.client("app", now()).expect("a user's");
+        let own = ca.authority.client("app", now()).expect("client certificate");
         let tls_of_client =
             ClientTls::new(self::files(client.path(), Some(&own), &[&old]), NODE_NAME).expect("a client");
         assert_eq!(meet(tls.clone(), tls_of_client).await, Ok(Identity::User("app".into())));
@@ -126,7 +123,7 @@ async fn a_half_written_renewal_changes_nothing_and_a_whole_one_is_taken_over() 
 }
 
 #[tokio::test]
-async fn a_node_that_changes_over_speaks_plainly_where_it_has_to() {
+async fn connector_falls_back_to_plaintext() {
     let (ours, client) = (ca("our CA"), dir());
     let own = node_of(&ours, now());
     let client = ClientTls::new(files(client.path(), Some(&own), &[&ours]), NODE_NAME).expect("a client");

@@ -27,7 +27,7 @@ fn node(own: &Created, trusted: &[&Ca]) -> ServerTls {
 }
 
 #[test]
-fn a_node_says_why_others_refuse_it() {
+fn node_explains_why_peers_reject_its_certificate() {
     let (ours, other) = (ca("our CA"), ca("other CA"));
     let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let judged = |own: &Created| node(own, &[&ours]).refusal(UnixTime::now()).unwrap_or_default();
@@ -41,9 +41,9 @@ fn a_node_says_why_others_refuse_it() {
         (node_of(&ours, now() - 380 * DAY), "which expired 15 days ago"),
         (
             node_of(&other, now()),
-            "is not from an authority in the node's ca.crt (\"our CA\"). If \"other CA\" is an intermediate authority, append",
+            "was not issued by any CA in the node's ca.crt (\"our CA\"). If \"other CA\" is an intermediate CA, append",
         ),
-        (node_of(&ca("our CA"), now()), "was signed by another authority with the name \"our CA\" than that in"),
+        (node_of(&ca("our CA"), now()), "was issued by a CA named \"our CA\", but"),
     ] {
         let said = judged(&own);
         assert!(said.starts_with("other nodes refuse this node's certificate \"node-0\""), "{said}");
@@ -52,7 +52,7 @@ fn a_node_says_why_others_refuse_it() {
 }
 
 #[test]
-fn a_running_node_takes_no_certificate_that_others_refuse() {
+fn reload_fails_if_peers_would_reject_certificate() {
     let (ours, folder) = (ca("our CA"), dir());
     let in_dir = files(folder.path(), Some(&node_of(&ours, now())), &[&ours]);
     let node = server(&in_dir).expect("a node");
@@ -68,7 +68,7 @@ fn a_running_node_takes_no_certificate_that_others_refuse() {
 }
 
 #[test]
-fn a_new_authority_may_come_before_the_certificate_that_it_signed() {
+fn new_ca_can_be_installed_before_new_certificate() {
     let (old, new, folder) = (ca("old CA"), ca("new CA"), dir());
     let own = node_of(&old, now());
     let in_dir = files(folder.path(), Some(&own), &[&old]);
@@ -79,11 +79,11 @@ fn a_new_authority_may_come_before_the_certificate_that_it_signed() {
     // After an hour, the old CA is no longer trusted.
     assert_eq!(reload(4_000), Ok(true));
     let refusal = node.refusal(UnixTime::now()).expect("a reason");
-    assert!(refusal.contains("is not from an authority in the node's ca.crt (\"new CA\")"), "{refusal}");
+    assert!(refusal.contains("was not issued by any CA in the node's ca.crt (\"new CA\")"), "{refusal}");
 }
 
 #[test]
-fn each_authority_has_a_name_of_its_own_and_signs_with_its_own_certificate() {
+fn ca_names_are_unique_and_issuer_matches_key() {
     let first = ca("mokv");
     assert_eq!(unused_name("other", &first.cert).as_deref(), Ok("other"));
     let second_name = unused_name("mokv", &first.cert).expect("a name");
@@ -93,12 +93,12 @@ fn each_authority_has_a_name_of_its_own_and_signs_with_its_own_certificate() {
     // The order of the CAs in the bundle must not matter.
     for certificates in [[&*first.cert, &*second.cert].concat(), [&*second.cert, &*first.cert].concat()] {
         let authority = Authority::read(&certificates, &second.key).expect("an authority");
-        let made = authority.client("app", now()).expect("a user's");
+        let made = authority.client("app", now()).expect("client certificate");
         let path = dir();
         fs::write(path.path().join("app.crt"), made.cert).expect("written");
         let certificate: Vec<Certificate> = Files::certificates_in(&path.path().join("app.crt")).expect("one");
         assert_eq!(certificate[0].issuer, "mokv 2");
     }
     let stranger = Authority::read(&first.cert, &second.key).map(drop).expect_err("another key");
-    assert!(stranger.to_string().contains("ca.key is not the key of an authority in ca.crt"), "{stranger}");
+    assert!(stranger.to_string().contains("ca.key does not match any CA in ca.crt"), "{stranger}");
 }

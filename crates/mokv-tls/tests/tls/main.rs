@@ -35,7 +35,7 @@ struct Ca {
 
 fn ca(name: &str) -> Ca {
     let Created { cert, key } = Created::authority(name, now() - 400 * DAY).expect("an authority");
-    Ca { authority: Authority::read(&cert, &key).expect("the same"), cert, key }
+    Ca { authority: Authority::read(&cert, &key).expect("load CA"), cert, key }
 }
 
 fn files(dir: &Path, own: Option<&Created>, authorities: &[&Ca]) -> Files {
@@ -53,7 +53,7 @@ fn dir() -> TempDir {
 }
 
 fn node_of(ca: &Ca, made: u64) -> Created {
-    ca.authority.node("node-0", &["node-0.example".into()], NODE_NAME, made).expect("a node's")
+    ca.authority.node("node-0", &["node-0.example".into()], NODE_NAME, made).expect("node certificate")
 }
 
 fn server(files: &Files) -> Result<ServerTls, String> {

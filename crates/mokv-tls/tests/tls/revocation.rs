@@ -57,7 +57,7 @@ fn list(ca: &Ca, revoked: &[&Created]) -> List {
 }
 
 fn user(ca: &Ca, name: &str) -> Created {
-    ca.authority.client(name, now()).expect("a user's")
+    ca.authority.client(name, now()).expect("client certificate")
 }
 
 /// Connects to `node` with the client certificate `own`. Returns an error with the reason if the node rejects the
@@ -80,7 +80,7 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_list_counts_in_each_form_in_which_it_is_published() {
+async fn crl_is_enforced_in_every_encoding() {
     let ours = ca("our CA");
     let (gone, app) = (user(&ours, "gone"), user(&ours, "app"));
     let List { pem, der } = list(&ours, &[&gone]);
@@ -102,23 +102,23 @@ async fn a_list_counts_in_each_form_in_which_it_is_published() {
 }
 
 #[test]
-fn a_node_does_not_start_with_a_list_that_it_cannot_read() {
+fn invalid_crl_prevents_startup() {
     let ours = ca("our CA");
     let List { pem, der } = list(&ours, &[&user(&ours, "gone")]);
     let mut changed = der.clone();
     *changed.last_mut().expect("bytes") ^= 1;
     let damaged = pem.replacen("MI", "M", 1);
     let cases = [
-        ("", "has nothing: it is empty"),
-        (ours.cert.as_str(), "should have a revocation list, and has certificate"),
-        (&pem[..pem.len() / 2], "is cut off: the x509 crl that begins in line 1 has no end"),
-        ("<html>Not found</html>", "has no PEM text"),
-        (&damaged, "the revocation list that begins in line 1 is damaged"),
+        ("", "found an empty file"),
+        (ours.cert.as_str(), "expected a revocation list, found certificate"),
+        (&pem[..pem.len() / 2], "is truncated: the x509 crl starting at line 1 has no END marker"),
+        ("<html>Not found</html>", "found no PEM text"),
+        (&damaged, "the revocation list starting at line 1 is damaged"),
         (&format!("{pem}{damaged}"), "is damaged"),
         (&format!("{pem}{}", pem.replace("-----BEGIN", "----BEGIN")), "is damaged"),
     ];
     let cases = cases.map(|(text, reason)| (text.as_bytes().to_vec(), reason)).into_iter();
-    let binary = [(der[..der.len() / 2].to_vec(), "damaged binary data"), (changed, "was not signed by the authority")];
+    let binary = [(der[..der.len() / 2].to_vec(), "damaged binary data"), (changed, "has an invalid signature")];
     for (bytes, reason) in cases.chain(binary) {
         let node = dir();
         let files = files(node.path(), Some(&node_of(&ours, now())), &[&ours]);
@@ -129,7 +129,7 @@ fn a_node_does_not_start_with_a_list_that_it_cannot_read() {
 }
 
 #[tokio::test]
-async fn lists_are_chosen_by_the_key_that_signed_them() {
+async fn crls_are_matched_by_signing_key() {
     // Simulate an operator who replaced a CA with a new CA of the same name.
     let (old, new) = (ca("mokv"), ca("mokv"));
     let (gone, app, new_gone, new_app) = (user(&old, "gone"), user(&old, "app"), user(&new, "gone"), user(&new, "app"));
@@ -147,7 +147,7 @@ async fn lists_are_chosen_by_the_key_that_signed_them() {
 }
 
 #[tokio::test]
-async fn each_list_of_an_authority_counts_even_an_expired_one() {
+async fn all_crls_are_enforced_even_if_expired() {
     let ours = ca("our CA");
     let (first, second, app) = (user(&ours, "first"), user(&ours, "second"), user(&ours, "app"));
     let lists = [list_until(&ours, &[&first], now() - DAY).pem, list(&ours, &[&second]).pem].concat();
@@ -176,7 +176,7 @@ fn intermediate(root: &Ca, name: &str) -> (Ca, Created) {
     let root = Issuer::from_ca_cert_pem(&root.cert, root_key).expect("an authority");
     let (cert, key) = (params.signed_by(&key, &root).expect("a certificate").pem(), key.serialize_pem());
     let created = Created { cert: cert.clone(), key: key.clone() };
-    (Ca { authority: Authority::read(&cert, &key).expect("the same"), cert, key }, created)
+    (Ca { authority: Authority::read(&cert, &key).expect("load CA"), cert, key }, created)
 }
 
 /// Creates a root CA that is allowed to sign intermediate CAs.
@@ -188,11 +188,11 @@ fn root(name: &str) -> Ca {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate().expect("a key");
     let (cert, key) = (params.self_signed(&key).expect("a certificate").pem(), key.serialize_pem());
-    Ca { authority: Authority::read(&cert, &key).expect("the same"), cert, key }
+    Ca { authority: Authority::read(&cert, &key).expect("load CA"), cert, key }
 }
 
 #[tokio::test]
-async fn lists_of_intermediate_authorities_count_as_well() {
+async fn crls_of_intermediate_cas_are_enforced() {
     // Also test an intermediate CA with the same name as the root. Matching by name would confuse their revocation
     // lists.
     for name in ["intermediate", "root"] {
@@ -217,12 +217,12 @@ async fn lists_of_intermediate_authorities_count_as_well() {
 /// Simulates a node's periodic reload of its TLS files and returns any problem reported.
 fn reload(node: &ServerTls, files: &Files, seconds: u64) -> Option<String> {
     let (contents, problem) = files.read_again(&node.contents()).expect("files");
-    node.reload(contents, Duration::from_secs(seconds), UnixTime::now()).expect("a whole");
+    node.reload(contents, Duration::from_secs(seconds), UnixTime::now()).expect("reload");
     problem.map(|problem| problem.to_string())
 }
 
 #[tokio::test]
-async fn a_running_node_keeps_its_list_when_the_file_is_gone_or_damaged() {
+async fn reload_keeps_crl_if_file_is_missing_or_damaged() {
     let ours = ca("our CA");
     let (gone, app) = (user(&ours, "gone"), user(&ours, "app"));
     let (own, folder) = (node_of(&ours, now()), dir());
@@ -233,7 +233,7 @@ async fn a_running_node_keeps_its_list_when_the_file_is_gone_or_damaged() {
     for text in ["", "-----BEGIN X509 CRL-----\n"] {
         fs::write(&crl, text).expect("written");
         let problem = reload(&node, &files, 20).expect("a problem");
-        assert!(problem.contains("The revocation lists from before stay in use"), "{problem}");
+        assert!(problem.contains("The previous revocation lists stay in use"), "{problem}");
         assert!(is_revoked(&node, &gone, &[&ours]).await);
     }
     fs::remove_file(&crl).expect("removed");
@@ -256,7 +256,7 @@ async fn a_running_node_keeps_its_list_when_the_file_is_gone_or_damaged() {
 }
 
 #[tokio::test]
-async fn an_authority_is_replaced_while_there_is_a_list() {
+async fn crl_is_enforced_during_ca_rotation() {
     for new_name in ["mokv 2", "mokv"] {
         let (old, new) = (ca("mokv"), ca(new_name));
         let (gone, app) = (user(&old, "gone"), user(&old, "app"));

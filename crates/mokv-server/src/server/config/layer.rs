@@ -95,7 +95,10 @@ impl Layer {
             match find(setting, written) {
                 Some(found) if find(setting, &meant).as_ref() != Some(&found) => {
                     let (place, found, meant) = (&value.place, found.display(), meant.display());
-                    self.warnings.push(format!("{place}: {found} is used, as by earlier releases. To keep that, write this path; otherwise {meant} is meant"));
+                    self.warnings.push(format!(
+                        "{place}: using {found} for compatibility with earlier releases, although the setting now \
+                         means {meant}. Use an absolute path to choose one"
+                    ));
                 }
                 _ => value.text = meant.to_string_lossy().into_owned(),
             }
@@ -151,9 +154,7 @@ impl Layer {
                 if known.iter().any(|known| strsim::osa_distance(known, &name) <= MISSPELT) {
                     return Err(unknown("environment variable", &name, "the environment", known.into_iter()));
                 }
-                layer
-                    .warnings
-                    .push(format!("the environment variable {name} is not a setting of mokv, and has no effect"));
+                layer.warnings.push(format!("the environment variable {name} is not a mokv setting and is ignored"));
                 continue;
             };
             // If a setting is given under both its current and its old name, the current name wins.
@@ -209,7 +210,7 @@ impl<'a> YamlReader<'a> {
                 // The file is empty or contains only comments.
                 (Event::StreamEnd, _) => return Ok(layer),
                 (Event::Scalar(text, ..), _) if text.is_empty() || text == "~" => return Ok(layer),
-                (_, span) => return Err(self.wrong(&span, "write one setting a line, like `rpc-port: 8400`")),
+                (_, span) => return Err(self.wrong(&span, "expected one setting per line, such as `rpc-port: 8400`")),
             }
         }
         loop {
@@ -223,7 +224,9 @@ impl<'a> YamlReader<'a> {
             match self.next()? {
                 (Event::DocumentEnd, _) => {}
                 (Event::StreamEnd, _) => return Ok(layer),
-                (_, span) => return Err(self.wrong(&span, "a second document begins; write all settings into one")),
+                (_, span) => {
+                    return Err(self.wrong(&span, "found a second YAML document; put all settings in one document"));
+                }
             }
         }
     }
@@ -234,14 +237,14 @@ impl<'a> YamlReader<'a> {
             return Err(unknown("key", key, &place, SETTINGS.iter().map(|setting| setting.name.to_owned())));
         };
         if layer.get(setting.name).is_some() {
-            return Err(self.wrong(span, &format!("`{key}` stands here a second time")));
+            return Err(self.wrong(span, &format!("`{key}` is set more than once")));
         }
         let text = match self.next()? {
             // In YAML, `~` means null.
             (Event::Scalar(text, ..), _) if text == "~" => String::new(),
             (Event::Scalar(text, ..), _) => text.into_owned(),
             (Event::SequenceStart(..), _) if setting.is_list => self.read_list(key)?,
-            (_, span) if setting.is_list => return Err(self.wrong(&span, &format!("`{key}` takes a list of texts"))),
+            (_, span) if setting.is_list => return Err(self.wrong(&span, &format!("`{key}` takes a list of strings"))),
             (_, span) => return Err(self.wrong(&span, &format!("`{key}` takes a single value"))),
         };
         layer.insert(setting, text, format!("`{key}` in {place}"));
@@ -254,7 +257,7 @@ impl<'a> YamlReader<'a> {
             match self.next()? {
                 (Event::Scalar(item, ..), _) => items.push(item.into_owned()),
                 (Event::SequenceEnd, _) => return Ok(items.join(",")),
-                (_, span) => return Err(self.wrong(&span, &format!("`{key}` takes a list of texts"))),
+                (_, span) => return Err(self.wrong(&span, &format!("`{key}` takes a list of strings"))),
             }
         }
     }
@@ -263,7 +266,7 @@ impl<'a> YamlReader<'a> {
         match self.events.next() {
             Some(Ok(event)) => Ok(event),
             Some(Err(error)) => Err(self.error(error.marker().line(), error.info())),
-            None => Err(self.error(1, "the file ends too early")),
+            None => Err(self.error(1, "unexpected end of file")),
         }
     }
 

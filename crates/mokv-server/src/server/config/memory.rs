@@ -57,7 +57,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_parts_make_no_more_than_the_whole() {
+    fn limits_fit_within_budget() {
         for budget in [64, 115, 512, 4096, 1 << 20].map(|mib| mib * MIB) {
             let plan = MemoryPlan::new(Some(budget), None, None);
             let quota = plan.quota.expect("a quota");
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_set_stays() {
+    fn explicit_limits_override_budget() {
         let plan = MemoryPlan::new(None, None, None);
         assert_eq!(plan, MemoryPlan { history: HISTORY, log_cache: LOG_CACHE, quota: None });
         let plan = MemoryPlan::new(Some(1024 * MIB), Some(256 * MIB), Some(600 * MIB));

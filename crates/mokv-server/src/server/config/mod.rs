@@ -245,7 +245,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// The home directory is unknown, so there is no default for `data-dir`.
-    #[error("there is no home directory to keep data in: set data-dir")]
+    #[error("cannot choose a default data directory because there is no home directory: set data-dir")]
     NoDataDir,
 }
 
@@ -275,8 +275,8 @@ impl Config {
         let mut warnings: Vec<_> = layers.iter().flat_map(Layer::warnings).cloned().collect();
         if let Some(budget) = memory_budget.filter(|budget| memory.is_tight(*budget)) {
             warnings.push(format!(
-                "memory-quota and history-size leave a snapshot no place beside the data within {budget} bytes of memory: a node that \
-                 lags may be killed by the system. Leave memory-quota out, and the node finds one that is safe"
+                "memory-quota and history-size are too large for the memory budget of {budget} bytes, so the node may \
+                 run out of memory while installing a snapshot. Unset memory-quota to use a safe default"
             ));
         }
         let tls = tls(&settings)?;
@@ -388,16 +388,16 @@ impl Config {
             return Err(settings.invalid("node-name", reason));
         }
         if self.rpc_port == self.gossip_port {
-            return Err(settings.invalid("rpc-port", format!("{} is the port of bind-addr already", self.rpc_port)));
+            return Err(settings.invalid("rpc-port", format!("port {} is already used by bind-addr", self.rpc_port)));
         }
         if [self.rpc_port, self.gossip_port].contains(&self.metrics_port) {
-            let reason = format!("{} is the port of bind-addr or rpc-port already", self.metrics_port);
+            let reason = format!("port {} is already used by bind-addr or rpc-port", self.metrics_port);
             return Err(settings.invalid("metrics-port", reason));
         }
         if self.election_timeout_min < 2 * self.heartbeat_interval {
             let reason = format!(
-                "{:?} is less than twice the heartbeat-interval ({:?}), so one late heartbeat would cost the leader its \
-                 office: make it at least {:?}",
+                "{:?} is less than twice the heartbeat-interval ({:?}), so one late heartbeat could trigger an \
+                 election: set it to at least {:?}",
                 self.election_timeout_min,
                 self.heartbeat_interval,
                 2 * self.heartbeat_interval
@@ -406,8 +406,8 @@ impl Config {
         }
         if self.election_timeout_max <= self.election_timeout_min {
             let reason = format!(
-                "{:?} is not more than election-timeout-min ({:?}), so all followers would stand at once: make it about \
-                 twice as long",
+                "{:?} must be greater than election-timeout-min ({:?}), or all followers would start an election at \
+                 the same time: set it to about twice the minimum",
                 self.election_timeout_max, self.election_timeout_min
             );
             return Err(settings.invalid("election-timeout-max", reason));
@@ -456,7 +456,9 @@ fn origins(text: &str) -> Result<Vec<String>, String> {
         let uri = origin.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
         match uri.filter(|uri| uri.host().is_some() && uri.path() == "/" && uri.query().is_none()) {
             Some(_) => Ok(origin.trim_end_matches('/').to_owned()),
-            None => Err(format!("{origin:?} is no origin: write it as https://mokv.example.com")),
+            None => Err(format!(
+                "{origin:?} is not a valid origin: expected a URL without a path, such as https://mokv.example.com"
+            )),
         }
     };
     text.split(',').map(str::trim).filter(|origin| !origin.is_empty()).map(check).collect()
@@ -464,13 +466,13 @@ fn origins(text: &str) -> Result<Vec<String>, String> {
 
 fn txn_operations(text: &str) -> Result<usize, String> {
     let number = text.parse().ok().filter(|number| (1..=TXN_OPERATIONS_MAX).contains(number));
-    number.ok_or_else(|| format!("{text:?} is no number of operations: write one from 1 to {TXN_OPERATIONS_MAX}"))
+    number.ok_or_else(|| format!("{text:?} is not a valid number of operations: expected 1 to {TXN_OPERATIONS_MAX}"))
 }
 
 /// Parses a node count between `min` and `NODES_MAX`.
 fn count(text: &str, min: usize) -> Result<usize, String> {
     let number = text.parse().ok().filter(|number| (min..=NODES_MAX).contains(number));
-    number.ok_or_else(|| format!("{text:?} is no number of nodes: write one from {min} to {NODES_MAX}"))
+    number.ok_or_else(|| format!("{text:?} is not a valid number of nodes: expected {min} to {NODES_MAX}"))
 }
 
 fn encrypt_key(settings: &Layers<'_>) -> Result<Option<KeySource>, ConfigError> {
@@ -478,8 +480,7 @@ fn encrypt_key(settings: &Layers<'_>) -> Result<Option<KeySource>, ConfigError> 
     let file = settings.optional("encrypt-key-file", |text| Ok(PathBuf::from(text)))?;
     match (given, file) {
         (Some(_), Some(_)) => {
-            Err(settings
-                .invalid("encrypt-key-file", "the key stands in encrypt-key already: keep one of them".to_owned()))
+            Err(settings.invalid("encrypt-key-file", "conflicts with encrypt-key: set only one of the two".to_owned()))
         }
         (given, file) => Ok(given.map(KeySource::Given).or(file.map(KeySource::File))),
     }
@@ -488,8 +489,10 @@ fn encrypt_key(settings: &Layers<'_>) -> Result<Option<KeySource>, ConfigError> 
 fn auth(settings: &Layers<'_>, tls: Option<&TlsConfig>) -> Result<bool, ConfigError> {
     let auth = settings.required("auth", parse_bool)?;
     match auth && tls.is_none_or(|tls| tls.takes_plain) {
-        true => Err(settings
-            .invalid("auth", "permissions need TLS for all connections: set tls-dir, without tls-mode prefer".into())),
+        true => Err(settings.invalid(
+            "auth",
+            "permissions need TLS for all connections: set tls-dir, and set tls-mode to require".into(),
+        )),
         false => Ok(auth),
     }
 }
@@ -497,7 +500,7 @@ fn auth(settings: &Layers<'_>, tls: Option<&TlsConfig>) -> Result<bool, ConfigEr
 fn metrics_tls(settings: &Layers<'_>, has_tls: bool) -> Result<bool, ConfigError> {
     let metrics_tls = settings.required("metrics-tls", parse_bool)?;
     match metrics_tls && !has_tls {
-        true => Err(settings.invalid("metrics-tls", "there are no certificates: set tls-dir".into())),
+        true => Err(settings.invalid("metrics-tls", "no TLS certificates are configured: set tls-dir".into())),
         false => Ok(metrics_tls),
     }
 }
@@ -514,18 +517,24 @@ fn tls(settings: &Layers<'_>) -> Result<Option<TlsConfig>, ConfigError> {
     let takes_plain = settings.required("tls-mode", |mode| match mode {
         "require" => Ok(false),
         "prefer" => Ok(true),
-        _ => Err(format!("{mode:?} is no mode: there are require and prefer")),
+        _ => Err(format!("{mode:?} is not a valid TLS mode: expected require or prefer")),
     })?;
     let options = ServerTlsOptions {
         node_name: settings.required("tls-node-name", |text| {
             let is_host = |c: char| c.is_ascii_alphanumeric() || "-.".contains(c);
-            if text.chars().all(is_host) { Ok(text.to_owned()) } else { Err(format!("{text:?} is no host name")) }
+            if text.chars().all(is_host) {
+                Ok(text.to_owned())
+            } else {
+                Err(format!("{text:?} is not a valid hostname"))
+            }
         })?,
         expiry_grace: settings.required("tls-expiry-grace", units::parse_duration)?,
     };
     for (name, given) in [("tls-cert-file", &files.cert), ("tls-key-file", &files.key), ("tls-ca-file", &files.ca)] {
         if files.dir.is_none() && given.is_none() && !files.is_empty() {
-            return Err(settings.invalid(name, "it is missing: set it, or tls-dir for all files".to_owned()));
+            return Err(
+                settings.invalid(name, "this file is required for TLS: set its path, or set tls-dir".to_owned())
+            );
         }
     }
     Ok(Some(TlsConfig { takes_plain, options, files }).filter(|tls| !tls.files.is_empty()))
@@ -538,7 +547,7 @@ fn advertise_addr(settings: &Layers<'_>, bind: &HostPort, rpc_port: u16) -> Resu
             None => text.parse()?,
         };
         if is_wildcard(&address.host) {
-            Err(format!("{text:?} is not one address that others can connect to"))
+            Err(format!("{text:?} is a wildcard address: use an address that other nodes can connect to"))
         } else {
             Ok(address)
         }
@@ -560,7 +569,7 @@ fn advertise_addr(settings: &Layers<'_>, bind: &HostPort, rpc_port: u16) -> Resu
 fn size_within(text: &str, min: u64, max: u64) -> Result<u64, String> {
     let bytes = units::parse_size(text)?;
     let fits = (min..=max).contains(&bytes);
-    if fits { Ok(bytes) } else { Err(format!("{text} is out of range: from {min} to {max} bytes")) }
+    if fits { Ok(bytes) } else { Err(format!("{text} is out of range: expected {min} to {max} bytes")) }
 }
 
 fn is_wildcard(host: &str) -> bool {
@@ -577,7 +586,7 @@ pub fn parse_node_name(name: &str) -> Result<String, String> {
     match (1..=NODE_NAME_CHARS_MAX).contains(&name.len()) && name.chars().all(allowed) {
         true => Ok(name.to_owned()),
         false => Err(format!(
-            "{name:?} is no name for a node: use 1 to {NODE_NAME_CHARS_MAX} of the characters A-Z a-z 0-9 . _ -"
+            "{name:?} is not a valid node name: use 1 to {NODE_NAME_CHARS_MAX} characters from A-Z a-z 0-9 . _ -"
         )),
     }
 }
@@ -597,13 +606,13 @@ impl Layers<'_> {
         debug_assert!(Setting::named(name).is_some(), "no setting is called {name}");
         let Some(value) = self.get(name) else { return Ok(None) };
         if value.text.is_empty() {
-            return Err(self.invalid(name, "it has no value: write one, or leave the setting out".to_owned()));
+            return Err(self.invalid(name, "the value is empty: provide a value or omit the setting".to_owned()));
         }
         parse(&value.text).map(Some).map_err(|reason| ConfigError::Invalid { place: value.place.clone(), reason })
     }
 
     fn required<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, ConfigError> {
-        self.optional(name, parse)?.ok_or_else(|| self.invalid(name, "a value is needed".to_owned()))
+        self.optional(name, parse)?.ok_or_else(|| self.invalid(name, "a value is required".to_owned()))
     }
 
     fn duration(&self, name: &str, min: Duration) -> Result<Duration, ConfigError> {
@@ -615,7 +624,7 @@ impl Layers<'_> {
             duration if (min..=max).contains(&duration) => Ok(duration),
             _ => {
                 let (min, max) = (units::write_duration(min), units::write_duration(max));
-                Err(format!("{text} is out of range: from {min} to {max}"))
+                Err(format!("{text} is out of range: expected {min} to {max}"))
             }
         })
     }
@@ -639,9 +648,9 @@ impl Layers<'_> {
         self.optional(name, |text| {
             let bytes = usize::try_from(units::parse_size(text)?).unwrap_or(usize::MAX);
             match bytes {
-                0 => Err("0 bytes are too few: make it at least 1".into()),
+                0 => Err("the limit must be at least 1 byte".into()),
                 _ if bytes > bytes_max => Err(format!(
-                    "{text} does not fit into max-request-bytes, which leaves {bytes_max} bytes for it: make that larger"
+                    "{text} exceeds the {bytes_max} bytes that fit in a request: increase max-request-bytes"
                 )),
                 _ => Ok(bytes),
             }

@@ -85,16 +85,17 @@ pub const SETTINGS: &[Setting] = &[
         "data-dir",
         "DIR",
         None,
-        "Directory for the log, snapshots and identity. Each node needs its own: never start a copy of another \
-         node's [default: $XDG_STATE_HOME/mokv/<node-name>, for root /var/lib/mokv]",
+        "Directory for the node's log, snapshots and identity. Each node needs its own directory. Never start a node \
+         from a copy of another node's data [default: $XDG_STATE_HOME/mokv/<node-name>, or /var/lib/mokv for root]",
     )
     .path(),
-    value("node-name", "NAME", None, "Name of this node, unique in the cluster [default: the host's name]"),
+    value("node-name", "NAME", None, "Name of this node. Must be unique in the cluster [default: the hostname]"),
     value(
         "bind-addr",
         "HOST:PORT",
         Some("127.0.0.1:8401"),
-        "Address for gossip, by name or number. gRPC and metrics listen on the same host",
+        "Address to listen on for gossip. The host can be a name or an IP address, and is also used for gRPC and \
+         metrics",
     ),
     value("rpc-port", "PORT", Some("8400"), "Port for gRPC, used by clients and other nodes"),
     value("metrics-port", "PORT", Some("4000"), "Port for /metrics, /livez and /readyz"),
@@ -102,15 +103,15 @@ pub const SETTINGS: &[Setting] = &[
         "advertise-addr",
         "HOST[:PORT]",
         None,
-        "Address at which other nodes reach this node: the host for gRPC and gossip, the port for gRPC. Required \
-         if bind-addr is a wildcard such as 0.0.0.0 [default: the host of bind-addr and rpc-port]",
+        "Address to advertise to other nodes. The host applies to gRPC and gossip, and the port only to gRPC. \
+         Required if bind-addr is a wildcard such as 0.0.0.0 [default: the host from bind-addr, with rpc-port]",
     ),
     value(
         "retry-join",
         "HOST:PORT,...",
         None,
-        "Gossip addresses of nodes to join through. The node tries all addresses that each name resolves to until one \
-         answers. One is enough, and the list may include this node",
+        "Gossip addresses of nodes to join. The node retries every address that the names resolve to until one \
+         responds. One reachable address is enough, and the list may include this node",
     )
     .list()
     .formerly("start-join-addrs"),
@@ -118,223 +119,246 @@ pub const SETTINGS: &[Setting] = &[
         "bootstrap",
         "BOOL",
         Some("false"),
-        "Form a new cluster of this node alone, if its data directory is empty and no node that it can reach belongs \
-         to a cluster. Set it on one node only",
+        "Form a new single-node cluster if the data directory is empty and no existing cluster is found. Set this on \
+         only one node",
     )
     .switch(),
     value(
         "bootstrap-expect",
         "NODES",
         Some("0"),
-        "Form a new cluster once this many nodes with empty data directories, all started with the same value, \
-         have found each other. 0 disables it",
+        "Form a new cluster once this many nodes with empty data directories have found each other. Use the same \
+         value on all nodes. 0 disables this",
     ),
     value(
         "bootstrap-nodes",
         "NAME,...",
         None,
-        "Only nodes with these names may form a new cluster; others join one, whatever the two settings above say \
-         [default: all]",
+        "Names of the nodes that may form a new cluster. All other nodes ignore bootstrap and bootstrap-expect and \
+         only join [default: all]",
     )
     .list(),
     value(
         "rejoin-after-leave",
         "BOOL",
         Some("false"),
-        "After it has left its cluster or was removed, the node deletes its data and joins again as a new one. \
-         Otherwise it refuses to start. For disks that belong to a place, not to a node, as those of a StatefulSet",
+        "If the node has left or been removed from its cluster, delete its data and rejoin as a new node instead of \
+         refusing to start. Useful when volumes are reused, as in a StatefulSet",
     )
     .switch(),
     value(
         "pod-uid",
         "UID",
         None,
-        "UID of the Kubernetes pod in which this node runs. With rejoin-after-leave, a node that has left its cluster joins \
-         again when its pod was replaced, not when its container restarts",
+        "UID of the Kubernetes pod that this node runs in. If set, rejoin-after-leave rejoins the cluster only after \
+         the pod is replaced, not after a container restart",
     ),
     value(
         "max-voters",
         "NODES",
         Some("7"),
-        "Maximum number of voters. Further members replicate the data and serve reads",
+        "Maximum number of voters. Additional members replicate the data and serve reads but do not vote",
     )
     .formerly("voters-max"),
     value(
         "remove-failed-after",
         "DURATION",
         Some("10m"),
-        "How long a member may be unreachable before it is removed, if enough others are left. 0s: never",
+        "Remove a member after it has been unreachable for this long, provided that enough members remain. 0s \
+         disables automatic removal",
     )
     .formerly("failed-grace"),
     value(
         "encrypt-key",
         "KEY",
         None,
-        "Key that encrypts gossip: 16, 24 or 32 random bytes in base64, the same on every node (`serf keygen` \
-         makes one). If others can see the command line, use encrypt-key-file",
+        "Gossip encryption key: 16, 24 or 32 random bytes in base64, such as the output of `serf keygen`. Must be the \
+         same on every node. Use encrypt-key-file to keep the key off the command line",
     ),
-    value("encrypt-key-file", "FILE", None, "File that contains the encrypt-key").path(),
+    value("encrypt-key-file", "FILE", None, "File that contains the gossip encryption key").path(),
     value(
         "tls-dir",
         "DIR",
         None,
-        "Directory with tls.crt, tls.key and ca.crt (mokv cert makes them), and optionally gossip.key and crl.pem. Setting it switches \
-         TLS on, for clients and between nodes",
+        "Enable TLS for clients and between nodes, using tls.crt, tls.key and ca.crt from this directory (see `mokv \
+         cert`). The directory may also contain gossip.key and crl.pem",
     )
     .path(),
-    value("tls-cert-file", "FILE", None, "This node's certificate, if it is not tls.crt in tls-dir").path(),
-    value("tls-key-file", "FILE", None, "The key of the certificate, if it is not tls.key in tls-dir").path(),
-    value("tls-ca-file", "FILE", None, "The certificate authorities to accept, if they are not ca.crt in tls-dir").path(),
-    value("tls-crl-file", "FILE", None, "Revoked certificates, if they are not crl.pem in tls-dir").path(),
+    value("tls-cert-file", "FILE", None, "Path to this node's certificate [default: tls.crt in tls-dir]").path(),
+    value("tls-key-file", "FILE", None, "Path to this node's private key [default: tls.key in tls-dir]").path(),
+    value("tls-ca-file", "FILE", None, "Path to the trusted CA certificates [default: ca.crt in tls-dir]").path(),
+    value("tls-crl-file", "FILE", None, "Path to the certificate revocation lists [default: crl.pem in tls-dir]")
+        .path(),
     value(
         "tls-mode",
         "MODE",
         Some("require"),
-        "require: only TLS connections may do anything. prefer: plain connections, too, while a running cluster changes over",
+        "`require` serves only TLS connections. `prefer` also serves plaintext connections, for migrating a running \
+         cluster to TLS",
     ),
     value(
         "tls-node-name",
         "NAME",
         Some("node.mokv.internal"),
-        "The host name in a certificate that makes it a node's. Give each cluster its own if several share an authority",
+        "DNS name that marks a certificate as a node certificate. If several clusters share a CA, use a different \
+         name for each",
     ),
     value(
         "metrics-tls",
         "BOOL",
         Some("false"),
-        "The metrics port has TLS, too: probes and Prometheus then need the scheme https. It shows no keys and no \
-         values",
+        "Use TLS on the metrics port. Health probes and Prometheus must then use https. The port never exposes keys \
+         or values",
     )
     .switch(),
     value(
         "auth",
         "BOOL",
         Some("false"),
-        "A new cluster begins with permissions on, and serves no client before. Set it on all nodes, with TLS. An \
-         existing cluster keeps what `mokv auth` has set",
+        "Enable permissions in a new cluster before it serves any client. Requires TLS. Set this on all nodes. For an \
+         existing cluster, use `mokv auth` instead",
     )
     .switch(),
     value(
         "audit-log",
         "FILE|-",
         None,
-        "File for log-ins, refusals and changes by operators, as lines of JSON; - is standard output. log-level does not apply to it. Without \
-         it, these events are in the log, unless log-level is off",
+        "File to record logins, denied requests and administrative changes in, as JSON lines. Use - for standard \
+         output. Not affected by log-level. By default, these events go to the regular log unless log-level is off",
     )
     .path(),
-    value("audit-writes", "BOOL", Some("false"), "The audit log has each write, too: who, and which keys").switch(),
+    value("audit-writes", "BOOL", Some("false"), "Also record the user and keys of every write in the audit log")
+        .switch(),
     value(
         "tls-expiry-grace",
         "DURATION",
         Some("7d"),
-        "How long nodes still accept each other's certificates when these have expired",
+        "How long nodes keep accepting each other's certificates after they expire",
     ),
-    value("log-level", "LEVEL", Some("info"), "error, warn, info, debug, trace, or a filter like info,openraft=warn"),
+    value(
+        "log-level",
+        "LEVEL",
+        Some("info"),
+        "Log level (error, warn, info, debug or trace), or a filter such as info,openraft=warn",
+    ),
     value(
         "memory-quota",
         "SIZE",
         None,
-        "Maximum size of the stored data (512MiB, 2GiB). At the quota, writes that add data are refused. 0: no \
-         quota [default: as much as memory-budget allows]",
+        "Maximum size of the stored data, such as 512MiB or 2GiB. Once the quota is reached, writes that add data are \
+         rejected. 0 means no quota [default: derived from memory-budget]",
     ),
     value(
         "memory-budget",
         "SIZE",
         None,
-        "Memory that the whole process should not exceed: data, past changes, caches, and a snapshot that is installed. memory-quota \
-         and smaller caches follow from it [default: 90 % of the limit that a container or service has; otherwise none]",
+        "Total memory for the process, including data, history, caches and incoming snapshots. Used to derive \
+         memory-quota and the cache sizes [default: 90% of the container's or service's memory limit, if any]",
     ),
     value(
         "heartbeat-interval",
         "DURATION",
         Some("150ms"),
-        "How often the leader sends heartbeats to its followers. Set it above the round trip between nodes, and the election \
-         timeouts to ten times the round trip at least",
+        "Interval between leader heartbeats. It should exceed the round-trip time between nodes. The election \
+         timeouts should be at least ten times the round-trip time",
     ),
     value(
         "election-timeout-min",
         "DURATION",
         Some("600ms"),
-        "A follower that hears from no leader waits for election-timeout-max, and a random time between the two, \
-         before it starts an election",
+        "Minimum random election delay. A follower that loses contact with the leader waits for election-timeout-max \
+         plus this random delay, then starts an election",
     ),
-    value("election-timeout-max", "DURATION", Some("1200ms"), "See election-timeout-min"),
+    value(
+        "election-timeout-max",
+        "DURATION",
+        Some("1200ms"),
+        "Maximum random election delay. See election-timeout-min",
+    ),
     value(
         "lease-reads",
         "BOOL",
         Some("false"),
-        "Deprecated, without effect: reads that ask for the leader's lease are answered as linearizable reads",
+        "Deprecated and ignored. Leader-lease reads are served as linearizable reads",
     )
     .switch(),
     value(
         "snapshot-threshold",
         "SIZE",
         Some("64MiB"),
-        "How much the log grows before the next snapshot, at least; a third of the last snapshot if that is more",
+        "Take a snapshot once the log has grown by this size or by a third of the last snapshot's size, whichever is \
+         larger",
     )
     .formerly("snapshot-log-size"),
-    value("log-segment-size", "SIZE", Some("16MiB"), "Size of one log file"),
+    value("log-segment-size", "SIZE", Some("16MiB"), "Size of each Raft log segment file"),
     value(
         "backup-to",
         "DIR|URL",
         None,
-        "Directory that all nodes reach, such as an NFS mount, or bucket (s3://, gs://, az://): the leader stores all changes there within seconds, \
-         and `mokv snapshot restore` can go back to any moment. Set it on all nodes",
+        "Continuously back up all changes to this shared directory (such as an NFS mount) or bucket (s3://, gs://, \
+         az://). `mokv snapshot restore` can then restore any point in time. Set this on all nodes",
     ),
     value(
         "restore-from",
         "DIR|URL",
         None,
-        "A new cluster begins with the last moment of this continuous backup, and serves nobody before. Usually the same as backup-to. An existing \
-         cluster ignores it. Set it on all nodes",
+        "Restore the latest state of this continuous backup into a new cluster before serving clients. Usually the \
+         same as backup-to. Ignored by an existing cluster. Set this on all nodes",
     ),
     value(
         "backup-secrets",
         "DIR",
         None,
-        "Directory with files named like the variables for the bucket (AWS_ACCESS_KEY_ID and so on), ca.crt for its TLS, and backup.key, which \
-         encrypts the backup. Read again every 10 s. Without it, the variables come from the environment",
+        "Directory with backup secrets, reloaded every 10 s. It may contain one file per credential variable (such as \
+         AWS_ACCESS_KEY_ID), ca.crt to verify the bucket's server, and backup.key to encrypt the backup. By default, \
+         credentials come from the environment",
     )
     .path(),
-    value("backup-interval", "DURATION", Some("5s"), "How often the leader stores what is new"),
-    value("backup-keep", "DURATION", Some("30d"), "How long every moment can be restored"),
+    value("backup-interval", "DURATION", Some("5s"), "Interval at which the leader uploads new changes to the backup"),
+    value(
+        "backup-keep",
+        "DURATION",
+        Some("30d"),
+        "Backup retention period. Any point in time within this period can be restored",
+    ),
     value(
         "history-size",
         "SIZE",
         None,
-        "Memory for past changes, in addition to memory-quota. Reads of older revisions need them, and watches \
-         that fall behind or start in the past [default: 64MiB, or less if memory-budget is small]",
+        "Memory for the change history, in addition to memory-quota. The history serves reads at older revisions and \
+         watches that lag or start in the past [default: 64MiB, or less if memory-budget is small]",
     ),
     value(
         "request-timeout",
         "DURATION",
         Some("10s"),
-        "Maximum time that a request may wait in the server, whatever timeout the client sets",
+        "Maximum time that a request may wait in the server, regardless of the client's timeout",
     ),
     value(
         "shutdown-delay",
         "DURATION",
         Some("0s"),
-        "How long a node that is told to stop reports that it is not ready and still serves, so that load balancers send nothing more",
+        "How long to keep serving after a shutdown signal. The node reports not ready during this time, so that load \
+         balancers stop routing to it",
     ),
     value(
         "shutdown-grace",
         "DURATION",
         Some("10s"),
-        "How long a node may take to shut down before it drops the remaining requests",
+        "Timeout for a graceful shutdown, after which remaining requests are dropped",
     ),
     value(
         "max-key-bytes",
         "SIZE",
         None,
-        "Maximum size of a key [default: 32KiB, or less if max-request-bytes is that small]",
+        "Maximum size of a key [default: 32KiB, or less if limited by max-request-bytes]",
     ),
     value(
         "max-value-bytes",
         "SIZE",
         None,
-        "Maximum size of a value. A key and its value together must be 1KiB smaller than max-request-bytes \
-         [default: as large as that allows]",
+        "Maximum size of a value. A key and its value together must be at least 1KiB smaller than max-request-bytes \
+         [default: max-request-bytes minus 1KiB]",
     ),
     value(
         "max-request-bytes",
@@ -344,13 +368,13 @@ pub const SETTINGS: &[Setting] = &[
          of that size",
     ),
     value("max-txn-ops", "NUMBER", Some("128"), "Maximum number of operations in a transaction"),
-    value("ui", "BOOL", Some("true"), "Web console at /ui/ on rpc-port").switch(),
+    value("ui", "BOOL", Some("true"), "Serve the web console at /ui/ on rpc-port").switch(),
     value(
         "http-origins",
         "URL,...",
         None,
-        "Origins of web pages that may use the HTTP API, such as https://mokv.example.com. The nodes also answer to the host \
-         names in this list. IP addresses and names of private networks need no entry",
+        "Web origins that may use the HTTP API, such as https://mokv.example.com. Nodes also accept requests \
+         addressed to these hostnames. IP addresses and private network names do not need to be listed",
     )
     .list(),
 ];

@@ -29,7 +29,7 @@ fn complaint(result: Result<impl std::fmt::Debug, ConfigError>) -> String {
 }
 
 #[test]
-fn defaults_are_what_the_documentation_says() {
+fn defaults_match_documentation() {
     let config = Config::from_layers(&[], &host()).expect("defaults");
     assert_eq!(config.data_dir, PathBuf::from("/home/ann/.local/state/mokv/box"));
     assert_eq!(config.node_name, "box");
@@ -47,7 +47,7 @@ fn defaults_are_what_the_documentation_says() {
 }
 
 #[test]
-fn limits_that_are_not_set_follow_from_the_size_of_a_request() {
+fn key_and_value_limits_derive_from_request_size() {
     let limits = |given: &[(&str, &str)]| {
         let config = with_flags(given).expect("config");
         (config.max_key_bytes, config.max_value_bytes)
@@ -60,7 +60,7 @@ fn limits_that_are_not_set_follow_from_the_size_of_a_request() {
 }
 
 #[test]
-fn the_example_of_the_original_project_starts() {
+fn accepts_config_of_original_project() {
     let file = yaml(
         "data-dir: /tmp/mokv/node-0\nnode-name: node-0\nbind-addr: 127.0.0.1:8401\nrpc-port: 8400\n\
          retry-join: [\"127.0.0.1:8401\"]\nbootstrap: true\nmetrics-port: 4000\nlog-level: info\n",
@@ -72,7 +72,7 @@ fn the_example_of_the_original_project_starts() {
 }
 
 #[test]
-fn flag_before_environment_before_file_before_default() {
+fn precedence_is_flag_env_file_default() {
     let file = yaml("rpc-port: 1\nmetrics-port: 2\nnode-name: file\n").expect("file");
     let env = env(&[("MOKV_RPC_PORT", "10"), ("MOKV_METRICS_PORT", "20")]).expect("env");
     let flags = flags(&[("rpc-port", "100")]);
@@ -82,7 +82,7 @@ fn flag_before_environment_before_file_before_default() {
 }
 
 #[test]
-fn every_setting_of_the_table_is_read_and_checked() {
+fn every_setting_is_validated() {
     for setting in SETTINGS.iter().filter(|setting| setting.name != "log-level" && !setting.is_path) {
         let message = complaint(with_flags(&[(setting.name, "no such value!")]));
         assert!(message.starts_with(&format!("--{}: ", setting.name)), "{}: {message}", setting.name);
@@ -90,7 +90,7 @@ fn every_setting_of_the_table_is_read_and_checked() {
 }
 
 #[test]
-fn the_example_is_valid_and_names_the_defaults() {
+fn example_config_is_valid_and_shows_defaults() {
     let example = include_str!("../../../../../deploy/systemd/mokv.yaml");
     let config = |text: &str| Config::from_layers(&[yaml(text).expect("yaml")], &host()).expect("config");
     // Uncomment the example's optional settings. Unlike prose comments, they have no space after the `#`.
@@ -110,17 +110,17 @@ fn old_names_are_still_read() {
     let old = config(yaml(file).expect("yaml"));
     assert_eq!((old.max_voters, old.failed_grace), (5, Some(Duration::from_secs(60))));
     assert_eq!((old.snapshot_log_bytes, old.retry_join), (1 << 20, vec!["a:1".to_owned()]));
-    assert!(complaint(yaml("voters-max: 5\nmax-voters: 3\n")).contains("a second time"));
+    assert!(complaint(yaml("voters-max: 5\nmax-voters: 3\n")).contains("more than once"));
     for variables in
         [[("MOKV_VOTERS_MAX", "5"), ("MOKV_MAX_VOTERS", "3")], [("MOKV_MAX_VOTERS", "3"), ("MOKV_VOTERS_MAX", "5")]]
     {
-        assert_eq!(config(env(&variables).expect("env")).max_voters, 3, "the new name counts");
+        assert_eq!(config(env(&variables).expect("env")).max_voters, 3, "the current name wins");
     }
     assert_eq!(config(env(&[("MOKV_VOTERS_MAX", "5")]).expect("env")).max_voters, 5);
 }
 
 #[test]
-fn an_unknown_key_is_refused_and_the_nearest_named() {
+fn unknown_key_is_rejected_with_suggestion() {
     assert_eq!(
         complaint(yaml("node-name: a\nrpc-prot: 1\n")),
         "unknown key `rpc-prot` in c.yaml line 2: did you mean `rpc-port`?"
@@ -133,7 +133,7 @@ fn an_unknown_key_is_refused_and_the_nearest_named() {
 }
 
 #[test]
-fn variables_of_clients_and_of_kubernetes_are_passed_over() {
+fn ignores_client_and_kubernetes_variables() {
     let variables = [
         ("PATH", "/bin"),
         ("MOKV_ENDPOINTS", "h:1"),
@@ -151,16 +151,16 @@ fn variables_of_clients_and_of_kubernetes_are_passed_over() {
 }
 
 #[test]
-fn files_of_another_shape_are_refused_with_the_line() {
+fn malformed_file_is_rejected_with_line_number() {
     let table = [
-        ("- a\n- b\n", "c.yaml line 1: write one setting a line"),
-        ("just text", "c.yaml line 1: write one setting a line"),
+        ("- a\n- b\n", "c.yaml line 1: expected one setting per line"),
+        ("just text", "c.yaml line 1: expected one setting per line"),
         ("rpc-port: [1, 2]", "c.yaml line 1: `rpc-port` takes a single value"),
-        ("node-name: a\nnode-name: b\n", "c.yaml line 2: `node-name` stands here a second time"),
+        ("node-name: a\nnode-name: b\n", "c.yaml line 2: `node-name` is set more than once"),
         ("retry-join: {a: b}", "c.yaml line 1: `retry-join` takes a list"),
         ("retry-join:\n  - [a]\n", "c.yaml line 2: `retry-join` takes a list"),
         ("? [a]\n: b\n", "c.yaml line 1: a key must be"),
-        ("node-name: a\n---\nnode-name: b\n", "c.yaml line 2: a second document"),
+        ("node-name: a\n---\nnode-name: b\n", "c.yaml line 2: found a second YAML document"),
         ("node-name: \"a", "c.yaml line"),
         ("node-name: *a", "c.yaml line 1"),
     ];
@@ -178,7 +178,7 @@ fn files_without_settings_are_fine() {
 }
 
 #[test]
-fn values_stay_what_was_written() {
+fn yaml_scalars_are_kept_as_text() {
     let layer = yaml("node-name: 007\nmemory-quota: 1GiB # a comment\ndata-dir: 'it''s'\n").expect("file");
     let config = Config::from_layers(&[layer], &host()).expect("config");
     assert_eq!(config.node_name, "007");
@@ -187,7 +187,7 @@ fn values_stay_what_was_written() {
 }
 
 #[test]
-fn a_wildcard_needs_an_address_for_the_others() {
+fn wildcard_bind_requires_advertise_addr() {
     for bind in ["0.0.0.0:8401", "[::]:8401", ":8401"] {
         let message = complaint(with_flags(&[("bind-addr", bind)]));
         assert!(message.contains("set advertise-addr"), "{bind}: {message}");
@@ -199,32 +199,29 @@ fn a_wildcard_needs_an_address_for_the_others() {
     assert_eq!(config.advertise_addr, "[fd00::1]:99");
     assert_eq!(config.advertise_gossip_addr, "[fd00::1]:8401");
     assert_eq!(with_flags(&[("advertise-addr", "[fd00::1]")]).expect("IPv6").advertise_addr, "[fd00::1]:8400");
-    assert!(complaint(with_flags(&[("advertise-addr", "0.0.0.0")])).contains("not one address"));
+    assert!(complaint(with_flags(&[("advertise-addr", "0.0.0.0")])).contains("is a wildcard address"));
     let config = with_flags(&[("bind-addr", "[::1]:8401")]).expect("IPv6");
     assert_eq!(config.rpc_listen_addr(), "[::1]:8400");
 }
 
 #[test]
-fn settings_that_contradict_each_other_are_refused() {
+fn rejects_invalid_or_conflicting_settings() {
     let table: &[(&[(&str, &str)], &str)] = &[
-        (&[("rpc-port", "8401")], "--rpc-port: 8401 is the port of bind-addr"),
-        (&[("metrics-port", "8400")], "--metrics-port: 8400 is the port"),
+        (&[("rpc-port", "8401")], "--rpc-port: port 8401 is already used by bind-addr"),
+        (&[("metrics-port", "8400")], "--metrics-port: port 8400 is already used"),
         (&[("heartbeat-interval", "400ms")], "the default of election-timeout-min: 600ms is less than twice"),
-        (&[("election-timeout-min", "2s")], "the default of election-timeout-max: 1.2s is not more than"),
-        (
-            &[("max-value-bytes", "4MiB")],
-            "--max-value-bytes: 4MiB does not fit into max-request-bytes, which leaves 4193280",
-        ),
-        (&[("max-key-bytes", "0")], "--max-key-bytes: 0 bytes are too few"),
-        (&[("max-request-bytes", "1KiB")], "--max-request-bytes: 1KiB is out of range: from 1026"),
+        (&[("election-timeout-min", "2s")], "the default of election-timeout-max: 1.2s must be greater than"),
+        (&[("max-value-bytes", "4MiB")], "--max-value-bytes: 4MiB exceeds the 4193280 bytes that fit in a request"),
+        (&[("max-key-bytes", "0")], "--max-key-bytes: the limit must be at least 1 byte"),
+        (&[("max-request-bytes", "1KiB")], "--max-request-bytes: 1KiB is out of range: expected 1026"),
         (&[("max-request-bytes", "9MiB")], "--max-request-bytes: 9MiB is out of range"),
         (&[("heartbeat-interval", "1ms")], "--heartbeat-interval: 1ms is out of range"),
-        (&[("remove-failed-after", "400d")], "--remove-failed-after: 400d is out of range: from 0ms to 365d"),
+        (&[("remove-failed-after", "400d")], "--remove-failed-after: 400d is out of range: expected 0ms to 365d"),
         (&[("bootstrap", "true"), ("bootstrap-expect", "3")], "--bootstrap-expect: conflicts with bootstrap"),
-        (&[("bootstrap-expect", "65")], "--bootstrap-expect: \"65\" is no number of nodes: write one from 0 to 64"),
-        (&[("max-voters", "0")], "--max-voters: \"0\" is no number of nodes: write one from 1 to 64"),
-        (&[("encrypt-key", KEY), ("encrypt-key-file", "k")], "--encrypt-key-file: the key stands in encrypt-key"),
-        (&[("node-name", "a b")], "--node-name: \"a b\" is no name"),
+        (&[("bootstrap-expect", "65")], "--bootstrap-expect: \"65\" is not a valid number of nodes: expected 0 to 64"),
+        (&[("max-voters", "0")], "--max-voters: \"0\" is not a valid number of nodes: expected 1 to 64"),
+        (&[("encrypt-key", KEY), ("encrypt-key-file", "k")], "--encrypt-key-file: conflicts with encrypt-key"),
+        (&[("node-name", "a b")], "--node-name: \"a b\" is not a valid node name"),
         (&[("retry-join", "a:1,b")], "--retry-join: \"b\" is no address"),
     ];
     for (given, expected) in table {
@@ -234,7 +231,7 @@ fn settings_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn a_cluster_begins_in_one_way() {
+fn bootstrap_settings_select_mode() {
     let mode = |given: &[(&str, &str)]| with_flags(given).expect("config").mode;
     assert_eq!(mode(&[("bootstrap-expect", "3")]), Mode::Expect(3));
     assert_eq!(mode(&[("bootstrap-expect", "1")]), Mode::Alone);
@@ -243,7 +240,7 @@ fn a_cluster_begins_in_one_way() {
 }
 
 #[test]
-fn a_key_is_given_or_in_a_file_and_never_shown() {
+fn gossip_key_is_parsed_and_redacted() {
     let config = with_flags(&[("encrypt-key", KEY)]).expect("config");
     assert!(!format!("{config:?}").contains(KEY));
     assert_eq!(config.encrypt_key, Some(KeySource::Given(KEY.parse().expect("a key"))));
@@ -254,14 +251,14 @@ fn a_key_is_given_or_in_a_file_and_never_shown() {
 }
 
 #[test]
-fn failed_members_may_stay_for_ever() {
+fn zero_disables_removal_of_failed_members() {
     let grace = |text| with_flags(&[("remove-failed-after", text)]).expect("config").failed_grace;
     assert_eq!(grace("0s"), None);
     assert_eq!(grace("14d"), Some(Duration::from_secs(14 * 24 * 3600)));
 }
 
 #[test]
-fn data_has_a_real_place() {
+fn default_data_dir_depends_on_user() {
     let place = |host: &Host| Config::from_layers(&[], host).map(|config| config.data_dir);
     let root = Host { is_root: true, ..host() };
     assert_eq!(place(&root), Ok("/var/lib/mokv/".into()));
@@ -273,7 +270,7 @@ fn data_has_a_real_place() {
 }
 
 #[test]
-fn a_setting_without_a_value_is_not_set() {
+fn empty_value_counts_as_unset() {
     for setting in
         SETTINGS.iter().filter(|setting| !["data-dir", "encrypt-key", "encrypt-key-file"].contains(&setting.name))
     {
@@ -284,7 +281,7 @@ fn a_setting_without_a_value_is_not_set() {
 }
 
 #[test]
-fn variables_of_others_are_named_and_misspelt_ones_stop_the_start() {
+fn unknown_variables_warn_and_misspelled_ones_fail() {
     let layer = env(&[("MOKV_VERSION", "0.1"), ("MOKV_HOME", "/opt/mokv"), ("MOKV_IMAGE", "mokv:0.1")]).expect("env");
     let config = Config::from_layers(&[layer], &host()).expect("config");
     assert_eq!(config.warnings.len(), 3);
@@ -298,7 +295,7 @@ fn variables_of_others_are_named_and_misspelt_ones_stop_the_start() {
 }
 
 #[test]
-fn every_setting_has_a_variable_that_counts() {
+fn every_setting_can_be_set_from_environment() {
     let timeouts = [("MOKV_ELECTION_TIMEOUT_MIN", "1s"), ("MOKV_ELECTION_TIMEOUT_MAX", "3s")];
     let config = Config::from_layers(&[env(&timeouts).expect("env")], &host()).expect("config");
     assert_eq!(
@@ -311,7 +308,7 @@ fn every_setting_has_a_variable_that_counts() {
 }
 
 #[test]
-fn paths_in_a_file_begin_where_the_file_is() {
+fn paths_are_relative_to_config_file() {
     let with_paths = |text: &str, existing: &[&str]| {
         let home = Some(Path::new("/home/ann"));
         // Resolve paths as if the working directory were `/`.
@@ -327,24 +324,20 @@ fn paths_in_a_file_begin_where_the_file_is() {
 }
 
 #[test]
-fn what_must_not_be_forgotten_has_a_value() {
+fn data_dir_and_gossip_key_reject_empty_values() {
     for name in ["data-dir", "encrypt-key", "encrypt-key-file"] {
         let message = complaint(with_flags(&[(name, "")]));
-        assert!(message.contains(&format!("--{name}: it has no value")), "{message}");
+        assert!(message.contains(&format!("--{name}: the value is empty")), "{message}");
         assert!(
-            complaint(Config::from_layers(&[yaml(&format!("{name}:")).expect("file")], &host())).contains("no value")
+            complaint(Config::from_layers(&[yaml(&format!("{name}:")).expect("file")], &host())).contains("is empty")
         );
     }
     assert_eq!(with_flags(&[("node-name", ""), ("memory-quota", " ")]), with_flags(&[]));
-    assert_eq!(
-        env(&[("MOKV_DATA_DIR", "")]),
-        Ok(Layer::default()),
-        "as in a file of variables that is filled in later"
-    );
+    assert_eq!(env(&[("MOKV_DATA_DIR", "")]), Ok(Layer::default()), "an empty variable counts as unset");
 }
 
 #[test]
-fn times_that_other_programs_have_in_milliseconds_need_a_unit() {
+fn raft_timings_require_a_unit() {
     for name in ["heartbeat-interval", "election-timeout-min", "election-timeout-max"] {
         let message = complaint(with_flags(&[(name, "100")]));
         assert!(message.contains("write 100ms or 100s"), "{message}");
