@@ -1,4 +1,4 @@
-//! A service that takes up a new configuration as soon as somebody sets it.
+//! A service that reloads its configuration whenever a setting changes.
 //!
 //! ```text
 //! cargo run --release -- dev                          # a cluster, in another terminal
@@ -21,14 +21,14 @@ async fn main() -> Result<(), Error> {
     let endpoints = env::args().nth(1).unwrap_or_else(|| "127.0.0.1:8400".into());
     let client = Client::connect(&endpoints)?;
     let mut settings = BTreeMap::new();
-    // First what there is, then what changes after it, with no gap between; also while nodes come and go.
+    // List the current settings, then watch for changes. No update is missed in between, even if a node fails.
     let mut watch = client.watch_range(KeyRange::prefix(PREFIX)).list_first().await?;
     loop {
         match watch.next().await {
             Ok(WatchItem::Listed { pairs, .. }) => {
                 settings = pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
             }
-            // A revision comes whole: settings that were changed in one transaction are never seen half changed.
+            // All changes of a revision arrive together, so settings updated in one transaction are applied atomically.
             Ok(WatchItem::Changes(changes)) => {
                 for event in changes.events {
                     match event.pair {
@@ -38,7 +38,7 @@ async fn main() -> Result<(), Error> {
                 }
             }
             Err(Error::Unavailable(reason)) => {
-                println!("going on with what is known: {reason}");
+                println!("cluster unavailable, keeping the current settings: {reason}");
                 continue;
             }
             Err(error) => return Err(error),

@@ -1,4 +1,4 @@
-//! Writes a key and reads it, as the README does.
+//! Writes a key and reads it back. This is the example from the README.
 //!
 //! ```text
 //! cargo run --release -- dev                          # a cluster, in another terminal

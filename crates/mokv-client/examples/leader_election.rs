@@ -1,4 +1,4 @@
-//! One of many processes does the work; another takes over within seconds when it dies.
+//! Elects one process as the worker. If the worker dies, another process takes over within seconds.
 //!
 //! ```text
 //! cargo run --release -- dev                          # a cluster, in another terminal
@@ -23,13 +23,13 @@ async fn main() -> Result<(), Error> {
     let election = client.election("example/worker");
     loop {
         match election.leader().await? {
-            Some(leader) => println!("{name}: {} leads", String::from_utf8_lossy(&leader.value)),
-            None => println!("{name}: nobody leads"),
+            Some(leader) => println!("{name}: the leader is {}", String::from_utf8_lossy(&leader.value)),
+            None => println!("{name}: there is no leader"),
         }
         let leadership = election.campaign(name.clone()).ttl(Duration::from_secs(5)).await?;
-        println!("{name}: I lead, with token {}", leadership.token());
+        println!("{name}: elected leader with fencing token {}", leadership.token());
         tokio::select! {
-            () = leadership.lost() => println!("{name}: I don't lead any more"),
+            () = leadership.lost() => println!("{name}: lost the leadership"),
             worked = work(&client, &leadership) => match worked {
                 Err(Error::Unavailable(reason)) => println!("{name}: {reason}"),
                 worked => return worked,
@@ -38,15 +38,17 @@ async fn main() -> Result<(), Error> {
     }
 }
 
-/// Counts. A leader that was deposed without noticing it (because the process stood still, say) can do no harm: each step is
-/// done only if it still leads.
+/// Increments a counter once per second.
+///
+/// Each write is conditional on still being the leader. A process that was paused and lost its leadership without
+/// noticing therefore can't corrupt the counter.
 async fn work(client: &Client, leadership: &LeaderGuard) -> Result<(), Error> {
     loop {
         let done = client.get("example/steps").await?;
         let done = done.and_then(|pair| std::str::from_utf8(&pair.value).ok()?.parse::<u64>().ok()).unwrap_or(0);
         let step = Txn::new().when(leadership.is_held()).then(TxnOp::set("example/steps", (done + 1).to_string()));
         if !client.txn(step).await?.succeeded {
-            return Err(Error::Unavailable("somebody else leads".into()));
+            return Err(Error::Unavailable("this process is no longer the leader".into()));
         }
         println!("step {}", done + 1);
         sleep(Duration::from_secs(1)).await;

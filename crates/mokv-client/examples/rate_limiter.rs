@@ -1,4 +1,4 @@
-//! At most so many requests of one user a minute, over all processes of a service.
+//! Limits the number of requests per user and minute across all processes of a service.
 //!
 //! ```text
 //! cargo run --release -- dev                          # a cluster, in another terminal
@@ -15,8 +15,10 @@ use mokv_client::{Client, Error};
 const WINDOW: Duration = Duration::from_secs(60);
 const REQUESTS_MAX: i64 = 3;
 
-/// Whether one more request may be served. The window begins with the first request in it, and counts exactly: a retry after
-/// a lost answer counts once.
+/// Counts a request and returns whether the user is still within the rate limit.
+///
+/// The time window starts with the user's first request. The count is exact, because a retried increment is applied
+/// only once.
 async fn is_allowed(client: &Client, user: &str) -> Result<bool, Error> {
     let counted = client.increment(format!("rate/{user}"), 1).ttl(WINDOW).await?;
     Ok(counted.value <= REQUESTS_MAX)
@@ -31,6 +33,6 @@ async fn main() -> Result<(), Error> {
         println!("request {request}: {}", if is_allowed(&client, &user).await? { "served" } else { "too many" });
     }
     let pair = client.get(format!("rate/{user}")).await?;
-    println!("again in {:?}", pair.and_then(|pair| pair.ttl));
+    println!("the limit resets in {:?}", pair.and_then(|pair| pair.ttl));
     Ok(())
 }

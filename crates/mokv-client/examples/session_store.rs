@@ -1,4 +1,4 @@
-//! Sessions of a web site: each lives half an hour from its last use on, and is gone by itself after that.
+//! A session store for a website. Sessions expire after 30 minutes of inactivity.
 //!
 //! ```text
 //! cargo run --release -- dev                          # a cluster, in another terminal
@@ -14,22 +14,22 @@ use mokv_client::{Client, Error};
 
 const IDLE: Duration = Duration::from_secs(30 * 60);
 
-/// The sessions, in any number of processes.
+/// A session store that any number of processes can share.
 struct Sessions {
     client: Client,
 }
 
 impl Sessions {
-    /// Begins a session, unless there is one of that id.
+    /// Creates a session. Returns `false` if a session with this ID already exists.
     async fn begin(&self, id: &str, user: &str) -> Result<bool, Error> {
         let set = self.client.set(key(id), user.to_owned()).ttl(IDLE).if_absent();
         Ok(set.await?.ok)
     }
 
-    /// Whose session it is. Using it lets it live on.
+    /// Returns the user who owns the session, and resets the session's idle timeout.
     async fn user(&self, id: &str) -> Result<Option<String>, Error> {
         let Some(pair) = self.client.get(key(id)).await? else { return Ok(None) };
-        // Without the value: a session that ends meanwhile does not come back.
+        // Use `touch` rather than `set`, which would recreate a session that ended after we read it.
         self.client.touch(key(id)).ttl(IDLE).await?;
         Ok(Some(String::from_utf8_lossy(&pair.value).into_owned()))
     }
@@ -47,15 +47,15 @@ fn key(id: &str) -> String {
 async fn main() -> Result<(), Error> {
     let endpoints = env::args().nth(1).unwrap_or_else(|| "127.0.0.1:8400".into());
     let sessions = Sessions { client: Client::connect(&endpoints)? };
-    // Chosen by chance in a real one.
+    // A real application would generate a random session ID.
     let id = std::process::id().to_string();
 
-    println!("begun: {}", sessions.begin(&id, "alice").await?);
-    println!("begun twice: {}", sessions.begin(&id, "mallory").await?);
-    println!("whose it is: {:?}", sessions.user(&id).await?);
+    println!("session created: {}", sessions.begin(&id, "alice").await?);
+    println!("duplicate session created: {}", sessions.begin(&id, "mallory").await?);
+    println!("session user: {:?}", sessions.user(&id).await?);
     let pair = sessions.client.get(key(&id)).await?;
-    println!("it lives for: {:?}", pair.and_then(|pair| pair.ttl));
+    println!("session expires in: {:?}", pair.and_then(|pair| pair.ttl));
     sessions.end(&id).await?;
-    println!("after its end: {:?}", sessions.user(&id).await?);
+    println!("session user after logout: {:?}", sessions.user(&id).await?);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Users, roles and permissions.
+//! Client methods for managing users, roles and permissions.
 
 use mokv_proto::auth::change_request::Change;
 use mokv_proto::auth::{
@@ -10,11 +10,11 @@ use crate::error::Error;
 use crate::retry::Effect;
 
 impl Client {
-    /// Whom the cluster takes this client for, and what it may do.
+    /// Returns the user that this client is authenticated as, and the user's permissions.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn who_am_i(&self) -> Result<WhoAmIResponse, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| async move {
             attempt.auth().who_am_i(attempt.request(WhoAmIRequest {})).await
@@ -22,11 +22,11 @@ impl Client {
         answer.await
     }
 
-    /// All users and roles, and whether permissions are on. Needs the role `root`.
+    /// Returns all users and roles, and whether access control is enabled. Requires the `root` role.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn access_rules(&self) -> Result<GetRulesResponse, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| async move {
             attempt.auth().get_rules(attempt.request(GetRulesRequest {})).await
@@ -34,11 +34,13 @@ impl Client {
         answer.await
     }
 
-    /// Changes them. Needs the role `root`. The change holds for every call that begins after the answer, on every node.
+    /// Applies a change to users, roles or permissions. Requires the `root` role.
+    ///
+    /// Once this method returns, every node enforces the change for new requests.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn change_access(&self, change: Change) -> Result<(), Error> {
         let answer = self.ask(Effect::Write, |attempt| {
             let request = attempt.request(ChangeRequest { change: Some(change.clone()) });

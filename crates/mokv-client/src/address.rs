@@ -1,4 +1,4 @@
-//! What a client is told to connect to.
+//! Parses connection strings and configures gRPC endpoints.
 
 use std::time::Duration;
 
@@ -6,29 +6,29 @@ use tonic::transport::{Endpoint, Uri};
 
 use crate::error::Error;
 
-/// A node that does not take a connection in this time is passed over.
+/// Timeout for connecting to a node. When it expires, the client tries the next node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A piece of a message is not larger than this: enough for the answers of a message full of operations.
+/// Maximum HTTP/2 frame size in bytes. Large enough to hold the responses to a full batch of operations.
 const FRAME_BYTES: u32 = 256 << 10;
-/// A node that is silent this long while calls wait is asked for a sign of life. Servers in front of the nodes may take more frequent
-/// pings for an attack, as gRPC's own do.
+/// Interval between HTTP/2 keepalive pings while requests are pending. With a shorter interval, a gRPC proxy might
+/// treat the pings as abuse.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The same once a server has said that these are too many.
+/// Keepalive interval to fall back to after a server has closed a connection because of too many pings.
 const RARE_PING_INTERVAL: Duration = Duration::from_secs(300);
-/// And it is given up after as long again.
+/// The connection is closed if a keepalive ping is not acknowledged within this timeout.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection string, understood.
+/// A parsed connection string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) addresses: Vec<String>,
-    /// Only these addresses are used.
+    /// If `true`, the client uses only the configured addresses and does not discover other nodes.
     pub(crate) is_single: bool,
     pub(crate) timeout: Option<Duration>,
 }
 
 impl Target {
-    /// Reads `[mokv://]host:port[,host:port...][/][?option=value[&option=value...]]`.
+    /// Parses a connection string of the form `[mokv://]host:port[,host:port...][/][?option=value[&option=value...]]`.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let (list, options) = text.split_once('?').unwrap_or((text, ""));
         let list = list.strip_prefix("mokv://").unwrap_or(list).trim_end_matches('/');
@@ -44,18 +44,22 @@ impl Target {
                 ("routing", "single") => target.is_single = true,
                 ("timeout", value) => target.timeout = Some(parse_duration(value)?),
                 ("routing", _) => {
-                    return Err(Error::Invalid(format!("routing={value}: there are `all` and `single`")));
+                    return Err(Error::Invalid(format!("invalid option routing={value}: expected `all` or `single`")));
                 }
-                _ => return Err(Error::Invalid(format!("{name:?} is no option: there are `routing` and `timeout`"))),
+                _ => {
+                    return Err(Error::Invalid(format!(
+                        "unknown connection option {name:?}: expected `routing` or `timeout`"
+                    )));
+                }
             }
         }
         Ok(target)
     }
 }
 
-/// How to connect to an address.
+/// Validates a `host:port` address and returns a gRPC endpoint for it.
 pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
-    let wrong = || Error::Invalid(format!("{address:?} is no endpoint: write host:port, like 127.0.0.1:8400"));
+    let wrong = || Error::Invalid(format!("invalid endpoint {address:?}: expected host:port, such as 127.0.0.1:8400"));
     let uri: Uri = format!("http://{address}").parse().map_err(|_| wrong())?;
     let is_bare = uri.path() == "/" && uri.query().is_none() && !address.contains('@') && !address.ends_with('/');
     if !is_bare || uri.port_u16().is_none_or(|port| port == 0) || uri.host().is_none_or(str::is_empty) {
@@ -69,13 +73,17 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
         .tcp_nodelay(true))
 }
 
-/// The same for a server that wants fewer pings.
+/// Increases the endpoint's keepalive interval, for servers that reject frequent pings.
 pub(crate) fn with_rare_pings(endpoint: Endpoint) -> Endpoint {
     endpoint.http2_keep_alive_interval(RARE_PING_INTERVAL)
 }
 
 fn parse_duration(text: &str) -> Result<Duration, Error> {
-    let wrong = || Error::Invalid(format!("timeout={text}: write a number and ms, s or m, like 5s"));
+    let wrong = || {
+        Error::Invalid(format!(
+            "invalid option timeout={text}: expected a positive number with unit ms, s or m, such as 5s"
+        ))
+    };
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let number: u64 = digits.parse().map_err(|_| wrong())?;
     let millis = match &text[digits.len()..] {

@@ -1,4 +1,4 @@
-//! Operating the cluster: status, members, leadership.
+//! Client methods for cluster administration: status, membership and leadership transfer.
 
 use mokv_proto::cluster::{
     AddMemberRequest, LeaveRequest, ListMembersRequest, ListMembersResponse, Member, PromoteMemberRequest,
@@ -12,11 +12,11 @@ use crate::error::Error;
 use crate::retry::Effect;
 
 impl Client {
-    /// What a node knows about itself and its cluster: the first endpoint that answers.
+    /// Returns the node and cluster status, as reported by the first endpoint that responds.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn status(&self) -> Result<StatusResponse, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| async move {
             attempt.cluster().status(attempt.request(StatusRequest {})).await
@@ -24,11 +24,13 @@ impl Client {
         answer.await
     }
 
-    /// What is wrong with the cluster and why, how its nodes are, and what they have noted. The first endpoint that answers asks the others.
+    /// Diagnoses the cluster. Returns the problems found, along with each node's health and recent events.
+    ///
+    /// The first endpoint that responds collects the reports from the other nodes.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn diagnose(&self) -> Result<DiagnoseResponse, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| async move {
             attempt.inspect().diagnose(attempt.request(DiagnoseRequest {})).await
@@ -36,12 +38,13 @@ impl Client {
         answer.await
     }
 
-    /// How much room the keys that begin with `prefix` take, and how often they are read and written, by what follows the prefix up to the next
-    /// slash. The `limit` largest ones; 0: 100.
+    /// Returns size and access statistics for the keys under `prefix`, grouped by the next `/`-separated path segment.
+    ///
+    /// Only the `limit` largest groups are returned. A limit of 0 selects the default of 100.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn usage(&self, prefix: &str, limit: u32) -> Result<Vec<PrefixUsage>, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| {
             let asked = GetUsageRequest { prefix: prefix.to_owned(), limit, ..GetUsageRequest::default() };
@@ -51,20 +54,21 @@ impl Client {
         Ok(answer.await?.items)
     }
 
-    /// The members of the cluster, voters and learners.
+    /// Returns all cluster members, both voters and learners.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
         Ok(self.members_and_peers().await?.members)
     }
 
-    /// The members, and the nodes that the asked one sees in gossip, those in no cluster or another one included.
+    /// Returns the cluster members and all peers that the responding node has discovered through gossip. Peers may
+    /// belong to a different cluster, or to no cluster.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn members_and_peers(&self) -> Result<ListMembersResponse, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| async move {
             attempt.cluster().list_members(attempt.request(ListMembersRequest {})).await
@@ -72,12 +76,14 @@ impl Client {
         answer.await
     }
 
-    /// Takes the node at `rpc_addr` (host:port), whose data directory is empty, into the cluster: as a learner that
-    /// copies the data, then, unless `learner` is set, as a voter. Repeating it is harmless.
+    /// Adds the node at `rpc_addr` (`host:port`) to the cluster. The node's data directory must be empty.
+    ///
+    /// The node joins as a learner and replicates the data. It is then promoted to voter, unless `learner` is `true`.
+    /// This call is idempotent.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn add_member(&self, rpc_addr: &str, learner: bool) -> Result<Member, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| {
             let request = attempt.request(AddMemberRequest { rpc_addr: rpc_addr.to_owned(), learner });
@@ -86,11 +92,11 @@ impl Client {
         member_of(answer.await?.member)
     }
 
-    /// Turns a learner, named by its name or node id, into a voter. Repeating it is harmless.
+    /// Promotes a learner to voter. `member` is a node name or ID. This call is idempotent.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn promote_member(&self, member: &str) -> Result<Member, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| {
             let request = attempt.request(PromoteMemberRequest { member: member.to_owned() });
@@ -99,12 +105,13 @@ impl Client {
         member_of(answer.await?.member)
     }
 
-    /// Removes a member, named by its name or node id, for good. With `force` even where fewer than a majority of the
-    /// remaining voters can be reached.
+    /// Permanently removes a member from the cluster. `member` is a node name or ID.
+    ///
+    /// With `force`, the member is removed even if the remaining reachable voters don't form a quorum.
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Error::Refused`] where the rest could not go on without it.
+    /// Returns [`Error::Refused`] if the cluster would lose its quorum. See [`Error`] for other errors.
     pub async fn remove_member(&self, member: &str, force: bool) -> Result<(), Error> {
         let answer = self.ask(Effect::Write, |attempt| {
             let request = attempt.request(RemoveMemberRequest { member: member.to_owned(), force });
@@ -113,11 +120,12 @@ impl Client {
         answer.await.map(drop)
     }
 
-    /// Lets a member, named by its name or node id, leave for good: then its process ends. Repeating it is harmless.
+    /// Makes a member leave the cluster permanently and shut down. `member` is a node name or ID. This call is safe to
+    /// retry.
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Error::Refused`] where the rest could not go on without it.
+    /// Returns [`Error::Refused`] if the cluster would lose its quorum. See [`Error`] for other errors.
     pub async fn leave(&self, member: &str) -> Result<(), Error> {
         let answer = self.ask(Effect::Write, |attempt| {
             let request = attempt.request(LeaveRequest { member: member.to_owned() });
@@ -126,12 +134,13 @@ impl Client {
         answer.await.map(drop)
     }
 
-    /// Hands leadership to a voter, named by its name or node id, or to the one that has the most of the log. Answers
-    /// the node id of the new leader.
+    /// Transfers leadership to another voter and returns the new leader's node ID.
+    ///
+    /// `to` is a node name or ID. If it is `None`, the voter with the most up-to-date log is chosen.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<u64, Error> {
         let answer = self.ask(Effect::Write, |attempt| {
             let request = attempt.request(TransferLeaderRequest { member: to.unwrap_or_default().to_owned() });
@@ -142,5 +151,6 @@ impl Client {
 }
 
 fn member_of(member: Option<Member>) -> Result<Member, Error> {
-    member.ok_or_else(|| Error::Unexpected { code: Code::Ok, message: "an answer without the member".into() })
+    member
+        .ok_or_else(|| Error::Unexpected { code: Code::Ok, message: "the response is missing the member field".into() })
 }

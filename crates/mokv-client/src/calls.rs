@@ -1,8 +1,8 @@
-//! How one call finds its way: it asks whom [`routes`](crate::routes) name, goes on as [`retry`](crate::retry) says, and
-//! tells both what happened.
+//! Executes client calls and enforces their deadlines. [`routes`](crate::routes) selects the node for each attempt, and
+//! [`retry`](crate::retry) decides what to do when an attempt fails.
 //!
-//! It owns the connections, two for each node: one for operations, one for streams, so that a long list does not hold up a
-//! small read. It promises that a call ends by its deadline.
+//! The client keeps two connections to each node, one for single operations and one for streams. This prevents a large
+//! listing from delaying a small read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,26 +32,30 @@ use crate::pipeline::{self, Failed, Heard, Pipeline};
 use crate::retry::{Effect, Limit, Next, Retry, RetryPolicy};
 use crate::routes::{Destination, Ended, Listed, NodeRef, Probe, Routes};
 
-/// Above the largest request a server can be told to take.
+/// Maximum request size in bytes. Slightly above the highest limit that a server can be configured with.
 const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
-/// The largest answers have two pairs of that size: what a watched key has, and what it had before.
+/// Maximum response size in bytes. This is twice the request limit, because a watch event can carry both the new and
+/// the previous value of a key.
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
-/// How long a node may take to answer what the client asks for itself.
-const ERRAND_TIMEOUT: Duration = Duration::from_secs(1);
-/// While a call waits, a node that has sent nothing for this long is asked for a sign of life.
+/// Timeout for the probes that the client sends to discover nodes and check their health.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// If a node sends nothing for this long while a request is pending, the client probes it to check that it is alive.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Calls that ended without an answer, one after the other, before their connection is given up. One may have had too little time.
+/// Number of consecutive timeouts after which a connection is dropped. A single timeout may only mean that the caller's
+/// deadline was too short.
 const UNANSWERED_MAX: u32 = 3;
-/// A stream that ended while an operation came to it is opened again; not more often than this for one attempt.
+/// Maximum number of times that one attempt submits its operation if the pipeline stream keeps closing before the
+/// operation is sent.
 const REOPENINGS_MAX: u32 = 3;
 
-/// The nodes of a cluster as one client reaches them from one runtime.
+/// A client's connections and routing state for the cluster's nodes. There is one instance per tokio runtime.
 pub(crate) struct Nodes {
     dialer: Arc<Dialer>,
     login: Option<Arc<Login>>,
-    /// Held while a session with the cluster is opened. A task of another runtime may stand still, and is not waited for.
+    /// Ensures that only one task at a time opens a session. The lock is per runtime, so that a task on a stalled
+    /// runtime can't block other runtimes.
     pub(crate) opening_session: tokio::sync::Mutex<()>,
-    /// Whether somebody has answered, or was waited for.
+    /// Set once the initial probing of the configured endpoints has finished.
     has_met: OnceCell<()>,
     state: Mutex<State>,
 }
@@ -59,13 +63,14 @@ pub(crate) struct Nodes {
 struct State {
     routes: Routes,
     connections: BTreeMap<NodeRef, Arc<Connection>>,
-    /// A server has said that there are too many pings.
+    /// Whether to use a longer keepalive interval, because a server has complained about too many pings.
     pings_rarely: bool,
     rng: SmallRng,
 }
 
 impl State {
-    /// Takes in the server list of a node. Whether it names a leader.
+    /// Updates the routing table from the server list that `node` returned. Returns `true` if the list contains a
+    /// leader.
     fn learn(&mut self, node: NodeRef, connection: &Connection, list: GetServersResponse) -> bool {
         connection.heard.now();
         let list = listed(list);
@@ -81,7 +86,7 @@ impl fmt::Debug for Nodes {
     }
 }
 
-/// The ways to one node.
+/// The gRPC channels to one node, along with its liveness state.
 #[derive(Debug)]
 struct Connection {
     address: String,
@@ -89,21 +94,21 @@ struct Connection {
     streams: ClusterChannel,
     pipeline: Pipeline,
     heard: Heard,
-    /// Calls without an answer since the last one that had one.
+    /// Number of requests that have timed out since the last successful response.
     unanswered: AtomicU32,
 }
 
-/// Why a call was not answered.
+/// The reason why a call did not succeed.
 #[derive(Debug)]
 pub(crate) enum Unanswered {
     Failed(Error),
-    /// See [`Next::OtherSession`].
+    /// The write had no effect and must be retried in a new session. See [`Next::OtherSession`].
     OtherSession,
 }
 
-/// One attempt of a call.
+/// A single attempt to send a request to one node.
 pub(crate) struct Attempt {
-    /// Who is asked.
+    /// The node that this attempt is sent to.
     pub(crate) node: NodeRef,
     connection: Arc<Connection>,
     began: Instant,
@@ -111,7 +116,7 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    /// The key-value service, over the connection for streams.
+    /// Returns a client for the key-value service that uses the node's streaming connection.
     pub(crate) fn kv(&self) -> KvClient<ClusterChannel> {
         kv(&self.connection.streams)
     }
@@ -128,7 +133,7 @@ impl Attempt {
         AuthClient::new(self.connection.streams.clone())
     }
 
-    /// A request that tells the server how long the client will wait.
+    /// Wraps `message` in a request whose gRPC timeout is the time left for this attempt.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.time_left());
@@ -139,7 +144,8 @@ impl Attempt {
         self.until.saturating_duration_since(Instant::now())
     }
 
-    /// Has the node carry out an operation, over the pipeline or, where that does not take it, by a call of its own.
+    /// Sends an operation to the node over the shared pipeline stream. Falls back to a unary RPC if the operation is
+    /// too large or the node doesn't support pipelining.
     async fn operate(self, operation: impl Fn() -> Operation) -> Result<Answer, Failure> {
         let Connection { operations, pipeline, heard, .. } = &*self.connection;
         for _ in 0..REOPENINGS_MAX {
@@ -151,7 +157,7 @@ impl Attempt {
                 Err(Failed::NotSent(None)) => continue,
                 Err(Failed::NotSent(Some(status))) => Err(Failure::Unreachable(describe(&status))),
                 Err(Failed::NotSupported) => {
-                    // Apart: it would be most of what a call takes.
+                    // Box this large, rarely used future so that it doesn't inflate the future of every call.
                     let sent = Box::pin(unary(kv(operations), operation(), self.time_left()));
                     let answered = timeout_at(self.until, sent).await.map_err(|_| Failure::late())?;
                     heard.now();
@@ -159,29 +165,31 @@ impl Attempt {
                 }
                 Err(Failed::NotOpened(status)) => Err(Failure::from_status(&status)),
                 Err(Failed::Lost(status)) => Err(match Failure::from_status(&status) {
-                    // A node that stops says so after it has answered what it took.
+                    // Preserve these two errors. A node that is shutting down reports `NotReady` only after responding
+                    // to every operation it accepted, so this operation had no effect.
                     told @ (Failure::NotReady(_) | Failure::TooManyPings(_)) => told,
                     _ => Failure::ConnectionLost(describe(&status)),
                 }),
-                // It has too much to do to take more.
+                // The request timed out in the send queue, but the node is still responding. Treat the node as
+                // overloaded rather than unreachable.
                 Err(Failed::LateUnsent) if heard.is_within(self.began, self.until) => {
-                    Err(Failure::Unavailable("not sent in time".into()))
+                    Err(Failure::Unavailable("the request timed out before it could be sent".into()))
                 }
-                Err(Failed::LateUnsent) => Err(Failure::Unreachable("no connection in time".into())),
+                Err(Failed::LateUnsent) => Err(Failure::Unreachable("timed out while connecting".into())),
                 Err(Failed::Late) => Err(Failure::late()),
             };
         }
-        Err(Failure::Unavailable("the stream ends again and again".into()))
+        Err(Failure::Unavailable("the stream repeatedly closed before the request was sent".into()))
     }
 }
 
-/// What a node answered, if it did in time.
+/// Waits for a response until the deadline, and converts a timeout or gRPC error into a `Failure`.
 async fn in_time<T>(until: Instant, sent: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
     let answered = timeout_at(until, sent).await.map_err(|_| Failure::late())?;
     answered.map_err(|status| Failure::from_status(&status))
 }
 
-/// What a node answered. That a key has no value is an answer.
+/// Converts a gRPC error into a `Failure`. For a `Get`, a "not found" error becomes a successful, empty response.
 fn understood(is_get: bool, answered: Result<Answer, Status>) -> Result<Answer, Failure> {
     let absence = |status: Status| match is_get.then(|| operation::absence(&status)).flatten() {
         Some(absence) => Ok(absence),
@@ -196,22 +204,22 @@ fn kv(channel: &ClusterChannel) -> KvClient<ClusterChannel> {
         .max_encoding_message_size(REQUEST_BYTES_MAX as usize)
 }
 
-/// A call that is counted as under way at a node until this is dropped.
-struct UnderWay<'a> {
+/// Guard for an in-flight request. When dropped, it reports the request's outcome to the routing table.
+struct InFlight<'a> {
     nodes: &'a Arc<Nodes>,
     node: NodeRef,
     ended: Ended,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
-        let errands = {
+        let probes = {
             let mut state = self.nodes.lock();
             state.routes.ended(self.node, self.ended, now);
-            state.routes.errands(now)
+            state.routes.probes(now)
         };
-        self.nodes.send_on(errands);
+        self.nodes.spawn_probes(probes);
     }
 }
 
@@ -228,12 +236,12 @@ impl Nodes {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number between 0 and 1, by chance.
+    /// Returns a random number between 0 and 1.
     pub(crate) fn draw(&self) -> f64 {
         self.lock().rng.random()
     }
 
-    /// Has an operation carried out. `numbered` is asked for it each time that it is sent.
+    /// Executes an operation, retrying as needed. `numbered` is called to build the operation each time it is sent.
     pub(crate) async fn operate(
         self: &Arc<Self>,
         want: Destination,
@@ -245,8 +253,9 @@ impl Nodes {
         self.call(want, effect, patience, limit, |attempt| attempt.operate(&numbered)).await
     }
 
-    /// Opens a stream, within a limit on how long that may take, on one node after the other until one does. Streams have
-    /// connections of their own, and no deadline unless the caller watches over them: see [`Source::avoid`].
+    /// Opens a stream, trying nodes in turn until one succeeds or `limit` expires.
+    ///
+    /// The open stream has no deadline. The caller must detect a stalled stream and report it with [`Source::avoid`].
     pub(crate) async fn open<T, F>(
         self: &Arc<Self>,
         patience: RetryPolicy,
@@ -264,7 +273,7 @@ impl Nodes {
         self.call(Destination::Read, Effect::Harmless, patience, limit, send).await.map_err(Unanswered::into_error)
     }
 
-    /// Asks the endpoints that were given, one after the other, until one answers.
+    /// Sends a request to each configured endpoint in turn until one responds.
     pub(crate) async fn ask<T, F>(
         self: &Arc<Self>,
         effect: Effect,
@@ -281,7 +290,7 @@ impl Nodes {
         self.call(Destination::Given, effect, RetryPolicy::OnceEach, limit, send).await.map_err(Unanswered::into_error)
     }
 
-    /// Makes a call. `send` is called for each attempt, which ends when its time is over.
+    /// Runs the retry loop for a call. `send` is invoked once per attempt and must honor the attempt's deadline.
     async fn call<T, F>(
         self: &Arc<Self>,
         want: Destination,
@@ -299,7 +308,7 @@ impl Nodes {
         }
         loop {
             let began = Instant::now();
-            let Some((connection, mut under_way, is_alone)) = self.pick(want, retry.tried()) else {
+            let Some((connection, mut in_flight, is_alone)) = self.pick(want, retry.tried()) else {
                 match retry.round_ended(began, self.draw()) {
                     Next::After(pause) => sleep(pause).await,
                     Next::GiveUp(error) => return Err(Unanswered::Failed(error)),
@@ -307,11 +316,11 @@ impl Nodes {
                 }
                 continue;
             };
-            let node = under_way.node;
+            let node = in_flight.node;
             let until = retry.until(began, is_alone);
             let is_trusted = effect != Effect::Write || connection.heard.is_ever();
-            // A node that is alone gets all the time that there is.
-            let heard_until = if is_alone { until } else { until.min(began + ERRAND_TIMEOUT) };
+            // If there is no other node to fall back to, let the health check use all of the remaining time.
+            let heard_until = if is_alone { until } else { until.min(began + PROBE_TIMEOUT) };
             let sent = match if is_trusted { Ok(()) } else { self.hear(node, &connection, heard_until).await } {
                 Ok(()) => tokio::select! {
                     biased;
@@ -325,20 +334,20 @@ impl Nodes {
             };
             let failure = match sent {
                 Ok(answer) => {
-                    under_way.ended = Ended::Answered;
+                    in_flight.ended = Ended::Answered;
                     connection.unanswered.store(0, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Err(failure) => failure,
             };
-            under_way.ended = verdict(&failure, connection.heard.is_within(began, until));
-            let is_unanswered = under_way.ended == Ended::Failed && matches!(failure, Failure::TimedOut(_));
+            in_flight.ended = verdict(&failure, connection.heard.is_within(began, until));
+            let is_unanswered = in_flight.ended == Ended::Failed && matches!(failure, Failure::TimedOut(_));
             if is_unanswered && connection.unanswered.fetch_add(1, Ordering::Relaxed) + 1 >= UNANSWERED_MAX {
                 self.forget(node, &connection);
             }
-            drop(under_way);
+            drop(in_flight);
             self.heed(node, &failure);
-            tracing::debug!(address = connection.address, ?failure, "an attempt failed");
+            tracing::debug!(address = connection.address, ?failure, "request attempt failed");
             match retry.failed(node, &connection.address, failure, Instant::now()) {
                 Next::Again | Next::After(_) => {}
                 Next::GiveUp(error) => return Err(Unanswered::Failed(error)),
@@ -347,39 +356,39 @@ impl Nodes {
         }
     }
 
-    /// Asks all endpoints that were given who is in the cluster, and waits for the first that knows a leader. So one that is silent
-    /// costs nothing, and the first call goes to the right one.
+    /// Requests the server list from all configured endpoints concurrently, and waits until one of them reports a
+    /// leader. This lets the first call go to the right node without waiting for unresponsive endpoints.
     async fn meet(self: &Arc<Self>) {
-        let errands = self.lock().routes.first_errands(Instant::now());
+        let probes = self.lock().routes.first_probes(Instant::now());
         let (answered, mut answers) = mpsc::unbounded_channel();
-        for errand in errands {
+        for probe in probes {
             let (nodes, answered) = (self.clone(), answered.clone());
-            tokio::spawn(async move { answered.send(nodes.run(errand).await).unwrap_or_default() });
+            tokio::spawn(async move { answered.send(nodes.run(probe).await).unwrap_or_default() });
         }
         drop(answered);
         while answers.recv().await == Some(false) {}
         self.lock().routes.leave_silent(Instant::now());
     }
 
-    /// Whom to ask, and whether there is anybody else.
-    fn pick(self: &Arc<Self>, want: Destination, tried: &[NodeRef]) -> Option<(Arc<Connection>, UnderWay<'_>, bool)> {
+    /// Selects the node for the next attempt. The returned flag is `true` if it is the only usable node.
+    fn pick(self: &Arc<Self>, want: Destination, tried: &[NodeRef]) -> Option<(Arc<Connection>, InFlight<'_>, bool)> {
         let mut state = self.lock();
         let draw = state.rng.random();
         let node = state.routes.pick(want, tried, draw)?;
         let is_alone = state.routes.is_alone();
         let connection = self.connection(&mut state, node);
         drop(state);
-        let under_way = UnderWay { nodes: self, node, ended: Ended::Abandoned };
-        Some((connection?, under_way, is_alone))
+        let in_flight = InFlight { nodes: self, node, ended: Ended::Abandoned };
+        Some((connection?, in_flight, is_alone))
     }
 
-    /// The ways to a node, which are made if there are none; `None` if the cluster has lost it.
+    /// Returns the connection to `node`, creating it if necessary. Returns `None` if the node has left the cluster.
     fn connection(&self, state: &mut State, node: NodeRef) -> Option<Arc<Connection>> {
         if let Some(connection) = state.connections.get(&node) {
             return Some(connection.clone());
         }
         let address = state.routes.address(node)?.to_owned();
-        // Only addresses that were understood are routed to.
+        // Parsing can't fail here, because addresses are validated before they enter the routing table.
         let endpoint = address::endpoint(&address).ok()?;
         let endpoint = if state.pings_rarely { address::with_rare_pings(endpoint) } else { endpoint };
         let dialer = &self.dialer;
@@ -396,8 +405,8 @@ impl Nodes {
         Some(connection)
     }
 
-    /// Drops a connection to a node, so that the next call opens a new one. There may be nobody at its other end any more, and the pings
-    /// that would show that are rare.
+    /// Drops a connection that appears to be dead, so that the next call reconnects. Keepalive pings are too infrequent
+    /// to detect a dead peer quickly.
     fn forget(&self, node: NodeRef, connection: &Arc<Connection>) {
         let mut state = self.lock();
         if state.connections.get(&node).is_some_and(|current| Arc::ptr_eq(current, connection)) {
@@ -405,7 +414,7 @@ impl Nodes {
         }
     }
 
-    /// After a server has said that there are too many pings, the next connections send fewer.
+    /// Handles a "too many pings" error by dropping the connection and using a longer keepalive interval from now on.
     fn heed(&self, node: NodeRef, failure: &Failure) {
         if matches!(failure, Failure::TooManyPings(_)) {
             let mut state = self.lock();
@@ -414,16 +423,16 @@ impl Nodes {
         }
     }
 
-    /// Runs errands in the background.
-    fn send_on(self: &Arc<Self>, errands: Vec<Probe>) {
-        for errand in errands {
+    /// Spawns a background task for each probe.
+    fn spawn_probes(self: &Arc<Self>, probes: Vec<Probe>) {
+        for probe in probes {
             let nodes = self.clone();
-            tokio::spawn(async move { nodes.run(errand).await });
+            tokio::spawn(async move { nodes.run(probe).await });
         }
     }
 
-    /// Waits for the first answer of a node. Who takes connections may be hung all the same, and then nobody could tell what became of
-    /// a write.
+    /// Checks that a node responds before it is sent a write that can't be retried. A hung node may still accept
+    /// connections, and a write sent to it would have an unknown outcome.
     async fn hear(&self, node: NodeRef, connection: &Connection, until: Instant) -> Result<(), Failure> {
         let asked = async { kv(&connection.operations).get_servers(()).await };
         match timeout_at(until, asked).await {
@@ -435,28 +444,31 @@ impl Nodes {
                 | Failure::TimedOut(why) => return Err(Failure::Unreachable(why)),
                 _ => connection.heard.now(),
             },
-            Err(_) => return Err(Failure::Unreachable("it takes connections, but does not answer".into())),
+            Err(_) => {
+                return Err(Failure::Unreachable("the node accepts connections but does not answer requests".into()));
+            }
         }
         Ok(())
     }
 
-    /// Whether the node has answered, and knows a leader if it was asked for the list.
-    async fn run(&self, errand: Probe) -> bool {
-        let (Probe::Ask(node) | Probe::Identify(node)) = errand;
+    /// Sends a probe and records the result in the routing table. Returns `true` if the node identified itself or
+    /// returned a server list with a leader.
+    async fn run(&self, probe: Probe) -> bool {
+        let (Probe::Ask(node) | Probe::Identify(node)) = probe;
         let connection = {
             let mut state = self.lock();
             self.connection(&mut state, node)
         };
         let Some(connection) = connection else { return false };
-        match errand {
+        match probe {
             Probe::Ask(_) => {
                 let asked = async { kv(&connection.operations).get_servers(()).await };
-                let answered = timeout(ERRAND_TIMEOUT, asked).await;
+                let answered = timeout(PROBE_TIMEOUT, asked).await;
                 let mut state = self.lock();
                 match answered {
                     Ok(Ok(list)) => return state.learn(node, &connection, list.into_inner()),
                     Ok(Err(status)) => {
-                        tracing::debug!(address = connection.address, %status, "a node does not say who the others are");
+                        tracing::debug!(address = connection.address, %status, "failed to fetch the server list from a node");
                         state.routes.failed(node, Instant::now());
                     }
                     Err(_) => state.routes.failed(node, Instant::now()),
@@ -464,7 +476,7 @@ impl Nodes {
             }
             Probe::Identify(_) => {
                 let mut cluster = ClusterClient::new(connection.operations.clone());
-                let answered = timeout(ERRAND_TIMEOUT, cluster.status(StatusRequest {})).await;
+                let answered = timeout(PROBE_TIMEOUT, cluster.status(StatusRequest {})).await;
                 let mut state = self.lock();
                 match answered {
                     Ok(Ok(status)) => {
@@ -480,7 +492,7 @@ impl Nodes {
     }
 }
 
-/// Completes when a node gives no sign of life.
+/// Monitors a connection and completes when the node stops responding, even to probes.
 async fn fallen_silent(connection: &Connection) -> Failure {
     loop {
         let since = Instant::now();
@@ -492,7 +504,7 @@ async fn fallen_silent(connection: &Connection) -> Failure {
         match timeout(SILENCE_MAX, asked).await {
             Ok(Ok(_)) => connection.heard.now(),
             Ok(Err(status)) => match Failure::from_status(&status) {
-                // The call itself learns of that.
+                // Ignore transport errors here, because the pending request will report them itself.
                 Failure::Unreachable(_)
                 | Failure::ConnectionLost(_)
                 | Failure::TooManyPings(_)
@@ -500,15 +512,18 @@ async fn fallen_silent(connection: &Connection) -> Failure {
                 _ => connection.heard.now(),
             },
             Err(_) if connection.heard.is_since(since) => {}
-            Err(_) => return Failure::ConnectionLost("the node took the connection, but does not answer".into()),
+            Err(_) => {
+                return Failure::ConnectionLost("the node accepted the connection but does not answer requests".into());
+            }
         }
     }
 }
 
-/// What a failure says of the node.
+/// Classifies a failed attempt by what it implies about the node's health.
 fn verdict(failure: &Failure, is_heard: bool) -> Ended {
     match failure {
-        // It may be a member again later, as after a restore that went wrong.
+        // Treat a node from another cluster as temporarily failed. It may rejoin later, for example after a mistaken
+        // restore is undone.
         Failure::OtherCluster(_) | Failure::Unreachable(_) | Failure::ConnectionLost(_) | Failure::TooManyPings(_) => {
             Ended::Failed
         }
@@ -524,7 +539,7 @@ fn verdict(failure: &Failure, is_heard: bool) -> Ended {
     }
 }
 
-/// The lines of a server list that name an address.
+/// Converts a server list into routing entries, skipping servers with an invalid address.
 fn listed(list: GetServersResponse) -> Vec<Listed> {
     let is_address = |server: &mokv_proto::api::Server| address::endpoint(&server.rpc_addr).is_ok();
     let line = |server: mokv_proto::api::Server| Listed {
@@ -535,14 +550,14 @@ fn listed(list: GetServersResponse) -> Vec<Listed> {
     list.servers.into_iter().filter(is_address).map(line).collect()
 }
 
-/// A stream that a node has opened.
+/// An open stream, together with the node that serves it.
 #[derive(Debug)]
 pub(crate) struct Opened<T> {
     pub(crate) source: Source,
     pub(crate) stream: T,
 }
 
-/// The node that sends a stream, as the runtime reaches it in which the stream was opened.
+/// Identifies the node that serves a stream, and the runtime in which the stream was opened.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     nodes: Arc<Nodes>,
@@ -556,35 +571,36 @@ impl PartialEq for Source {
 }
 
 impl Source {
-    /// Returns whether the stream was opened in the runtime that these nodes belong to.
+    /// Returns `true` if the stream was opened in the runtime that owns `nodes`.
     pub(crate) fn is_among(&self, nodes: &Arc<Nodes>) -> bool {
         Arc::ptr_eq(&self.nodes, nodes)
     }
 
-    /// Notes that the node was silent where it should not have been: others are asked until it answers again.
+    /// Marks the node as failed and drops its connection. Requests go to other nodes until it responds again.
     pub(crate) fn avoid(&self) {
         let now = Instant::now();
-        let errands = {
+        let probes = {
             let mut state = self.nodes.lock();
             state.connections.remove(&self.node);
             state.routes.saw(self.node, Ended::Failed, now);
-            state.routes.errands(now)
+            state.routes.probes(now)
         };
-        self.nodes.send_on(errands);
+        self.nodes.spawn_probes(probes);
     }
 
-    /// Notes why the stream broke. That alone keeps no call from the node: [`Source::avoid`] does.
+    /// Reports a stream error, so that the keepalive interval can be increased if necessary. This does not mark the
+    /// node as failed; use [`Source::avoid`] for that.
     pub(crate) fn broke(&self, status: &Status) {
         self.nodes.heed(self.node, &Failure::from_status(status));
     }
 }
 
 impl Unanswered {
-    /// The error of a call that is in no session.
+    /// Converts the failure into a public `Error`. Intended for calls that don't use a session.
     pub(crate) fn into_error(self) -> Error {
         match self {
             Self::Failed(error) => error,
-            Self::OtherSession => Error::Unavailable("the node speaks of a session".into()),
+            Self::OtherSession => Error::Unavailable("unexpected session error for a request without a session".into()),
         }
     }
 }

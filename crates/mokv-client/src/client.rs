@@ -1,4 +1,4 @@
-//! [`Client`]: what can be asked of a cluster.
+//! The [`Client`] type, which is the entry point for all requests to a cluster.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -27,35 +27,37 @@ use crate::retry::{Effect, Limit, RetryPolicy};
 use crate::routes::Destination;
 use crate::runtime::PerRuntime;
 
-/// How long a call may take, unless [`Client::with_timeout`] says otherwise.
+/// Default timeout for a call, including retries. Use [`Client::with_timeout`] to override it.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request that is under way.
+/// A boxed future that resolves to the result of a request.
 pub(crate) type Sent<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
-/// A client of one cluster. Cheap to clone; clones share their connections.
+/// A client for a mökv cluster. Cloning is cheap, and clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) timeout: Duration,
     pub(crate) patience: RetryPolicy,
-    /// Writes are sent once, if anything may have come of it.
+    /// If `true`, a write that may already have taken effect is never retried.
     is_at_most_once: bool,
     token: Option<Arc<Token>>,
 }
 
-/// What the clones of a client have together. Behind one pointer, because every call counts its references: threads that
-/// call at the same time get in each other's way with each that there is.
+/// State shared by all clones of a client.
+///
+/// The fields share a single `Arc` because every call clones the client, and each additional reference count would add
+/// contention between threads.
 #[derive(Debug)]
 pub(crate) struct Shared {
     dialer: Arc<Dialer>,
     runtimes: PerRuntime<Local>,
     exactly_once: ExactlyOnce,
-    /// How many tasks clean up after values that were dropped.
+    /// Number of running cleanup tasks, such as those that release dropped locks.
     cleanups: watch::Sender<usize>,
 }
 
-/// The part of a client that belongs to one runtime.
+/// Client state that is specific to one tokio runtime.
 #[derive(Debug)]
 pub(crate) struct Local {
     pub(crate) nodes: Arc<Nodes>,
@@ -73,7 +75,8 @@ impl Shared {
     }
 }
 
-/// A task that cleans up, however it ends.
+/// Guard that counts a cleanup task as running. The count is decremented on drop, even if the task panics or is
+/// cancelled.
 struct Cleanup(Arc<Shared>);
 
 impl Cleanup {
@@ -90,25 +93,26 @@ impl Drop for Cleanup {
 }
 
 impl Client {
-    /// A client of the cluster that some nodes belong to: `mokv://host:port[,host:port...]`, the scheme may be left out.
+    /// Creates a client from a connection string of the form `mokv://host:port[,host:port...]`. The scheme is optional.
     ///
-    /// Connections are made when they are needed, in each tokio runtime that uses the client. So a client can be a static, and shared by the
-    /// tests of a program.
+    /// Connections are established lazily, and separately in each tokio runtime. A client can therefore be stored in a
+    /// `static` and shared between tests.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if an endpoint is not host:port.
+    /// Returns [`Error::Invalid`] if the connection string is malformed.
     pub fn connect(endpoints: &str) -> Result<Self, Error> {
         Self::over(endpoints, Endpoint::connect_lazy, None, rand::make_rng())
     }
 
-    /// As [`Client::connect`], with all that is not deterministic put in by the caller, a simulator: `connect` turns the
-    /// settings of an endpoint into a connection over its sockets, and how long the client pauses between attempts
-    /// follows from `seed`.
+    /// Like [`Client::connect`], but for use in deterministic simulations.
+    ///
+    /// `connect` creates the channel for an endpoint, for example over simulated sockets. `seed` determines the
+    /// client's random choices, such as retry jitter.
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`].
+    /// Same as [`Client::connect`].
     pub fn connect_over(
         endpoints: &str,
         connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static,
@@ -133,45 +137,52 @@ impl Client {
         })
     }
 
-    /// The same client with another limit on how long a call may take, all attempts included.
+    /// Sets the timeout for each call, including all retries.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// The same client, but its writes are not repeated when their answer is lost: the call then ends with
-    /// [`Error::OutcomeUnknown`]. For a process that writes once and ends: it saves the round trip by which the cluster
-    /// learns of the client, and a place among the clients that it remembers.
+    /// Disables retries for writes whose response was lost. Such writes fail with [`Error::OutcomeUnknown`] instead.
+    ///
+    /// This is useful for short-lived processes that write only once. The client doesn't need to open a session, which
+    /// saves a round trip and a slot in the cluster's session table.
     #[must_use]
     pub fn at_most_once(mut self) -> Self {
         self.is_at_most_once = true;
         self
     }
 
-    /// The same client, but its calls end as soon as no node takes a connection: for a person who waits, and has perhaps
-    /// mistyped an address. Otherwise they go on until the timeout, because nodes come back.
+    /// Makes calls fail immediately if no node accepts a connection. This is useful in interactive tools, where the
+    /// user may have mistyped an address.
+    ///
+    /// By default, calls are retried until they time out, because the nodes may just be restarting.
     #[must_use]
     pub fn fail_fast(mut self) -> Self {
         self.patience = RetryPolicy::UntilNobodyIsThere;
         self
     }
 
-    /// A client of the cluster that is at the same addresses now, with the same settings: for who got [`Error::OtherCluster`] and is
-    /// ready to go on without what was there before.
+    /// Returns a new client with the same settings that accepts whichever cluster is now running at the configured
+    /// addresses.
+    ///
+    /// Use this to recover from [`Error::OtherCluster`] if your application can continue without the previous cluster's
+    /// state.
     #[must_use]
     pub fn start_over(&self) -> Self {
         Self { shared: Shared::new(self.shared.dialer.start_over()), token: None, ..self.clone() }
     }
 
-    /// Completes when the cluster knows of everything that was given up: locks and leaderships that were dropped, and those that are
-    /// waited for no more. To be awaited before the process ends, or others wait until the leases are over.
+    /// Waits until the background cleanup of dropped locks, leaderships and cancelled lock attempts has finished.
+    ///
+    /// Call this before the process exits. Otherwise, other processes may have to wait for the leases to expire.
     pub async fn settled(&self) {
-        // The sender is here.
+        // `wait_for` can't fail, because `self` keeps the sender alive.
         drop(self.shared.cleanups.subscribe().wait_for(|cleanups| *cleanups == 0).await);
     }
 
-    /// Runs what has to come to its end whether or not somebody waits for it.
+    /// Spawns a cleanup task that runs to completion even if the caller is cancelled. `settled` waits for these tasks.
     pub(crate) fn in_background<T: Send + 'static>(
         &self,
         cleaning: impl Future<Output = T> + Send + 'static,
@@ -184,52 +195,54 @@ impl Client {
         })
     }
 
-    /// The client with which a session is a client.
+    /// Returns a clone of this client that records the highest revision it has seen in `token`.
     pub(crate) fn with_token(&self, token: Arc<Token>) -> Self {
         Self { token: Some(token), ..self.clone() }
     }
 
-    /// The members of the cluster, as the nodes' clients reach them.
+    /// Returns the cluster members and the addresses at which clients can reach them.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
         let answer =
             self.ask(Effect::Harmless, |attempt| async move { attempt.kv().get_servers(attempt.request(())).await });
         Ok(answer.await?.servers)
     }
 
-    /// Returns the connections and tasks of the current runtime.
+    /// Returns the client's connections and background tasks for the current runtime.
     pub(crate) fn local(&self) -> Cow<'_, Arc<Local>> {
         self.shared
             .runtimes
             .get(|| Local { nodes: Arc::new(Nodes::new(self.shared.dialer.clone())), keeper: Arc::default() })
     }
 
-    /// Returns whether a stream was opened in the current runtime. Otherwise its connection may be gone or stand still.
+    /// Returns `true` if the stream was opened in the current runtime. A stream from another runtime may be closed or
+    /// stalled.
     pub(crate) fn is_local(&self, source: &Source) -> bool {
         source.is_among(&self.local().nodes)
     }
 
-    /// The limit of a call that begins now.
+    /// Returns the timeout and deadline for a call that starts now.
     pub(crate) fn limit(&self) -> Limit {
         Limit::from_now(self.timeout)
     }
 
-    /// What a read has to reflect at least: what the session has seen.
+    /// Returns the highest revision that the causal session has seen, or 0 if there is no session. Reads must reflect
+    /// at least this revision.
     pub(crate) fn seen(&self) -> u64 {
         self.token.as_ref().map_or(0, |token| token.revision())
     }
 
-    /// Notes what an answer reflects.
+    /// Records a response's revision in the causal session, if there is one.
     pub(crate) fn saw(&self, revision: u64) {
         if let Some(token) = &self.token {
             token.saw(revision);
         }
     }
 
-    /// Opens a stream: see [`Nodes::open`].
+    /// Opens a stream using the client's retry policy. See [`Nodes::open`].
     pub(crate) async fn open<T, F>(&self, limit: Limit, send: impl Fn(Attempt) -> F) -> Result<Opened<T>, Error>
     where
         F: Future<Output = Result<T, Status>>,
@@ -237,7 +250,7 @@ impl Client {
         self.local().nodes.open(self.patience, limit, send).await
     }
 
-    /// Asks the endpoints that were given, one after the other, until one answers.
+    /// Sends a request to each configured endpoint in turn until one responds.
     pub(crate) async fn ask<T, F>(&self, effect: Effect, send: impl Fn(Attempt) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -245,12 +258,12 @@ impl Client {
         self.local().nodes.ask(effect, self.limit(), send).await
     }
 
-    /// A number between 0 and 1, by chance.
+    /// Returns a random number between 0 and 1.
     pub(crate) fn draw(&self) -> f64 {
         self.local().nodes.draw()
     }
 
-    /// Has an operation carried out within the client's timeout: a write exactly once, however many attempts that takes.
+    /// Executes an operation within the client's timeout. A write is never applied twice, even if it is retried.
     pub(crate) async fn operate(&self, mut operation: Operation) -> Result<Answer, Error> {
         let (local, limit) = (self.local(), self.limit());
         let nodes = &local.nodes;
@@ -274,7 +287,7 @@ impl Client {
     }
 }
 
-/// The highest revision that was seen.
+/// The highest revision that a causal session has seen.
 #[derive(Debug, Default)]
 pub(crate) struct Token(AtomicU64);
 

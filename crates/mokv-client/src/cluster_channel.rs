@@ -1,9 +1,11 @@
-//! [`ClusterChannel`]: calls that stay within one cluster.
+//! [`ClusterChannel`] ensures that all of a client's requests go to the same cluster.
 //!
-//! A client stays with the cluster that it first reached: what it read, its sessions and its leases mean nothing to another one, which
-//! may answer at the same addresses after a disk was wiped or a backup restored. So every call names that cluster, and nodes refuse
-//! one that is not theirs. Nodes of the first releases neither refuse nor say which cluster answers: they are asked before each call,
-//! of which a pipeline is one.
+//! After a disk wipe or a restore from backup, a different cluster may be running at the same addresses. The client's
+//! revisions, sessions and leases are not valid there. Every request therefore carries the ID of the first cluster that
+//! the client reached, and nodes reject requests for other clusters.
+//!
+//! Nodes from early releases don't support this header. The client queries their cluster ID before each RPC instead. A
+//! pipeline stream counts as one RPC.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -24,22 +26,22 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::error::{DOMAIN, Failure, describe};
 use crate::login::Login;
 
-/// The metadata that names a cluster.
+/// Name of the gRPC metadata header that carries the cluster ID.
 const CLUSTER: &str = "mokv-cluster";
 
-/// Says who the node is, whatever its cluster.
+/// Path of the `Status` RPC, which is exempt from the cluster ID check.
 const STATUS: &str = "/mokv.cluster.v1.Cluster/Status";
-/// Nodes that are in no cluster answer it, with an empty list.
+/// Path of the `GetServers` RPC. A node that hasn't joined a cluster responds with an empty list.
 const GET_SERVERS: &str = "/api.KV/GetServers";
-/// What has no meaning without a cluster.
+/// Path prefix of the key-value RPCs, which require the node to be in a cluster.
 const KEY_VALUES: &str = "/api.KV/";
 
-/// The cluster that a client stays with: the first that it reached.
+/// ID of the first cluster that the client reached. All later requests must go to this cluster.
 #[derive(Debug, Default)]
 pub(crate) struct HomeCluster(OnceLock<HeaderValue>);
 
 impl HomeCluster {
-    /// Takes note of the cluster that a node is in. An error if it is another one than that of the client.
+    /// Returns an error if a node's cluster ID differs from the client's. The first call sets the client's cluster ID.
     fn check(&self, theirs: &HeaderValue) -> Result<(), Status> {
         let ours = self.0.get_or_init(|| theirs.clone());
         match ours == theirs {
@@ -51,26 +53,26 @@ impl HomeCluster {
 
 fn other_cluster(ours: &HeaderValue, theirs: &HeaderValue) -> String {
     let text = |name: &HeaderValue| String::from_utf8_lossy(name.as_bytes()).into_owned();
-    format!("the node is in cluster {}, and this client began with cluster {}", text(theirs), text(ours))
+    format!("the node is in cluster {}, but this client first connected to cluster {}", text(theirs), text(ours))
 }
 
-/// As servers refuse: the call had no effect.
+/// Builds an error status in the format that servers use to reject a request without executing it.
 fn refusal(code: Code, reason: &str, message: String) -> Status {
     Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, DOMAIN, []))
 }
 
-/// A connection to a node of the client's cluster.
+/// A gRPC channel that verifies that the node belongs to the client's cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterChannel {
     channel: Channel,
     home: Arc<HomeCluster>,
-    /// The node names its cluster in each answer, and refuses calls that are for another one.
+    /// Whether the node supports the cluster ID header and rejects requests for other clusters itself.
     names_cluster: Arc<AtomicBool>,
-    /// Who calls, if that is said by a token.
+    /// Provides auth tokens if the client authenticates with a password.
     login: Option<Arc<Login>>,
 }
 
-/// Any error; a [`Status`] stays what it is.
+/// A type-erased error. A boxed [`Status`] reaches the caller unchanged.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 impl ClusterChannel {
@@ -78,7 +80,7 @@ impl ClusterChannel {
         Self { channel, home, names_cluster: Arc::default(), login }
     }
 
-    /// A call with what says who calls.
+    /// Sends a request, attaching an auth token if the client authenticates with a password.
     async fn send(&mut self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let Some(login) = self.login.clone() else { return Ok(self.channel.call(request).await?) };
         let token = login.token(&self.channel).await?;
@@ -87,12 +89,17 @@ impl ClusterChannel {
         let is_unauthenticated =
             Status::from_header_map(response.headers()).is_some_and(|status| status.code() == Code::Unauthenticated);
         if is_unauthenticated && login.refused(&token) {
-            return Err(refusal(Code::Unavailable, "UNAVAILABLE", "the log-in is over: logging in again".into()).into());
+            return Err(refusal(
+                Code::Unavailable,
+                "UNAVAILABLE",
+                "the auth token has expired; logging in again".into(),
+            )
+            .into());
         }
         Ok(response)
     }
 
-    /// Asks the node which cluster it is in.
+    /// Fetches the node's cluster ID and checks that it matches the client's.
     async fn look(&self, path: &str) -> Result<(), Status> {
         let mut request = tonic::Request::new(StatusRequest {});
         if let Some(login) = &self.login {
@@ -101,7 +108,7 @@ impl ClusterChannel {
         }
         let status = match ClusterClient::new(self.channel.clone()).status(request).await {
             Ok(status) => status,
-            // It knows nothing of clusters: there is nothing to be kept apart.
+            // A server without the `Status` RPC has no cluster ID, so skip the check from now on.
             Err(status) if status.code() == Code::Unimplemented => {
                 self.names_cluster.store(true, Ordering::Relaxed);
                 return Ok(());
@@ -112,12 +119,12 @@ impl ClusterChannel {
         let cluster_id = status.into_inner().cluster_id;
         if cluster_id.is_empty() {
             return match path.starts_with(KEY_VALUES) && path != GET_SERVERS {
-                true => Err(refusal(Code::Unavailable, "UNAVAILABLE", "the node is in no cluster yet".into())),
+                true => Err(refusal(Code::Unavailable, "UNAVAILABLE", "the node has not joined a cluster yet".into())),
                 false => Ok(()),
             };
         }
-        let theirs =
-            HeaderValue::try_from(cluster_id).map_err(|_| Status::internal("a cluster id that can't be sent"))?;
+        let theirs = HeaderValue::try_from(cluster_id)
+            .map_err(|_| Status::internal("the node's cluster ID is not a valid header value"))?;
         self.home.check(&theirs)?;
         self.names_cluster.store(names_cluster, Ordering::Relaxed);
         Ok(())
@@ -135,14 +142,17 @@ fn is_other_cluster(status: &Status) -> bool {
     matches!(Failure::from_status(status), Failure::OtherCluster(_))
 }
 
-/// Why a node did not say which cluster it is in. Whatever was to be sent to it was not sent.
+/// Converts an error from the cluster ID check into a status that shows that the actual request was never sent.
 fn without_effect(status: Status) -> Status {
     match Failure::from_status(&status) {
-        // Also what it refuses to this client, whichever cluster it is in.
+        // Pass through connection errors and permanent errors, such as failed authentication. Both already imply that
+        // the request had no effect.
         Failure::Unreachable(_) | Failure::Final(_) => status,
-        _ => {
-            refusal(Code::Unavailable, "UNAVAILABLE", format!("the node does not say who it is: {}", describe(&status)))
-        }
+        _ => refusal(
+            Code::Unavailable,
+            "UNAVAILABLE",
+            format!("failed to fetch the node's cluster ID: {}", describe(&status)),
+        ),
     }
 }
 
@@ -156,7 +166,7 @@ impl Service<Request<Body>> for ClusterChannel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // The one that is ready goes with the call.
+        // Move the channel that was polled ready into the future and keep a clone, because a clone may not be ready.
         let next = self.clone();
         let mut this = std::mem::replace(self, next);
         Box::pin(async move {
@@ -166,7 +176,8 @@ impl Service<Request<Body>> for ClusterChannel {
             }
             let names_cluster = this.names_cluster.load(Ordering::Relaxed);
             let Some(home) = this.home.0.get() else {
-                // Whichever cluster this is, it is the right one: there is nothing to wait for.
+                // The client isn't bound to a cluster yet, so any cluster is acceptable. Fetch the cluster ID
+                // concurrently with the request.
                 let (looker, path) = (this.clone(), path.to_owned());
                 let (looked, response) = tokio::join!(looker.look(&path), this.send(request));
                 if let Err(status) = looked
@@ -194,17 +205,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_cluster_is_the_one_that_counts() {
+    fn client_binds_to_the_first_cluster() {
         let home = HomeCluster::default();
         let (first, other) = (HeaderValue::from_static("a"), HeaderValue::from_static("b"));
         assert!(home.check(&first).is_ok() && home.check(&first).is_ok());
-        let refused = home.check(&other).expect_err("another one");
+        let refused = home.check(&other).expect_err("a different cluster ID should be rejected");
         assert!(matches!(Failure::from_status(&refused), Failure::OtherCluster(_)), "{refused:?}");
-        assert!(home.check(&first).is_ok(), "it stays");
+        assert!(home.check(&first).is_ok(), "the first cluster ID should still be accepted");
     }
 
     #[test]
-    fn who_does_not_say_its_cluster_was_sent_nothing() {
+    fn failed_cluster_id_check_has_no_effect() {
         let failure = Failure::from_status(&without_effect(Status::deadline_exceeded("late")));
         assert!(matches!(failure, Failure::NotReady(_)), "{failure:?}");
     }

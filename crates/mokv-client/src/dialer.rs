@@ -1,4 +1,4 @@
-//! [`Dialer`]: how a client connects to its cluster, in whichever runtime.
+//! [`Dialer`] creates a client's connections. It is shared by all runtimes that use the client.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,14 +11,14 @@ use crate::address::Target;
 use crate::cluster_channel::HomeCluster;
 use crate::login::Account;
 
-/// Makes a connection of the settings of an endpoint.
+/// A function that creates a gRPC channel for an endpoint.
 type Connect = Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>;
 
-/// Addresses of a cluster, and what is needed to connect to them.
+/// The addresses and credentials needed to connect to a cluster.
 pub(crate) struct Dialer {
     pub(crate) target: Target,
     connect: Connect,
-    /// The user who makes the calls, unless a certificate identifies the user.
+    /// Credentials for password authentication. `None` if the client is anonymous or uses a certificate.
     pub(crate) account: Option<Arc<Account>>,
     pub(crate) home: Arc<HomeCluster>,
     rng: Mutex<SmallRng>,
@@ -41,20 +41,20 @@ impl Dialer {
         Self { target, connect, account, home: Arc::default(), rng: Mutex::new(rng) }
     }
 
-    /// Returns a dialer for the same addresses, and for whichever cluster is there now.
+    /// Returns a dialer with the same addresses and credentials that isn't bound to a cluster ID yet.
     pub(crate) fn start_over(&self) -> Self {
         let (target, connect, account) = (self.target.clone(), self.connect.clone(), self.account.clone());
         Self { target, connect, account, home: Arc::default(), rng: Mutex::new(self.new_rng()) }
     }
 
-    /// Returns a generator of random numbers that follows from the seed of this dialer.
+    /// Returns a new random number generator, derived deterministically from the dialer's seed.
     pub(crate) fn new_rng(&self) -> SmallRng {
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
         let seed = rng.random();
         std::mem::replace(&mut *rng, SmallRng::seed_from_u64(seed))
     }
 
-    /// Returns a connection that is made when it is first used. It belongs to the current runtime.
+    /// Returns a channel that connects on first use. The channel is tied to the current runtime.
     pub(crate) fn connect(&self, endpoint: &Endpoint) -> Channel {
         (self.connect)(endpoint)
     }

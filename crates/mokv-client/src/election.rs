@@ -1,5 +1,5 @@
-//! Elections: [`Election`] names one, [`LeaderGuard`] is to have won it, [`Observer`] watches who does. See
-//! [`queue`](crate::queue) for how.
+//! Leader election for applications. The winner of an [`Election`] holds a [`LeaderGuard`], and an [`Observer`] reports
+//! leader changes. See [`queue`](crate::queue) for the algorithm.
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
@@ -15,21 +15,21 @@ use crate::queue::{self, Backing, QueueEntry};
 use crate::txn::{Compare, Txn, TxnOp};
 use crate::watch::{Watch, WatchItem};
 
-/// An election: one of many processes leads at a time. See [`Client::election`].
+/// A named election in which at most one process is the leader at a time. See [`Client::election`].
 #[derive(Debug, Clone)]
 pub struct Election {
     client: Client,
     name: String,
 }
 
-/// Who leads.
+/// The current leader of an election.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leader {
-    /// The key that stands for it.
+    /// The key that represents the leader's candidacy.
     pub key: String,
-    /// What it says of itself.
+    /// The value published by the leader, such as its address.
     pub value: Bytes,
-    /// Its fencing token: see [`LeaderGuard::token`].
+    /// The leader's fencing token. See [`LeaderGuard::token`].
     pub token: u64,
 }
 
@@ -40,7 +40,7 @@ impl From<Pair> for Leader {
 }
 
 impl Client {
-    /// An election of that name.
+    /// Returns a handle to the election with the given name.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -48,7 +48,7 @@ impl Client {
     /// loop {
     ///     let leadership = election.campaign("10.0.0.7:9000").await?;
     ///     tokio::select! {
-    ///         () = leadership.lost() => println!("somebody else may lead by now"),
+    ///         () = leadership.lost() => println!("lost the leadership"),
     ///         () = lead(leadership.token()) => return leadership.resign().await,
     ///     }
     /// }
@@ -61,42 +61,43 @@ impl Client {
 }
 
 impl Election {
-    /// Stands for the election, and waits until it is won. Candidates win in the order in which they came. `value` is what
-    /// the others see: an address, say.
+    /// Joins the election and waits until this candidate becomes the leader. Candidates are elected in the order in
+    /// which they joined. `value` is visible to other processes, and is typically the candidate's address.
     ///
-    /// Waiting takes as long as it takes. [`tokio::time::timeout`] bounds it; given up, the candidate stands no more.
+    /// The wait is unbounded; use [`tokio::time::timeout`] to limit it. Dropping the future withdraws the candidate.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if the candidacy was lost. For the rest see [`Error`].
+    /// Returns [`Error::Refused`] if the candidate loses its lease or key while waiting. See [`Error`] for other
+    /// errors.
     pub fn campaign(&self, value: impl Into<Bytes>) -> Campaign {
         Campaign { election: self.clone(), value: value.into(), backing: Backing::Own(queue::TTL) }
     }
 
-    /// Who leads; `None` if nobody does.
+    /// Returns the current leader, or `None` if the election has no candidates.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn leader(&self) -> Result<Option<Leader>, Error> {
         let candidates = queue::places(&self.client, &self.name).await?;
         Ok(candidates.into_iter().next().map(Leader::from))
     }
 
-    /// Watches who leads.
+    /// Returns an observer that reports leader changes.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn observe(&self) -> Result<Observer, Error> {
         let watch = self.client.watch_range(queue::range(&self.name)).list_first().await?;
         Ok(Observer { watch, candidates: Candidates::new(&self.name) })
     }
 }
 
-/// A candidate's way into the office. See [`Election::campaign`].
+/// A request to become the leader of an election. See [`Election::campaign`].
 #[derive(Debug, Clone)]
-#[must_use = "a campaign begins when it is awaited"]
+#[must_use = "a campaign does nothing unless awaited"]
 pub struct Campaign {
     election: Election,
     value: Bytes,
@@ -104,14 +105,16 @@ pub struct Campaign {
 }
 
 impl Campaign {
-    /// How soon another leads when this process is gone. 10 s, if nothing is said.
+    /// Sets the lease TTL, which determines how soon another candidate takes over if this process dies. Defaults to 10
+    /// seconds.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.backing = Backing::Own(ttl);
         self
     }
 
-    /// The leadership is held with this lease, and lost with it. A lease stands for an election once: [`Error::Refused`] if
-    /// it does already.
+    /// Uses an existing lease for the campaign. The leadership is lost when the lease ends.
+    ///
+    /// The campaign fails with [`Error::Refused`] if another candidate in this election already uses the lease.
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.backing = Backing::Given(lease.clone());
         self
@@ -132,36 +135,39 @@ impl IntoFuture for Campaign {
     }
 }
 
-/// An election that was won. Dropped, it is resigned from in the background; [`LeaderGuard::resign`] and [`Client::settled`] say when
-/// that is done.
+/// A guard held by the leader of an election.
+///
+/// Dropping the guard resigns in the background. To wait for the resignation, use [`LeaderGuard::resign`] or
+/// [`Client::settled`].
 #[derive(Debug)]
-#[must_use = "dropped, it is resigned from"]
+#[must_use = "dropping the guard resigns the leadership"]
 pub struct LeaderGuard {
     client: Client,
     place: QueueEntry,
 }
 
 impl LeaderGuard {
-    /// The fencing token: greater than that of all who have led before. See [`LockGuard::token`](crate::LockGuard::token).
+    /// Returns the fencing token, which is greater than the token of every previous leader. See
+    /// [`LockGuard::token`](crate::LockGuard::token).
     pub fn token(&self) -> u64 {
         self.place.token()
     }
 
-    /// The key that stands for it.
+    /// Returns the key that represents this leader in the store.
     pub fn key(&self) -> &str {
         self.place.key()
     }
 
-    /// For a [`Txn`] that is to happen only while this one leads.
+    /// Returns a condition that makes a [`Txn`] succeed only if this candidate is still the leader.
     pub fn is_held(&self) -> Compare {
         self.place.is_held()
     }
 
-    /// Says something else of itself, without another election.
+    /// Updates the leader's published value without triggering a new election.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if the leadership is lost. For the rest see [`Client::set`].
+    /// Returns [`Error::Refused`] if the leadership has been lost. See [`Client::set`] for other errors.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
         let set = TxnOp::set(self.key(), value).lease(self.place.lease().id());
         let answer = self.client.txn(Txn::new().when(self.is_held()).then(set)).await;
@@ -172,37 +178,39 @@ impl LeaderGuard {
         }
     }
 
-    /// Whether it is no longer certain that this one leads. That does not change any more.
+    /// Returns `true` if this candidate may no longer be the leader. A guard never regains a lost leadership.
     pub fn is_lost(&self) -> bool {
         self.place.is_lost()
     }
 
-    /// Completes when the leadership is lost: see [`LockGuard::lost`](crate::LockGuard::lost).
+    /// Waits until the leadership is lost. See [`LockGuard::lost`](crate::LockGuard::lost).
     pub async fn lost(&self) {
         self.place.lost().await;
     }
 
-    /// Completes when the leadership is lost, or soon will be: see [`LockGuard::lost_within`](crate::LockGuard::lost_within).
+    /// Waits until the leadership is lost or is due to expire within `margin`. See
+    /// [`LockGuard::lost_within`](crate::LockGuard::lost_within).
     pub async fn lost_within(&self, margin: Duration) {
         self.place.lost_within(margin).await;
     }
 
-    /// For how long it is certain that nobody else leads: see [`LockGuard::certain_for`](crate::LockGuard::certain_for).
+    /// Returns how long the leadership remains valid without another lease renewal. See
+    /// [`LockGuard::certain_for`](crate::LockGuard::certain_for).
     pub fn certain_for(&self) -> Duration {
         self.place.lease().certain_for()
     }
 
-    /// Lets the next candidate lead. Done when it can.
+    /// Resigns the leadership. Once this method returns, the next candidate can take over.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`]. Whatever comes of it, the leadership ends at the latest with its lease.
+    /// Same as [`Client::set`]. Even if the call fails, the leadership ends when its lease does.
     pub async fn resign(self) -> Result<(), Error> {
         self.place.leave().await
     }
 }
 
-/// Watches who leads. See [`Election::observe`].
+/// Reports the leader changes of an election. See [`Election::observe`].
 #[derive(Debug)]
 pub struct Observer {
     watch: Watch,
@@ -210,12 +218,14 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Who leads: first whoever does now, then whenever that, or what the leader says of itself, has changed; `None` while
-    /// nobody does. May be given up and called again.
+    /// Waits until the leader or its value changes, and returns the leader, or `None` if there is no leader. The first
+    /// call returns the current leader immediately.
+    ///
+    /// This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// As [`Watch::next`].
+    /// Same as [`Watch::next`].
     pub async fn next(&mut self) -> Result<Option<Leader>, Error> {
         loop {
             let item = self.watch.next().await?;
@@ -226,11 +236,11 @@ impl Observer {
     }
 }
 
-/// Those who stand for an election, and whom of them the observer knows to lead.
+/// Tracks the candidates of an election and the leader that was last reported to the caller.
 #[derive(Debug)]
 struct Candidates {
     name: String,
-    /// By their keys.
+    /// The current candidates, indexed by key.
     standing: BTreeMap<String, Pair>,
     told: Option<Option<Leader>>,
 }
@@ -240,7 +250,7 @@ impl Candidates {
         Self { name: name.to_owned(), standing: BTreeMap::new(), told: None }
     }
 
-    /// Takes in what has happened. The leader, if that is news.
+    /// Applies a watch item to the set of candidates. Returns `Some` if the leader or its value has changed.
     fn take(&mut self, item: WatchItem) -> Option<Option<Leader>> {
         match item {
             WatchItem::Listed { pairs, .. } => {
@@ -300,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_leads_and_only_news_are_told() {
+    fn observer_reports_only_leader_changes() {
         let mut candidates = Candidates::new("e");
         assert_eq!(candidates.take(listed(vec![])), Some(None));
         assert_eq!(candidates.take(changes(vec![set(pair("e/x/1", "other election", 1))])), None);
@@ -313,7 +323,7 @@ mod tests {
         assert_eq!(
             candidates.take(changes(vec![set(detached)])),
             leader("e/10", "b", 7),
-            "it is no candidate any more"
+            "a key without its lease is not a candidate"
         );
         assert_eq!(candidates.take(changes(vec![gone("e/9")])), None);
         assert_eq!(candidates.take(listed(vec![pair("e/10", "b", 7)])), None);

@@ -1,5 +1,7 @@
-//! What can go wrong, in terms of what the caller should do. The one place that reads a gRPC status: by the reason in its
-//! `google.rpc.ErrorInfo` where mökv gave one, by its code and origin where something in between did.
+//! Client error types, and the conversion from gRPC statuses.
+//!
+//! Errors from a mökv server are classified by the reason in their `google.rpc.ErrorInfo`. Errors from a proxy or the
+//! transport are classified by their status code and source.
 
 use std::error::Error as StdError;
 use std::{io, iter};
@@ -7,94 +9,98 @@ use std::{io, iter};
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
-/// What the transport says when a node answers nothing on a connection, not even a ping.
+/// The error message that tonic produces when a keepalive ping times out.
 const PING_UNANSWERED: &str = "http2 error";
 
-/// What the transport says when an answer ends in its middle, as a proxy ends it whose server is gone.
+/// Error messages that tonic produces for a truncated response, for example when a proxy loses its backend.
 const CUT: [&str; 3] =
     ["Unexpected EOF decoding stream.", "Missing response message.", "protocol error: missing grpc-status trailer"];
 
-/// How a server begins the message of [`Error::OutcomeUnknown`].
+/// Prefix of the server's error message for [`Error::OutcomeUnknown`].
 const UNKNOWN_OUTCOME: &str = "the outcome of the write is unknown: ";
 
-/// Whose reasons the client knows.
+/// The `ErrorInfo` domain that identifies errors from mökv servers.
 pub(crate) const DOMAIN: &str = "mokv";
 
-/// Why a call was not answered.
+/// The error type for client calls.
 ///
-/// All but [`Error::OutcomeUnknown`] (and, of writes, [`Error::Unexpected`]) say that the call had no effect and will have
-/// none.
+/// A write that fails with [`Error::OutcomeUnknown`] or [`Error::Unexpected`] may have been applied. All other errors
+/// guarantee that the call had no effect and never will.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No node could answer in time. The call had no effect; try again later.
+    /// No node could serve the request before the timeout. The call had no effect and can be retried later.
     #[error("unavailable: {0}")]
     Unavailable(String),
 
-    /// The write may have taken effect, or may still. Read to find out, or send it again if doing it twice is harmless.
+    /// The write may have been applied, or may still be applied later. Read the key to find out, or retry the write if
+    /// it is idempotent.
     #[error("the outcome of the write is unknown: {0}")]
     OutcomeUnknown(String),
 
-    /// The leader has no room on its disk. The write had no effect; it will work once there is room.
+    /// The leader is out of disk space. The write had no effect and can be retried once space is available.
     #[error("{0}")]
     DiskFull(String),
 
-    /// The store is as large as it may be, or has as many leases as there may be. The write had no effect; deletes still
-    /// work.
+    /// The store has reached its size quota or its maximum number of leases. The write had no effect. Deletes are still
+    /// allowed.
     #[error("{0}")]
     QuotaExceeded(String),
 
-    /// What the call names does not exist: a lease, a member. (A missing key is no error: [`Client::get`](crate::Client::get)
-    /// says `None`.)
+    /// The requested resource, such as a lease or member, does not exist. A missing key is not an error;
+    /// [`Client::get`](crate::Client::get) returns `None` instead.
     #[error("{0}")]
     NotFound(String),
 
-    /// What the call would make exists: a lease of that id.
+    /// The resource to be created already exists, for example a lease with the requested ID.
     #[error("{0}")]
     AlreadyExists(String),
 
-    /// What the call asks for is no longer remembered: a read at an old revision, a watch from one on.
+    /// The revision requested by a read or watch has been compacted.
     #[error("{message}")]
     Compacted {
-        /// The oldest revision that the asked node remembers; 0 if it does not say.
+        /// The oldest revision still available on the node, or 0 if the node didn't report it.
         oldest: u64,
-        /// What the server said.
+        /// The server's error message.
         message: String,
     },
 
-    /// The store or the cluster is in no state for what was asked; the message says what would have to change. No effect.
+    /// The request is not allowed in the current state of the store or cluster, and had no effect. The message explains
+    /// why.
     #[error("{0}")]
     Refused(String),
 
-    /// The cluster does not know who calls: without a certificate, or with one that it does not accept. No effect.
+    /// The client's credentials are missing or invalid. The call had no effect.
     #[error("{0}")]
     Unauthenticated(String),
 
-    /// It knows who calls, who may not do that. No effect.
+    /// The authenticated user lacks permission for this request. The call had no effect.
     #[error("{0}")]
     PermissionDenied(String),
 
-    /// The addresses lead to another cluster than the one that this client first reached: it was wiped, restored or replaced. The call had
-    /// no effect. [`Client::start_over`](crate::Client::start_over) goes on with the cluster that is there now.
-    #[error("the addresses lead to another cluster: {0}")]
+    /// The endpoints now belong to a different cluster, because the original one was wiped, restored or replaced. The
+    /// call had no effect. Use [`Client::start_over`](crate::Client::start_over) to switch to the new cluster.
+    #[error("the endpoints now belong to another cluster: {0}")]
     OtherCluster(String),
 
-    /// The call says something that can't be done. No effect; don't send it again.
+    /// The request is invalid. It had no effect and should not be retried.
     #[error("{0}")]
     Invalid(String),
 
-    /// The server answered something that this client does not know: a fault, or a server of another version.
-    #[error("unexpected answer ({code:?}): {message}")]
+    /// The server sent a response that this client doesn't recognize. This indicates an internal server error or a
+    /// version mismatch.
+    #[error("unexpected response from the server ({code:?}): {message}")]
     Unexpected {
         /// The gRPC status code.
         code: Code,
-        /// What the server said.
+        /// The server's error message.
         message: String,
     },
 }
 
 impl Error {
-    /// The error of a call with no further attempts: a stream that broke, which does no harm.
+    /// Converts the status of a failed stream into an `Error`. Streams don't modify data, so all transient failures map
+    /// to `Unavailable`.
     pub(crate) fn of_stream(status: &Status) -> Self {
         match Failure::from_status(status) {
             Failure::Final(error) => error,
@@ -113,38 +119,40 @@ impl Error {
     }
 }
 
-/// Why an attempt came to nothing, in terms of what that says of the node and of the effect.
+/// The reason why a single attempt failed. It determines whether the node is healthy and whether the request is safe to
+/// retry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// No connection: no effect.
+    /// The client could not connect to the node. The request had no effect.
     Unreachable(String),
-    /// The node can't serve at present: it knows no leader, or is stopping. No effect.
+    /// The node has no leader or is shutting down. The request had no effect.
     NotReady(String),
-    /// It could not serve this call. No effect.
+    /// The node is healthy but could not serve this request. The request had no effect.
     Unavailable(String),
-    /// The node said that it does not know: perhaps an effect.
+    /// The node reported that the outcome is unknown. The request may have taken effect.
     Unknown(String),
-    /// The node failed midway: perhaps an effect.
+    /// The node hit an internal error. The request may have taken effect.
     Fault { code: Code, message: String },
-    /// The connection broke: perhaps an effect.
+    /// The connection was lost. The request may have taken effect.
     ConnectionLost(String),
-    /// The same, because the client has asked for too many signs of life.
+    /// The server closed the connection because of too many keepalive pings. The request may have taken effect.
     TooManyPings(String),
-    /// The attempt's time ran out: perhaps an effect.
+    /// The attempt timed out. The request may have taken effect.
     TimedOut(String),
-    /// The cluster does not know the session: no effect of this attempt, nor of others from now on.
+    /// The session has expired. Neither this attempt nor any later attempt in the session takes effect.
     NoSession(String),
-    /// The session has too many answers to remember: no effect.
+    /// The session has reached its limit of cached responses. The request had no effect.
     SessionFull(String),
-    /// The node is in another cluster than the one that is meant: no effect.
+    /// The node belongs to a different cluster. The request had no effect.
     OtherCluster(String),
-    /// Nobody would answer differently. No effect of this attempt, unless the error says so.
+    /// A permanent error that retrying on another node would not fix. The attempt had no effect, unless the wrapped
+    /// error indicates otherwise.
     Final(Error),
 }
 
 impl Failure {
     pub(crate) fn late() -> Self {
-        Self::TimedOut("no answer in time".into())
+        Self::TimedOut("no response before the deadline".into())
     }
 
     pub(crate) fn from_status(status: &Status) -> Self {
@@ -154,12 +162,12 @@ impl Failure {
         };
         match info.reason.as_str() {
             "NO_LEADER" | "UNAVAILABLE" | "READ_TIMEOUT" => Self::NotReady(message),
-            // Waiting would not change that.
+            // Treat a wrong port like an unreachable node, because waiting for the node won't help.
             "WRONG_PORT" => Self::Unreachable(message),
             "REVISION_NOT_REACHED" | "LIST_TOO_SLOW" | "SAVE_TOO_SLOW" | "TOO_MANY_WATCHES" => {
                 Self::Unavailable(message)
             }
-            // Our own message begins with the same words.
+            // Strip the server's message prefix, because `Error::OutcomeUnknown` adds the same prefix when displayed.
             "OUTCOME_UNKNOWN" => Self::Unknown(message.trim_start_matches(UNKNOWN_OUTCOME).to_owned()),
             "OTHER_CLUSTER" => Self::OtherCluster(message),
             "SESSION_EXPIRED" => Self::NoSession(message),
@@ -180,7 +188,8 @@ impl Failure {
         }
     }
 
-    /// Without a reason of mökv's: the transport, a proxy, or another kind of server.
+    /// Classifies a status by its gRPC code. Used for errors without a known mökv reason, such as those from the
+    /// transport or a proxy.
     fn from_code(status: &Status) -> Self {
         if is_of_connecting(status) {
             return Self::Unreachable(format!("can't connect: {}", describe(status)));
@@ -191,16 +200,18 @@ impl Failure {
             Code::InvalidArgument | Code::OutOfRange => Self::Final(Error::Invalid(message)),
             Code::FailedPrecondition => Self::Final(Error::Refused(message)),
             Code::AlreadyExists => Self::Final(Error::AlreadyExists(message)),
-            Code::Cancelled | Code::DeadlineExceeded => Self::TimedOut(format!("no answer in time ({message})")),
+            Code::Cancelled | Code::DeadlineExceeded => {
+                Self::TimedOut(format!("no response before the deadline ({message})"))
+            }
             Code::Unavailable => Self::ConnectionLost(message),
-            // HTTP/2's ENHANCE_YOUR_CALM: servers in front of mökv say that.
+            // This is how tonic reports HTTP/2 `ENHANCE_YOUR_CALM`, which proxies send after too many pings.
             Code::ResourceExhausted if status.source().is_some() => Self::TooManyPings(describe(status)),
-            // Only errors of the transport have a cause: the connection broke under the call.
+            // Only transport errors have a source, so the connection must have failed during the call.
             _ if status.source().is_some() => {
-                Self::ConnectionLost(format!("the connection broke: {}", describe(status)))
+                Self::ConnectionLost(format!("the connection was lost: {}", describe(status)))
             }
             Code::Internal | Code::Unknown if CUT.iter().any(|cut| message.starts_with(cut)) => {
-                Self::ConnectionLost("the answer was cut: does a proxy keep back the end of answers?".into())
+                Self::ConnectionLost("the response was truncated; check that any proxy forwards gRPC trailers".into())
             }
             code @ (Code::Internal | Code::Unknown) => Self::Fault { code, message },
             code => Self::Final(Error::Unexpected { code, message }),
@@ -208,28 +219,28 @@ impl Failure {
     }
 }
 
-/// Whether there was no connection: nothing was sent.
+/// Returns `true` if the error occurred while connecting, which means that the request was never sent.
 fn is_of_connecting(status: &Status) -> bool {
-    // What limits the time for connecting stands above what connects, directly below the transport. A time limit of the
-    // connection itself, once there is one, stands below the HTTP library's error.
+    // Recognize a connect timeout by its position in the error chain. It is an `io::Error` directly below the transport
+    // error, whereas a timeout on an established connection is wrapped in a hyper error.
     let limit = causes(status).nth(1).and_then(|error| error.downcast_ref::<io::Error>());
     limit.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
         || causes(status).any(|error| error.is::<ConnectError>())
 }
 
-/// Why a connection or stream broke, in words: the deepest cause says most.
+/// Describes a connection or stream error using its root cause, which has the most specific message.
 pub(crate) fn describe(status: &Status) -> String {
     causes(status).last().map_or_else(|| message(status), ToString::to_string)
 }
 
 fn message(status: &Status) -> String {
     match status.message() {
-        PING_UNANSWERED => "the node took the connection, but does not answer".into(),
+        PING_UNANSWERED => "the node accepted the connection but does not answer requests".into(),
         message => message.to_owned(),
     }
 }
 
-/// What lies below an error of the transport, the deepest cause last.
+/// Iterates over the chain of source errors, ending with the root cause.
 fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
     iter::successors(status.source(), |&error| error.source())
 }
@@ -246,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_say_more_than_codes() {
+    fn statuses_are_classified_by_reason() {
         let text = || "m".to_owned();
         let unexpected = |code| Failure::Final(Error::Unexpected { code, message: text() });
         let table = [
@@ -284,9 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn without_a_reason_of_ours_an_answer_may_be_lost() {
+    fn transport_errors_may_hide_an_applied_request() {
         let lost = [
-            // What a proxy says is no promise of ours.
+            // A reason from another error domain, such as a proxy's, doesn't guarantee that the request had no effect.
             with_reason(Code::Unavailable, "NO_LEADER", "proxy"),
             Status::unavailable("m"),
             Status::from_error("broken pipe".into()),
@@ -302,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_reason_the_code_speaks() {
+    fn statuses_without_a_reason_are_classified_by_code() {
         let table = [
             (Code::NotFound, Error::NotFound("m".into())),
             (Code::InvalidArgument, Error::Invalid("m".into())),

@@ -1,8 +1,8 @@
-//! How a write that is sent again takes effect once: the session with the cluster, and the numbers of its writes.
+//! Exactly-once writes. Each write carries a session ID and a sequence number, so that the cluster can detect retries.
 //!
-//! The cluster remembers the answers of a session's writes from the first unanswered one on, and only so many. So a session
-//! in which one write hangs while thousands are answered is left for a new one, and so is one that the cluster has forgotten
-//! because it was idle while too many others came. Either happens only before a write may have taken effect.
+//! The cluster caches a limited number of responses per session, starting at the oldest pending write. The client opens
+//! a new session if one stuck write lets that cache fill up, or if the cluster has evicted the idle session. A write
+//! moves to the new session only if it can't have taken effect in the old one.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -16,12 +16,13 @@ use crate::operation::{self, Answer, Operation, mismatch};
 use crate::retry::{Effect, Limit, RetryPolicy};
 use crate::routes::Destination;
 
-/// Writes from the first unanswered one to the last: half of what the cluster remembers of a session.
+/// Maximum number of sequence numbers from a session's oldest pending write to its newest write. This is half the size
+/// of the server's per-session response cache.
 const WINDOW: usize = 2048;
-/// Sessions that one write may try.
+/// Maximum number of sessions in which a single write is attempted.
 const SESSIONS_MAX: u32 = 4;
 
-/// The session that a client has with the cluster. It is opened with the first write.
+/// Holds the client's current session for deduplicating writes. The session is opened on the first write.
 #[derive(Debug, Default)]
 pub(crate) struct ExactlyOnce {
     current: Mutex<Arc<ClusterSession>>,
@@ -34,7 +35,7 @@ struct ClusterSession {
 }
 
 impl ExactlyOnce {
-    /// Has a write carried out, once.
+    /// Executes a write with a request ID, so that the cluster applies it only once even if it is retried.
     pub(crate) async fn operate(
         &self,
         nodes: &Arc<Nodes>,
@@ -66,7 +67,7 @@ impl ExactlyOnce {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number for a write. Opens the session if need be, within the time of the write that needs it.
+    /// Allocates a sequence number for a write. If no session is open, opens one within the write's deadline.
     async fn begin(&self, nodes: &Arc<Nodes>, patience: RetryPolicy, limit: Limit) -> Result<Ticket, Error> {
         loop {
             let session = self.lock().clone();
@@ -82,7 +83,7 @@ impl ExactlyOnce {
         }
     }
 
-    /// Lets further writes have another session, unless they have it already.
+    /// Retires `session`, so that later writes open a new one. Does nothing if it has already been replaced.
     fn leave(&self, session: &Arc<ClusterSession>) {
         let mut current = self.lock();
         if Arc::ptr_eq(&current, session) {
@@ -97,7 +98,8 @@ impl ClusterSession {
     }
 
     async fn open(&self, nodes: &Arc<Nodes>, patience: RetryPolicy, limit: Limit) -> Result<u64, Error> {
-        // Apart: it happens once, and is as large as all that comes after it.
+        // Box this future, which runs only once per session, so that it doesn't double the size of every write's
+        // future.
         let opened = Box::pin(async {
             let _turn = nodes.opening_session.lock().await;
             match self.client_id.get() {
@@ -105,13 +107,14 @@ impl ClusterSession {
                 None => open(nodes, patience, limit).await.map(|opened| *self.client_id.get_or_init(|| opened)),
             }
         });
-        // Another write, with another limit, may be opening it.
-        let late = || Error::Unavailable(format!("no session within {:?}", limit.timeout));
+        // Enforce our own deadline, because a write with a longer timeout may be holding the lock to open the session.
+        let late = || Error::Unavailable(format!("could not open a session within {:?}", limit.timeout));
         timeout_at(limit.deadline, opened).await.map_err(|_| late())?
     }
 }
 
-/// Opened twice, the session that nobody uses gives way in time: harmless.
+/// Opens a session and returns its client ID. Retrying is safe, because an unused duplicate session is eventually
+/// evicted.
 async fn open(nodes: &Arc<Nodes>, patience: RetryPolicy, limit: Limit) -> Result<u64, Error> {
     let open = || Operation::OpenSession(OpenSessionRequest {});
     let opened = nodes.operate(Destination::Write, Effect::Harmless, patience, limit, open).await;
@@ -121,8 +124,8 @@ async fn open(nodes: &Arc<Nodes>, patience: RetryPolicy, limit: Limit) -> Result
     }
 }
 
-/// A write that is under way. Dropped, it is answered or given up; either way no answer is expected any more, and the
-/// cluster may forget it.
+/// Holds the sequence number of an in-flight write. Dropping the ticket marks the write as finished, which allows the
+/// cluster to discard its cached response.
 struct Ticket {
     session: Arc<ClusterSession>,
     client_id: u64,
@@ -130,7 +133,8 @@ struct Ticket {
 }
 
 impl Ticket {
-    /// Anew for each attempt: what else is unanswered changes meanwhile.
+    /// Builds the request ID for the next attempt. The ID is rebuilt each time, because `first_unanswered` advances as
+    /// other writes finish.
     fn request_id(&self) -> RequestId {
         let first_unanswered = self.session.lock().first_unanswered();
         RequestId { client_id: self.client_id, sequence: self.sequence, first_unanswered }
@@ -143,17 +147,17 @@ impl Drop for Ticket {
     }
 }
 
-/// The sequence numbers of a session, from 1 on.
+/// Allocates a session's sequence numbers, starting at 1, and tracks which writes have finished.
 #[derive(Debug, Default)]
 struct Sequences {
-    /// As many as went before the first unanswered one.
+    /// All writes up to and including this sequence number have finished.
     answered: u64,
-    /// Whether they are answered, from the first on that is not.
+    /// One flag per write, starting at the oldest pending write. A flag is `true` if the write has finished.
     rest: VecDeque<bool>,
 }
 
 impl Sequences {
-    /// The next number; `None` if another write could be one too many for the cluster to remember.
+    /// Allocates the next sequence number. Returns `None` if another write could overflow the server's response cache.
     fn begin(&mut self) -> Option<u64> {
         if self.rest.len() >= WINDOW {
             return None;
@@ -183,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_unanswered_moves_with_the_slowest() {
+    fn first_unanswered_tracks_the_oldest_pending_write() {
         let mut sequences = Sequences::default();
         assert_eq!([sequences.begin(), sequences.begin(), sequences.begin()], [Some(1), Some(2), Some(3)]);
         sequences.end(2);

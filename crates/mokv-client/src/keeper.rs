@@ -1,8 +1,10 @@
-//! Keeps the leases of a client and its clones alive, all by one task over one stream.
+//! Renews all leases of a client from one background task, over a single stream.
 //!
-//! [`Schedule`] is the part that decides: when to ask, which node is too silent, until when a lease is certain to live.
-//! [`Keeper`] is the shell around it. A lease is certain to live for its ttl from when the last question that was answered was
-//! *asked*: the nodes count from later on. Who holds one is told as soon as that is over, whether or not the nodes agree.
+//! [`Schedule`] decides when to renew a lease and when to switch nodes. [`Keeper`] performs the I/O.
+//!
+//! The client measures a lease's TTL from the time it *sent* the last acknowledged renewal. The server starts counting
+//! later, so the client's estimate is conservative. When the estimate runs out, the lease is reported as lost even if
+//! it still exists on the server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,20 +21,20 @@ use crate::calls::{Nodes, Opened};
 use crate::error::Error;
 use crate::retry::{Limit, RetryPolicy};
 
-/// A lease is renewed when this part of its ttl is over, so that there is time to ask another node, twice.
+/// Number of renewals per TTL period. Renewing after a third of the TTL leaves time to retry on two other nodes.
 const RENEWALS_PER_TTL: u32 = 3;
-/// A node that is silent for this part of the ttl is left for another. Shorter than the pause between renewals, so that nodes
-/// that hang one after the other can't keep a lease from all of them.
+/// A renewal times out after the TTL divided by this number, and the client switches to another node. The timeout is
+/// shorter than the renewal interval, so that a lease survives two unresponsive nodes in a row.
 const SILENCES_PER_TTL: u32 = 4;
-/// A node that has not answered by then is left for another, whatever the ttl.
+/// Upper bound on the timeout for a lease renewal, regardless of the TTL.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Before a node is asked again after another failed, so that a cluster without a leader is not flooded.
+/// Delay before reconnecting after a failure, to avoid flooding a cluster that has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a lease lives, as far as is known.
+/// The client's view of a lease's lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Life {
-    /// It is certain until then.
+    /// The lease will not expire before this instant.
     Until(Instant),
     Lost,
 }
@@ -43,11 +45,11 @@ impl Life {
     }
 }
 
-/// Keeps the leases of a client alive. It has a task as long as there are any.
+/// Keeps a client's leases alive. A background task runs for as long as there are leases to renew.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
     state: Mutex<State>,
-    /// There is something else to do than there was.
+    /// Wakes the renewal task when a lease is added or released.
     changed: Notify,
 }
 
@@ -55,12 +57,12 @@ pub(crate) struct Keeper {
 struct State {
     schedule: Schedule,
     lives: BTreeMap<u64, watch::Sender<Life>>,
-    /// The task that renews the leases. It ends when no lease is left, or with its runtime.
+    /// The task that renews the leases. It exits when no leases are left or its runtime shuts down.
     task: Option<AbortHandle>,
 }
 
 impl State {
-    /// Tells those who hold leases what has become of them.
+    /// Notifies lease holders of new expiry times and lost leases.
     fn publish(&mut self) {
         self.lives.retain(|id, life| {
             let now = self.schedule.life(*id);
@@ -71,7 +73,8 @@ impl State {
 }
 
 impl Keeper {
-    /// Keeps a lease alive, for one more holder. Answers with what [`Keeper::release`] takes, and how long it lives.
+    /// Registers a holder of a lease and starts renewing the lease. Returns a generation number to pass to
+    /// [`Keeper::release`], and a receiver for updates to the lease's lifetime.
     pub(crate) fn add(
         self: &Arc<Self>,
         nodes: &Arc<Nodes>,
@@ -81,20 +84,21 @@ impl Keeper {
     ) -> (u64, watch::Receiver<Life>) {
         let now = Instant::now();
         let mut state = self.lock();
-        // Who was told that it is lost is not told otherwise.
+        // Remove overdue leases first, so that adding a holder can't revive a lease that existing holders already
+        // consider lost.
         state.schedule.lose_overdue(now);
         state.publish();
-        let tenure = state.schedule.add(id, ttl, certain_until, now);
+        let generation = state.schedule.add(id, ttl, certain_until, now);
         let known = state.schedule.life(id);
         let life = state.lives.entry(id).or_insert_with(|| watch::Sender::new(known)).subscribe();
         state.publish();
         drop(state);
         self.ensure_running(nodes);
         self.changed.notify_one();
-        (tenure, life)
+        (generation, life)
     }
 
-    /// Starts the task that renews the leases if it ended with its runtime, or was not needed before.
+    /// Starts the renewal task if there are leases to renew and the task isn't running.
     pub(crate) fn ensure_running(self: &Arc<Self>, nodes: &Arc<Nodes>) {
         let mut state = self.lock();
         let is_running = state.task.as_ref().is_some_and(|task| !task.is_finished());
@@ -104,17 +108,17 @@ impl Keeper {
         }
     }
 
-    /// One who holds a lease holds it no more.
-    pub(crate) fn release(&self, id: u64, tenure: u64) {
+    /// Unregisters one holder of a lease. Renewals stop when the last holder is gone.
+    pub(crate) fn release(&self, id: u64, generation: u64) {
         let mut state = self.lock();
-        if state.schedule.release(id, tenure) {
+        if state.schedule.release(id, generation) {
             state.lives.remove(&id);
         }
         drop(state);
         self.changed.notify_one();
     }
 
-    /// A lease is to be renewed no more.
+    /// Stops renewing a lease and notifies all of its holders that it is lost.
     pub(crate) fn give_up(&self, id: u64) {
         let mut state = self.lock();
         state.schedule.lose(id);
@@ -126,10 +130,11 @@ impl Keeper {
     }
 }
 
-/// The questions of a stream. Not bounded by itself: a lease is asked about once until there is an answer.
+/// Sender for the requests of a keepalive stream. An unbounded channel is safe, because each lease has at most one
+/// renewal in flight.
 type Questions = mpsc::UnboundedSender<KeepLeaseAliveRequest>;
 
-/// The task.
+/// Methods that run in the background renewal task.
 impl Keeper {
     async fn run(&self, nodes: Arc<Nodes>) {
         while let Some(silence) = self.silence() {
@@ -145,14 +150,15 @@ impl Keeper {
         }
     }
 
-    /// How long the next node may be silent; `None` if there is nothing to keep alive: then this task ends.
+    /// Removes overdue leases and returns the timeout for opening the next stream. Returns `None` if no leases are
+    /// left, in which case the task must exit.
     fn silence(&self) -> Option<Duration> {
         let mut state = self.lock();
         state.schedule.lose_overdue(Instant::now());
         state.publish();
         let silence = state.schedule.silence();
         if silence.is_none() {
-            // Within the lock: who adds a lease after this starts another task.
+            // Clear the task handle while holding the lock, so that a concurrent `add` starts a new task.
             state.task = None;
         }
         silence
@@ -165,7 +171,7 @@ impl Keeper {
     ) -> Result<(Questions, Opened<Streaming<KeepLeaseAliveResponse>>), Error> {
         let opened = nodes.open(RetryPolicy::UntilDeadline, Limit::from_now(silence), |attempt| {
             let (questions, asked) = mpsc::unbounded_channel();
-            // Without a gRPC deadline: that would bound the whole stream.
+            // Don't set a gRPC deadline, because it would limit the lifetime of the whole stream.
             let request = Request::new(UnboundedReceiverStream::new(asked));
             async move { Ok((questions, attempt.kv().keep_lease_alive(request).await?.into_inner())) }
         });
@@ -174,7 +180,7 @@ impl Keeper {
         Ok((questions, Opened { source, stream: answers }))
     }
 
-    /// Asks and listens until the node fails, or there is nothing more to keep.
+    /// Sends renewals and processes their responses until the node fails or no leases are left.
     async fn keep(&self, questions: &Questions, mut answers: Streaming<KeepLeaseAliveResponse>) -> Ended {
         loop {
             let wake_at = match self.ask(questions) {
@@ -198,7 +204,7 @@ impl Keeper {
         }
     }
 
-    /// Asks what is to be asked now. Answers when to look again.
+    /// Sends all renewals that are due, and returns the time at which the task should wake up next.
     fn ask(&self, questions: &Questions) -> Result<Instant, Ended> {
         let mut state = self.lock();
         let now = Instant::now();
@@ -214,18 +220,19 @@ impl Keeper {
     }
 }
 
-/// Why no more is asked on a stream.
+/// The reason why a keepalive stream was closed.
 enum Ended {
     NodeFailed,
     NothingToKeep,
 }
 
-/// Which leases are kept alive, and how far that has come. The time comes in from outside.
+/// Tracks when each lease must be renewed and when it expires. Callers pass in the current time.
 #[derive(Debug, Default)]
 struct Schedule {
     kept: BTreeMap<u64, Kept>,
-    tenures: u64,
-    /// When the question was asked that this stream has not answered, also about leases that are not kept any more.
+    generations: u64,
+    /// Send time of each pending renewal on the current stream, by lease ID. May include leases that have since been
+    /// released.
     asked: BTreeMap<u64, Instant>,
 }
 
@@ -233,10 +240,11 @@ struct Schedule {
 struct Kept {
     ttl: Duration,
     holders: usize,
-    /// Tells those who hold it from those who held it before it was lost, or ended and granted again.
-    tenure: u64,
+    /// Generation number that distinguishes the current holders from holders of an earlier, lost lease with the same
+    /// ID.
+    generation: u64,
     certain_until: Instant,
-    /// When to ask next.
+    /// Time at which the next renewal is due.
     due: Instant,
 }
 
@@ -251,23 +259,23 @@ impl Kept {
 }
 
 impl Schedule {
-    /// One more holds the lease: in which tenure.
+    /// Registers a holder of the lease and returns the lease's generation number.
     fn add(&mut self, id: u64, ttl: Duration, certain_until: Instant, now: Instant) -> u64 {
         let certain = certain_until.saturating_duration_since(now);
         let due = now + certain.saturating_sub(ttl - ttl / RENEWALS_PER_TTL);
-        let tenures = &mut self.tenures;
+        let generations = &mut self.generations;
         let kept = self.kept.entry(id).or_insert_with(|| {
-            *tenures += 1;
-            Kept { ttl, holders: 0, tenure: *tenures, certain_until, due }
+            *generations += 1;
+            Kept { ttl, holders: 0, generation: *generations, certain_until, due }
         });
         kept.holders += 1;
         kept.certain_until = certain_until.max(kept.certain_until);
-        kept.tenure
+        kept.generation
     }
 
-    /// One who holds the lease lets it go. Whether it was the last one.
-    fn release(&mut self, id: u64, tenure: u64) -> bool {
-        let Some(kept) = self.kept.get_mut(&id).filter(|kept| kept.tenure == tenure) else { return false };
+    /// Unregisters a holder of the lease. Returns `true` if it was the last holder.
+    fn release(&mut self, id: u64, generation: u64) -> bool {
+        let Some(kept) = self.kept.get_mut(&id).filter(|kept| kept.generation == generation) else { return false };
         kept.holders -= 1;
         let is_free = kept.holders == 0;
         if is_free {
@@ -288,13 +296,13 @@ impl Schedule {
         self.kept.get(&id).map_or(Life::Lost, |kept| Life::Until(kept.certain_until))
     }
 
-    /// How long a node may be silent: as the lease needs it that is in the greatest hurry. `None` if there is none.
+    /// Returns the shortest renewal timeout of all leases, or `None` if there are no leases.
     fn silence(&self) -> Option<Duration> {
         self.kept.values().map(Kept::silence).min()
     }
 
-    /// A new stream: what was asked on another one will not be answered. Asks about every lease, as nobody knows what the
-    /// silence before it has cost.
+    /// Resets the schedule for a new stream. Pending renewals are discarded, and every lease becomes due immediately,
+    /// because renewals may have been missed during the outage.
     fn begin(&mut self, now: Instant) {
         self.asked.clear();
         for kept in self.kept.values_mut() {
@@ -302,7 +310,8 @@ impl Schedule {
         }
     }
 
-    /// The leases to ask about now. Not again about one that waits for its answer.
+    /// Returns the leases that are due for renewal and marks them as pending. Leases with a renewal already in flight
+    /// are skipped.
     fn take_due(&mut self, now: Instant) -> Vec<u64> {
         let mut due = Vec::new();
         for (id, kept) in &mut self.kept {
@@ -318,7 +327,8 @@ impl Schedule {
     fn answered(&mut self, id: u64, ttl: Duration, now: Instant) {
         let Some(asked) = self.asked.remove(&id) else { return };
         let Some(kept) = self.kept.get_mut(&id) else { return };
-        // Who was told that it is lost is not told otherwise later.
+        // A zero TTL means that the lease no longer exists. Also drop the lease if the response arrived after the local
+        // expiry time, because holders may already consider it lost.
         if ttl.is_zero() || kept.certain_until <= now {
             self.kept.remove(&id);
         } else {
@@ -326,13 +336,13 @@ impl Schedule {
         }
     }
 
-    /// When the first question has waited for its answer for too long.
+    /// Returns the earliest time at which a pending renewal times out.
     fn silent_at(&self) -> Option<Instant> {
         let silent_at = |(id, kept): (&u64, &Kept)| Some(*self.asked.get(id)? + kept.silence());
         self.kept.iter().filter_map(silent_at).min()
     }
 
-    /// When there is something to do; `None` if there is nothing to keep.
+    /// Returns the time of the next renewal, timeout or expiry, or `None` if there are no leases.
     fn wake_at(&self) -> Option<Instant> {
         let due = self.kept.iter().filter(|(id, _)| !self.asked.contains_key(id)).map(|(_, kept)| kept.due);
         let ends = self.kept.values().map(|kept| kept.certain_until);
@@ -346,7 +356,7 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(9);
 
-    /// Seconds after some beginning.
+    /// A test clock that converts seconds since the start of the test into instants.
     struct Clock(Instant);
 
     impl Clock {
@@ -363,26 +373,26 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_renewed_in_time_and_lives_from_the_question_on() {
+    fn ttl_is_measured_from_the_renewal_request() {
         let (clock, mut schedule) = one_lease();
         assert_eq!(schedule.wake_at(), Some(clock.at(3)));
         assert_eq!(schedule.take_due(clock.at(2)), []);
         assert_eq!(schedule.take_due(clock.at(3)), [7]);
-        assert_eq!(schedule.take_due(clock.at(7)), [], "it waits for the answer");
+        assert_eq!(schedule.take_due(clock.at(7)), [], "a renewal is already pending");
         schedule.answered(7, TTL, clock.at(4));
         assert_eq!(schedule.life(7), Life::Until(clock.at(3 + 9)));
         assert_eq!(schedule.wake_at(), Some(clock.at(6)));
-        // Granted long ago, or by somebody else: asked about in a hurry.
+        // A lease that is added with little time left is renewed immediately.
         schedule.add(8, TTL, clock.at(6), clock.at(4));
         assert_eq!(schedule.take_due(clock.at(4)), [8]);
     }
 
     #[test]
-    fn what_is_lost_stays_lost() {
+    fn lost_lease_is_never_revived() {
         let (clock, mut schedule) = one_lease();
         schedule.take_due(clock.at(3));
         assert!(schedule.life(7).is_certain(clock.at(8)) && !schedule.life(7).is_certain(clock.at(9)));
-        // The answer comes when the holder has been told already.
+        // The response arrives after the lease has expired locally, so the lease stays lost.
         schedule.answered(7, TTL, clock.at(9));
         assert_eq!(schedule.life(7), Life::Lost);
 
@@ -397,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_left_and_everything_is_asked_again() {
+    fn all_leases_are_renewed_after_a_failover() {
         let (clock, mut schedule) = one_lease();
         schedule.add(8, TTL * 10, clock.at(90), clock.at(0));
         assert_eq!(schedule.silence(), Some(SILENCE_MAX));
@@ -407,13 +417,13 @@ mod tests {
         schedule.begin(clock.at(5));
         assert_eq!(schedule.silent_at(), None);
         assert_eq!(schedule.take_due(clock.at(5)), [7, 8]);
-        // The answer counts from the question of the stream that it came on.
+        // The TTL is measured from the renewal sent on the new stream (5 s + 9 s).
         schedule.answered(7, TTL, clock.at(6));
         assert_eq!(schedule.life(7), Life::Until(clock.at(14)));
     }
 
     #[test]
-    fn there_is_time_for_three_nodes() {
+    fn ttl_leaves_time_to_try_three_nodes() {
         let start = Instant::now();
         let ttl = Duration::from_secs(6);
         let mut schedule = Schedule::default();
@@ -421,26 +431,26 @@ mod tests {
         let mut now = schedule.wake_at().expect("a renewal");
         for _ in 0..2 {
             assert_eq!(schedule.take_due(now), [7]);
-            now = schedule.silent_at().expect("a question");
+            now = schedule.silent_at().expect("a pending renewal");
             schedule.begin(now);
         }
         assert!(start + ttl - now >= Duration::from_secs(1), "too late: {:?}", now - start);
     }
 
     #[test]
-    fn an_answer_to_a_question_before_the_lease_was_let_go_is_none_to_one_after() {
+    fn pending_renewal_keeps_its_send_time_when_a_lease_is_added_again() {
         let (clock, mut schedule) = one_lease();
         schedule.take_due(clock.at(3));
         assert!(schedule.release(7, 1));
         schedule.add(7, TTL, clock.at(10), clock.at(4));
-        assert_eq!(schedule.take_due(clock.at(8)), [], "one question at a time");
+        assert_eq!(schedule.take_due(clock.at(8)), [], "only one renewal may be pending");
         schedule.answered(7, TTL, clock.at(8));
         assert_eq!(schedule.life(7), Life::Until(clock.at(12)));
         assert_eq!(schedule.take_due(clock.at(8)), [7]);
     }
 
     #[test]
-    fn a_lease_is_kept_until_the_last_one_lets_go() {
+    fn lease_is_renewed_until_the_last_holder_releases_it() {
         let (clock, mut schedule) = one_lease();
         assert_eq!(schedule.add(7, TTL, clock.at(8), clock.at(1)), 1);
         assert_eq!(schedule.life(7), Life::Until(clock.at(9)));
@@ -450,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lets_a_lost_lease_go_does_not_end_another_of_that_id() {
+    fn stale_holder_cannot_release_a_new_lease_with_the_same_id() {
         let (clock, mut schedule) = one_lease();
         schedule.lose(7);
         assert_eq!(schedule.add(7, TTL, clock.at(10), clock.at(1)), 2);

@@ -1,5 +1,5 @@
-//! Leases: keys that are set with one are deleted when its owner is gone. [`Lease`] is one that the
-//! [`keeper`](crate::keeper) keeps alive.
+//! Leases, which delete their attached keys when they expire. The [`keeper`](crate::keeper) module renews each
+//! [`Lease`] in the background.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use crate::error::Error;
 use crate::keeper::{Keeper, Life};
 use crate::operation::{Answer, Operation, mismatch};
 
-/// A grant of a lease. See [`Client::grant_lease`].
+/// A request to grant a lease. See [`Client::grant_lease`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct GrantLease {
     client: Client,
     request: GrantLeaseRequest,
 }
 
 impl GrantLease {
-    /// The lease's id, chosen by the caller. [`Error::AlreadyExists`] if there is such a lease.
+    /// Requests a specific lease ID. The grant fails with [`Error::AlreadyExists`] if the ID is in use.
     pub fn id(mut self, lease_id: u64) -> Self {
         self.request.lease_id = lease_id;
         self
     }
 
-    /// How long the call may take, all attempts included, instead of the client's timeout.
+    /// Overrides the client's timeout for this call. The timeout includes all retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
@@ -52,7 +52,7 @@ impl IntoFuture for GrantLease {
                 return Err(mismatch());
             };
             let ttl = Duration::from_millis(granted.ttl_ms);
-            // A grant that took so long that little may be left is looked at once more.
+            // If the grant took more than half of the TTL, query the server for the lease's actual remaining time.
             if asked.elapsed() > ttl / 2 {
                 return client.keep_lease_alive(granted.lease_id).await;
             }
@@ -62,8 +62,10 @@ impl IntoFuture for GrantLease {
 }
 
 impl Client {
-    /// Grants a lease, and keeps it alive for as long as the [`Lease`] is held. Keys that are set with it
-    /// ([`Set::lease`](crate::Set::lease)) are deleted at the latest about `ttl` after this process is gone.
+    /// Grants a lease and keeps it alive until the returned [`Lease`] is dropped.
+    ///
+    /// Attach keys to the lease with [`Set::lease`](crate::Set::lease). If this process dies, they are deleted within
+    /// about `ttl`.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -72,52 +74,52 @@ impl Client {
     /// let lease = client.grant_lease(Duration::from_secs(10)).await?;
     /// client.set("workers/7", "10.0.0.7:9000").lease(lease.id()).await?;
     /// lease.lost().await;
-    /// println!("nobody knows of us any more");
+    /// println!("the lease was lost, so this worker is no longer registered");
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub fn grant_lease(&self, ttl: Duration) -> GrantLease {
         let request = GrantLeaseRequest { ttl_ms: millis(ttl), ..GrantLeaseRequest::default() };
         GrantLease { client: self.clone(), request }
     }
 
-    /// Keeps a lease alive that was granted before, here or elsewhere.
+    /// Starts renewing an existing lease, which may have been granted to another process.
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`] if there is no such lease. For the rest see [`Error`].
+    /// Returns [`Error::NotFound`] if the lease doesn't exist. See [`Error`] for other errors.
     pub async fn keep_lease_alive(&self, lease_id: u64) -> Result<Lease, Error> {
         let asked = Instant::now();
         match self.lease_time(lease_id).await? {
             Some(time) => Ok(Lease::new(self, lease_id, time.ttl, asked + time.remaining)),
-            None => Err(Error::NotFound(format!("there is no lease {lease_id}"))),
+            None => Err(Error::NotFound(format!("lease {lease_id} not found"))),
         }
     }
 
-    /// Renews a lease once: how long it lives from now on. `None` if there is no such lease.
+    /// Renews a lease once and returns its new time to live, or `None` if the lease doesn't exist.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn renew_lease(&self, lease_id: u64) -> Result<Option<Duration>, Error> {
         let opened = self.open(self.limit(), |attempt| async move {
             let question = tokio_stream::once(KeepLeaseAliveRequest { lease_id });
             let mut answers = attempt.kv().keep_lease_alive(attempt.request(question)).await?.into_inner();
-            answers.message().await?.ok_or_else(|| Status::unavailable("the node has not answered"))
+            answers.message().await?.ok_or_else(|| Status::unavailable("the node closed the stream without responding"))
         });
         let ttl_ms = opened.await?.stream.ttl_ms;
         Ok((ttl_ms > 0).then(|| Duration::from_millis(ttl_ms)))
     }
 
-    /// Ends a lease, and deletes its keys: how many. `None` if there was no such lease.
+    /// Revokes a lease and deletes its keys. Returns the number of deleted keys, or `None` if the lease doesn't exist.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub async fn revoke_lease(&self, lease_id: u64) -> Result<Option<u64>, Error> {
         let request = RevokeLeaseRequest { lease_id, ..RevokeLeaseRequest::default() };
         match self.operate(Operation::RevokeLease(request)).await {
@@ -128,28 +130,28 @@ impl Client {
         }
     }
 
-    /// How long a lease has still to live, and its keys; `None` if there is no such lease.
+    /// Returns the granted TTL and remaining time of a lease, or `None` if the lease doesn't exist.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn lease_time(&self, lease_id: u64) -> Result<Option<LeaseTime>, Error> {
         let request = GetLeaseRequest { lease_id, ..GetLeaseRequest::default() };
         Ok(self.ask_lease(request).await?.map(LeaseTime::from))
     }
 
-    /// As [`Client::lease_time`], with the lease's keys.
+    /// Like [`Client::lease_time`], but also returns the keys attached to the lease.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn lease_keys(&self, lease_id: u64) -> Result<Option<LeaseTime>, Error> {
         let mut keys: Vec<String> = Vec::new();
         loop {
             let keys_after = keys.last().cloned().unwrap_or_default();
             let request = GetLeaseRequest { lease_id, keys: true, keys_after: keys_after.clone() };
             let Some(mut answer) = self.ask_lease(request).await? else { return Ok(None) };
-            // Servers of earlier releases begin anew.
+            // Check that this is a new page, because older servers ignore `keys_after` and return the first page again.
             let is_next = answer.keys.first().is_some_and(|first| *first > keys_after);
             if is_next {
                 keys.append(&mut answer.keys);
@@ -169,11 +171,11 @@ impl Client {
         }
     }
 
-    /// The ids of all leases.
+    /// Returns the IDs of all leases.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn leases(&self) -> Result<Vec<u64>, Error> {
         let answer = self.open(self.limit(), |attempt| async move {
             let request = attempt.request(ListLeasesRequest {});
@@ -183,14 +185,14 @@ impl Client {
     }
 }
 
-/// What the cluster says of a lease.
+/// The TTL, remaining time and attached keys of a lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseTime {
-    /// As granted.
+    /// The TTL that the lease was granted with.
     pub ttl: Duration,
-    /// About how long it has still to live, if nobody renews it.
+    /// Approximate time until the lease expires, unless it is renewed.
     pub remaining: Duration,
-    /// The keys that end with it, if they were asked for.
+    /// The keys attached to the lease. Only populated by `Client::lease_keys`.
     pub keys: Vec<String>,
 }
 
@@ -204,8 +206,10 @@ impl From<GetLeaseResponse> for LeaseTime {
     }
 }
 
-/// A lease that is kept alive for as long as this, or a clone of it, is held. When the last one is dropped, it runs out;
-/// [`Lease::revoke`] ends it at once.
+/// A handle to a lease that is renewed in the background.
+///
+/// When the last clone is dropped, renewals stop and the lease eventually expires. Use [`Lease::revoke`] to end it
+/// immediately.
 #[derive(Debug, Clone)]
 pub struct Lease(Arc<Held>);
 
@@ -215,35 +219,34 @@ struct Held {
     id: u64,
     ttl: Duration,
     keeper: Arc<Keeper>,
-    /// See [`Kept::tenure`].
-    tenure: u64,
+    /// Generation number that distinguishes this lease from earlier leases with the same ID.
+    generation: u64,
     life: watch::Receiver<Life>,
 }
 
 impl Lease {
     fn new(client: &Client, id: u64, ttl: Duration, certain_until: Instant) -> Self {
         let Local { nodes, keeper } = &**client.local();
-        let (tenure, life) = keeper.add(nodes, id, ttl, certain_until);
-        Self(Arc::new(Held { client: client.clone(), id, ttl, keeper: keeper.clone(), tenure, life }))
+        let (generation, life) = keeper.add(nodes, id, ttl, certain_until);
+        Self(Arc::new(Held { client: client.clone(), id, ttl, keeper: keeper.clone(), generation, life }))
     }
 
-    /// What keys name it by.
+    /// Returns the lease ID, which is used to attach keys to the lease.
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
-    /// How long it lives without being renewed.
+    /// Returns the TTL that the lease was granted with.
     pub fn ttl(&self) -> Duration {
         self.0.ttl
     }
 
-    /// Whether it is no longer certain that the lease lives: it was revoked, or no node could be reached to renew it. That
-    /// does not change any more.
+    /// Returns `true` if the lease was revoked or could not be renewed in time. A lost lease never becomes valid again.
     pub fn is_lost(&self) -> bool {
         !self.0.life.borrow().is_certain(Instant::now())
     }
 
-    /// For how long it is certain that the lease lives, if no node can be reached to renew it.
+    /// Returns how long the lease remains valid without another renewal.
     pub fn certain_for(&self) -> Duration {
         match *self.0.life.borrow() {
             Life::Until(until) => until.saturating_duration_since(Instant::now()),
@@ -251,16 +254,17 @@ impl Lease {
         }
     }
 
-    /// Completes when the lease is lost. Until then its keys are there, unless they were deleted; from then on others may
-    /// take what they stood for.
+    /// Waits until the lease is lost. From then on, its keys may be deleted, and other processes may acquire any locks
+    /// held with it.
     pub async fn lost(&self) {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Completes when the lease is lost, or will be in so much time unless it is renewed before. It is renewed when a third of its ttl
-    /// is over.
+    /// Waits until the lease is lost or is due to expire within `margin`.
+    ///
+    /// A lease is renewed after a third of its TTL, so `margin` should be well below two thirds of the TTL.
     pub async fn lost_within(&self, margin: Duration) {
-        // The runtime in which the lease was granted may have ended.
+        // Restart the renewal task if necessary, because the runtime that granted the lease may have shut down.
         self.0.keeper.ensure_running(&self.0.client.local().nodes);
         let mut life = self.0.life.clone();
         loop {
@@ -277,11 +281,12 @@ impl Lease {
         }
     }
 
-    /// Ends the lease and deletes its keys: how many. `None` if it had ended before.
+    /// Revokes the lease and deletes its keys. Returns the number of deleted keys, or `None` if the lease had already
+    /// ended.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`]. Whatever comes of it, the lease is kept alive no more.
+    /// Same as [`Client::set`]. Renewals stop even if the call fails.
     pub async fn revoke(&self) -> Result<Option<u64>, Error> {
         self.0.keeper.give_up(self.0.id);
         self.0.client.revoke_lease(self.0.id).await
@@ -290,6 +295,6 @@ impl Lease {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.keeper.release(self.id, self.tenure);
+        self.keeper.release(self.id, self.generation);
     }
 }

@@ -1,4 +1,4 @@
-//! The Rust client of mökv, a distributed, strongly consistent, in-memory key-value store.
+//! The Rust client for mökv, a distributed, strongly consistent, in-memory key-value store.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), mokv_client::Error> {
@@ -19,21 +19,22 @@
 //! # }
 //! ```
 //!
-//! One [`Client`] serves a whole process: clone it, and call it from as many tasks as you like. What they ask at the same
-//! time goes to a node in one message.
+//! One [`Client`] is enough for a whole process. Clone it and use it from any number of tasks. Concurrent requests to
+//! the same node are batched automatically.
 //!
-//! # Where to connect
+//! # Connecting
 //!
-//! `[mokv://]host:port[,host:port...][?option=value[&option=value]]`. One address is enough to find the others; more help
-//! while a node is away.
+//! A connection string has the form `[mokv://]host:port[,host:port...][?option=value[&option=value]]`. One address is
+//! enough to discover the other nodes. List several so that the client can still connect when a node is down.
 //!
 //! | option | |
 //! |---|---|
-//! | `routing=all` | The default. The client asks for the members of the cluster, sends writes to the leader and spreads reads over the others. It only uses addresses that answer, so an address that means nothing here (behind a port-forward, in another network) does no harm. |
+//! | `routing=all` | The default. The client discovers all members, sends writes to the leader and balances reads across the nodes. Discovered addresses are only used if they respond, so this also works through a port-forward. |
 //! | `routing=single` | Only the given addresses are used. |
-//! | `timeout=5s` | How long a call may take, all attempts included, in `ms`, `s` or `m`. 10 s if nothing is said; [`Client::with_timeout`] and each request's `timeout` change it. |
+//! | `timeout=5s` | Timeout for each call, including retries, in `ms`, `s` or `m`. Defaults to 10 s. [`Client::with_timeout`] and each request's `timeout` override it. |
 //!
-//! A cluster with TLS wants a folder of certificates. This needs the feature `tls`, which is on by default:
+//! To connect with TLS, provide a directory of certificates. This requires the `tls` feature, which is enabled by
+//! default:
 //!
 //! ```no_run
 //! # #[cfg(feature = "tls")]
@@ -49,7 +50,7 @@
 //!
 //! # Reading and writing
 //!
-//! A request is built, and sent when it is awaited:
+//! Methods return a request builder. The request is sent when you await it:
 //!
 //! ```no_run
 //! # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -57,16 +58,16 @@
 //!
 //! use mokv_client::KeyRange;
 //!
-//! // A lock file, as it were: only who finds none writes one, and it goes away by itself.
+//! // Claim a job. The write succeeds only if the key doesn't exist, and the key expires after 30 seconds.
 //! let mine = client.set("jobs/7/worker", "me").if_absent().ttl(Duration::from_secs(30)).await?.ok;
 //!
-//! // Read, change, write back if nobody else has written meanwhile.
+//! // Compare-and-swap: write only if the key hasn't changed since it was read.
 //! if let Some(pair) = client.get("settings").await? {
 //!     let written = client.set("settings", "new").if_revision(pair.mod_revision).previous().await?;
 //!     println!("written: {}, before: {:?}", written.ok, written.previous);
 //! }
 //!
-//! // All of a range as of one moment, and later the same moment again.
+//! // List a range at a single revision. Keep the revision to read the same snapshot again later.
 //! let mut list = client.list(KeyRange::prefix("jobs/")).limit(100).await?;
 //! let revision = list.revision();
 //! while let Some(pair) = list.next().await? {
@@ -80,49 +81,54 @@
 //! # }
 //! ```
 //!
-//! A condition that does not hold is no error: the answer's `ok` is false, and says what there is. [`Txn`] does several
-//! things at once, or none of them.
+//! A failed condition is not an error. Instead, the result has `ok` set to `false` and describes the key's current
+//! state. Use [`Txn`] to apply several operations atomically.
 //!
-//! Reads are linearizable unless they are told to be less strict ([`Get::local`], [`Get::max_staleness`]); a
-//! [`CausalSession`] makes local reads see what the session has seen.
+//! Reads are linearizable by default. [`Get::local`] and [`Get::max_staleness`] relax this guarantee. A
+//! [`CausalSession`] ensures that local reads reflect the session's earlier reads and writes.
 //!
-//! Values are [`Bytes`]. Methods that take `impl Into<Bytes>` accept literals, `String` and `Vec<u8>`; give them `name.to_owned()` if
-//! `name` is a `&str`. [`Client::set_copy`] takes the `&str` itself.
+//! Values are [`Bytes`]. Methods that take `impl Into<Bytes>` accept literals, `String` and `Vec<u8>`. To pass a
+//! borrowed `&str`, call `to_owned()` on it or use [`Client::set_copy`].
 //!
 //! # When nodes fail
 //!
-//! Calls are tried on other nodes, and again after growing pauses, until they are answered or their time is over. That is
-//! safe for writes, too: the client numbers them in a session with the cluster, which knows a write that comes again and
-//! gives it the answer of the first. A node that is silent is left within a second by a read and within two by a write, and
-//! is used again once it answers.
+//! Failed calls are retried on other nodes, with exponential backoff, until they succeed or time out. Writes are safe
+//! to retry, because each write has a sequence number. The cluster detects a duplicate and returns the original
+//! response.
 //!
-//! So an [`Error`] is rare, and keeps two answers apart: *failed* (nothing happened, nor will it) and *unknown*
-//! ([`Error::OutcomeUnknown`]: the write was under way when its time was over).
+//! If a node stops responding, reads fail over after one second and writes after two. The node is used again once it
+//! recovers.
 //!
-//! | call | tried again |
+//! An [`Error`] distinguishes two outcomes. Usually the call *failed* and will never take effect.
+//! [`Error::OutcomeUnknown`] means that a write was still in flight when the call timed out, and may have been applied.
+//!
+//! | call | retried |
 //! |---|---|
-//! | reads, lists | until the timeout; a list goes on where it was, at its revision |
-//! | writes | until the timeout, with one effect |
-//! | writes of [`Client::at_most_once`] | only after failures that are known to have had no effect |
-//! | operating the cluster ([`Client::members`], [`Client::add_member`] ...) | on each given address once |
+//! | reads, lists | until the timeout; a list resumes where it left off, at the same revision |
+//! | writes | until the timeout, and applied at most once |
+//! | writes with [`Client::at_most_once`] | only after failures that are known to have had no effect |
+//! | cluster administration ([`Client::members`], [`Client::add_member`] ...) | once on each configured address |
 //!
-//! [`Client::fail_fast`] gives up sooner where nobody takes a connection.
+//! With [`Client::fail_fast`], calls fail immediately if no node accepts a connection.
 //!
 //! # Runtimes
 //!
-//! A client can be used in several tokio runtimes, at the same time or one after the other. It has its own connections in each of them.
-//! Keep it in a static, say, for the `#[tokio::test]`s of a program.
+//! A client can be used from several tokio runtimes, concurrently or in sequence. It opens separate connections in each
+//! runtime. For example, `#[tokio::test]` functions can share a client in a `static`.
 //!
-//! A lease is renewed by the runtime in which it was granted; locks and leaderships have leases, too. When that runtime has ended, the one
-//! that awaits [`Lease::lost`], [`LockGuard::lost`] or [`LeaderGuard::lost`] goes on with it.
+//! Leases, including those behind locks and leaderships, are renewed on the runtime that created them. If that runtime
+//! shuts down, renewals resume on the runtime that awaits [`Lease::lost`], [`LockGuard::lost`] or
+//! [`LeaderGuard::lost`].
 //!
-//! # One cluster
+//! # Cluster identity
 //!
-//! A client stays with the cluster that it first reached. If its addresses lead to another one later, because a disk was wiped or a
-//! backup restored, calls fail with [`Error::OtherCluster`] and have no effect there. [`Client::start_over`] goes on with the cluster that
-//! is there now.
+//! A client is bound to the first cluster that it reaches. After a disk wipe or a restore from backup, a different
+//! cluster may be running at the same addresses. Calls then fail with [`Error::OtherCluster`] and have no effect. Use
+//! [`Client::start_over`] to switch to the new cluster.
 //!
-//! Spans and events go to [`tracing`]: one span a call, one event at the level `debug` for each attempt that failed.
+//! # Tracing
+//!
+//! The client emits one [`tracing`] span per call, and a `debug` event for each failed attempt.
 
 mod access;
 mod address;
@@ -181,7 +187,7 @@ pub use txn::{Compare, CompareBuilder, Txn, TxnAnswer, TxnBuilder, TxnDelete, Tx
 pub use watch::{Changes, Event, Watch, WatchBuilder, WatchItem};
 pub use write::{Delete, DeleteRange, Increment, Set};
 
-/// The messages of operating a cluster, as the contract has them.
+/// Protobuf message types used by the cluster administration methods.
 pub mod messages {
     pub use mokv_proto::auth::change_request::Change as AccessChange;
     pub use mokv_proto::auth::{

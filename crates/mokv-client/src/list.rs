@@ -1,4 +1,4 @@
-//! Reads of a range: [`ListBuilder`] asks, [`List`] is the pairs as they arrive.
+//! Range reads. [`ListBuilder`] configures the request, and [`List`] streams the resulting key-value pairs.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -15,49 +15,49 @@ use crate::range::KeyRange;
 use crate::read::read_options;
 use crate::retry::Limit;
 
-/// The header in which the server names the revision, ahead of the first pair.
+/// Name of the response header that carries the revision at which the range is read.
 const REVISION_HEADER: &str = "mokv-revision";
 
-/// A list is not taken for broken before so long a silence.
+/// Minimum time without data before a list stream is considered stalled.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
-/// How much longer each pause is, if a list is cut again and again without a pair in between.
+/// Backoff step for resuming a list stream. The delay grows by this amount after each consecutive failure.
 const CUT_PAUSE: Duration = Duration::from_millis(50);
 
 impl Client {
-    /// The pairs of a range in the order of their keys, as of one revision.
+    /// Lists the key-value pairs in a range, sorted by key. All pairs are read at the same revision.
     ///
-    /// The timeout bounds the wait for each pair, not the whole: a large store takes its time.
+    /// The timeout applies to each pair rather than the whole list, so a large range can take as long as it needs.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub fn list(&self, range: KeyRange) -> ListBuilder {
         ListBuilder { client: self.clone(), request: range.to_list() }
     }
 }
 
-/// A read of a range of keys. See [`Client::list`].
+/// A request to list a range of keys. See [`Client::list`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct ListBuilder {
     client: Client,
     request: ListRequest,
 }
 
 impl ListBuilder {
-    /// At most so many pairs; 0 means all.
+    /// Sets the maximum number of pairs to return. 0 means no limit.
     pub fn limit(mut self, limit: u64) -> Self {
         self.request.limit = limit;
         self
     }
 
-    /// Leave the values out.
+    /// Requests only the keys, without their values.
     pub fn keys_only(mut self) -> Self {
         self.request.keys_only = true;
         self
     }
 
-    /// From the last key to the first.
+    /// Lists the pairs in descending key order.
     pub fn reverse(mut self) -> Self {
         self.request.reverse = true;
         self
@@ -76,20 +76,20 @@ impl IntoFuture for ListBuilder {
     }
 }
 
-/// The pairs of a range, in the order of their keys and as of one revision.
+/// A stream of key-value pairs, sorted by key and read at a single revision.
 ///
-/// Should the node that sends them fail, another one goes on: at the same revision, after the last pair that came.
+/// If the serving node fails, the list resumes on another node at the same revision, after the last pair received.
 #[derive(Debug)]
 pub struct List {
     client: Client,
-    /// What is still to come.
+    /// The request for the remaining pairs, used to resume the list after a failure.
     request: ListRequest,
     source: Source,
     pairs: Streaming<GetResponse>,
     revision: Option<u64>,
-    /// How often it was cut since the last pair.
+    /// Number of times the stream has failed since the last pair was received.
     cuts: u32,
-    /// Whether there was one.
+    /// Whether at least one pair has been received.
     has_begun: bool,
     ended: bool,
 }
@@ -101,22 +101,24 @@ impl List {
         Ok(Self { client, request, source, pairs, revision, cuts: 0, has_begun: false, ended: false })
     }
 
-    /// The revision of the store that all pairs are of; `None` if the server does not say.
+    /// Returns the revision at which the pairs are read, or `None` if the server didn't report it.
     pub fn revision(&self) -> Option<u64> {
         self.revision
     }
 
-    /// The next pair; `None` after the last. After an error the list is incomplete: begin again.
+    /// Returns the next pair, or `None` at the end of the list. After an error, the list is incomplete and must be
+    /// requested again.
     ///
     /// # Errors
     ///
-    /// See [`Error`]; [`Error::Compacted`] if no node that could go on remembers the revision.
+    /// Returns [`Error::Compacted`] if the list can't be resumed because its revision has been compacted. See [`Error`]
+    /// for other errors.
     pub async fn next(&mut self) -> Result<Option<Pair>, Error> {
         if self.ended {
             return Ok(None);
         }
         let limit = self.client.limit();
-        let late = || Error::Unavailable(format!("no pair within {:?}", limit.timeout));
+        let late = || Error::Unavailable(format!("timed out after {:?} waiting for the next key", limit.timeout));
         match timeout_at(limit.deadline, self.next_until(limit)).await {
             Ok(next) => next,
             Err(_) => {
@@ -131,7 +133,7 @@ impl List {
             self.go_on(limit).await?;
         }
         loop {
-            // A node that is busy sends something all the same; one that hangs does not get all the time that there is.
+            // Wait for only half of the timeout, which leaves time to resume on another node if this one hangs.
             let patience = (limit.timeout / 2).max(SILENCE_MIN);
             let error = match timeout(patience, self.pairs.message()).await {
                 Ok(Ok(Some(pair))) => {
@@ -150,10 +152,11 @@ impl List {
                         error => return Err(error),
                     }
                 }
-                Err(_) => Error::Unavailable(format!("nothing within {patience:?}")),
+                Err(_) => Error::Unavailable(format!("the list stream received no data for {patience:?}")),
             };
             self.source.avoid();
-            // All of it is of one revision, or of none. What a proxy answers in place of a node has none, and no pairs.
+            // Without a known revision, a partially received list can't be resumed consistently. Restarting is safe if
+            // no pairs have arrived yet, for example after an error response from a proxy.
             if self.revision.is_none() && self.has_begun {
                 return Err(error);
             }
@@ -163,7 +166,7 @@ impl List {
         }
     }
 
-    /// Asks a node for the pairs that are still to come, as of the same revision.
+    /// Reopens the stream to fetch the remaining pairs at the same revision.
     async fn go_on(&mut self, limit: Limit) -> Result<(), Error> {
         self.request.revision = self.revision.unwrap_or(self.request.revision);
         let Opened { source, stream: (pairs, revision) } = open(&self.client, limit, &self.request).await?;
@@ -172,7 +175,7 @@ impl List {
         Ok(())
     }
 
-    /// Lets the list begin after a pair, should it have to begin again.
+    /// Advances the stored request past `pair`, so that a resumed list continues with the next key.
     fn passed(&mut self, pair: &GetResponse) {
         if self.request.reverse {
             self.request.end.clone_from(&pair.key);
@@ -181,16 +184,16 @@ impl List {
         }
         if self.request.limit > 0 {
             self.request.limit -= 1;
-            // 0 is no limit, and this was the last.
+            // End the list when the limit reaches 0, because the server would interpret 0 as "no limit".
             self.ended = self.request.limit == 0;
         }
     }
 
-    /// All pairs that are still to come.
+    /// Collects all remaining pairs into a vector.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn all(mut self) -> Result<Vec<Pair>, Error> {
         let mut pairs = Vec::new();
         while let Some(pair) = self.next().await? {
@@ -200,14 +203,14 @@ impl List {
     }
 }
 
-/// Opens a stream of pairs, and says of which revision they are.
+/// Opens a list stream and returns it along with the revision from the response headers.
 async fn open(
     client: &Client,
     limit: Limit,
     message: &ListRequest,
 ) -> Result<Opened<(Streaming<GetResponse>, Option<u64>)>, Error> {
     let opened = client.open(limit, |attempt| {
-        // Without a gRPC deadline: that would bound the whole stream.
+        // Don't set a gRPC deadline, because it would limit the lifetime of the whole stream.
         let request = Request::new(message.clone());
         async move {
             let (headers, pairs, _) = attempt.kv().list(request).await?.into_parts();

@@ -1,4 +1,5 @@
-//! Locks: [`Lock`] waits for one, [`LockGuard`] holds it. See [`queue`](crate::queue) for how.
+//! Distributed locks. Awaiting a [`Lock`] acquires it and returns a [`LockGuard`]. See [`queue`](crate::queue) for the
+//! algorithm.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -12,9 +13,9 @@ use crate::lease::Lease;
 use crate::queue::{self, Backing, QueueEntry};
 use crate::txn::Compare;
 
-/// A lock that is to be taken. See [`Client::lock`].
+/// A request to acquire a distributed lock. See [`Client::lock`].
 #[derive(Debug, Clone)]
-#[must_use = "a lock is taken when it is awaited"]
+#[must_use = "the lock is not acquired unless awaited"]
 pub struct Lock {
     client: Client,
     name: String,
@@ -23,8 +24,7 @@ pub struct Lock {
 }
 
 impl Client {
-    /// A lock that one process at a time holds, of all that share the cluster. Who waits for it gets it in the order in
-    /// which they came.
+    /// Acquires a distributed lock, which only one process can hold at a time. Waiters acquire the lock in FIFO order.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -32,11 +32,11 @@ impl Client {
     ///
     /// let guard = client.lock("jobs/nightly").await?;
     /// tokio::select! {
-    ///     () = guard.lost() => println!("somebody else may be at it by now: stop"),
+    ///     () = guard.lost() => println!("lost the lock; stopping"),
     ///     () = do_the_work() => {
-    ///         // Written only if the lock is still held, whatever delays there were on the way.
+    ///         // This write is applied only if the lock is still held, even if the request is delayed.
     ///         let txn = Txn::new().when(guard.is_held()).then(TxnOp::set("nightly/done", "today"));
-    ///         println!("counted: {}", client.txn(txn).await?.succeeded);
+    ///         println!("result saved: {}", client.txn(txn).await?.succeeded);
     ///     }
     /// }
     /// guard.unlock().await?;
@@ -45,23 +45,23 @@ impl Client {
     /// # async fn do_the_work() {}
     /// ```
     ///
-    /// A lock can be lost: a process that stands still, or is cut off, for longer than the ttl, has lost it, and may learn
-    /// of that late. So what it protects has to be written with [`LockGuard::is_held`], if it is in the same cluster, or
-    /// else with the [`LockGuard::token`], for the other system to refuse all that comes with a lower one.
+    /// A process that is paused or disconnected for longer than the TTL loses the lock, and may not notice right away.
+    /// Guard writes to this cluster with [`LockGuard::is_held`]. For writes to an external system, pass
+    /// [`LockGuard::token`] along and have that system reject outdated tokens.
     ///
-    /// Waiting takes as long as it takes. [`tokio::time::timeout`] bounds it; given up, it leaves the queue, in the background: see
-    /// [`Client::settled`].
+    /// The wait is unbounded; use [`tokio::time::timeout`] to limit it. Dropping the future removes the waiter from the
+    /// queue in the background. See [`Client::settled`].
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if the place in the queue was lost. For the rest see [`Error`].
+    /// Returns [`Error::Refused`] if the waiter loses its lease or key. See [`Error`] for other errors.
     pub fn lock(&self, name: impl Into<String>) -> Lock {
         let backing = Backing::Own(queue::TTL);
         Lock { client: self.clone(), name: name.into(), value: holder().into(), backing }
     }
 }
 
-/// This process, for people who look for it.
+/// Returns the hostname and PID of this process, so that operators can identify the lock holder.
 fn holder() -> String {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(|| env::var("HOSTNAME").ok());
     let pid = process::id();
@@ -69,30 +69,31 @@ fn holder() -> String {
 }
 
 impl Lock {
-    /// How soon others get the lock when this process is gone. 10 s, if nothing is said.
+    /// Sets the lease TTL, which determines how soon the lock is released if this process dies. Defaults to 10 seconds.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.backing = Backing::Own(ttl);
         self
     }
 
-    /// The lock is held with this lease, and lost with it. A lease holds a lock once: [`Error::Refused`] if it has it, or
-    /// waits for it, already.
+    /// Uses an existing lease for the lock. The lock is lost when the lease ends.
+    ///
+    /// Locking fails with [`Error::Refused`] if the lease is already holding or waiting for this lock.
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.backing = Backing::Given(lease.clone());
         self
     }
 
-    /// What its key says to those who look: who holds it, or why. The host and the process, if nothing is said.
+    /// Sets the value stored in the lock's key, such as a description of the holder. Defaults to the hostname and PID.
     pub fn value(mut self, value: impl Into<Bytes>) -> Self {
         self.value = value.into();
         self
     }
 
-    /// Takes the lock if nobody has it and nobody waits for it; else `None`.
+    /// Tries to acquire the lock without waiting. Returns `None` if the lock is held or has waiters.
     ///
     /// # Errors
     ///
-    /// As [`Client::lock`].
+    /// Same as [`Client::lock`].
     pub async fn try_lock(self) -> Result<Option<LockGuard>, Error> {
         if !queue::places(&self.client, &self.name).await?.is_empty() {
             return Ok(None);
@@ -101,7 +102,7 @@ impl Lock {
         if place.is_first().await? {
             return Ok(Some(LockGuard { place }));
         }
-        // Somebody else has tried at the same time.
+        // Another process won the race for the lock, so remove our entry from the queue.
         place.leave().await?;
         Ok(None)
     }
@@ -120,56 +121,62 @@ impl IntoFuture for Lock {
     }
 }
 
-/// A lock that is held. Dropped, it is released in the background; [`LockGuard::unlock`] and [`Client::settled`] say when that is
-/// done.
+/// A guard for an acquired lock.
+///
+/// Dropping the guard releases the lock in the background. To wait for the release, use [`LockGuard::unlock`] or
+/// [`Client::settled`].
 #[derive(Debug)]
-#[must_use = "dropped, it is released"]
+#[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     place: QueueEntry,
 }
 
 impl LockGuard {
-    /// The fencing token: greater than that of all who have held the lock before. A system that remembers the greatest
-    /// token that it has seen, and refuses lower ones, is safe from those who don't know that they have lost the lock.
+    /// Returns the fencing token, which is greater than the token of every previous holder.
+    ///
+    /// An external system can protect itself against stale lock holders by rejecting tokens lower than the highest one
+    /// it has seen.
     pub fn token(&self) -> u64 {
         self.place.token()
     }
 
-    /// The key that stands for it.
+    /// Returns the key that represents this lock holder in the store.
     pub fn key(&self) -> &str {
         self.place.key()
     }
 
-    /// For a [`Txn`](crate::Txn) that is to happen only while the lock is held.
+    /// Returns a condition that makes a [`Txn`](crate::Txn) succeed only if the lock is still held.
     pub fn is_held(&self) -> Compare {
         self.place.is_held()
     }
 
-    /// Whether it is no longer certain that the lock is held. That does not change any more.
+    /// Returns `true` if the lock may no longer be held. A guard never regains a lost lock.
     pub fn is_lost(&self) -> bool {
         self.place.is_lost()
     }
 
-    /// Completes when the lock is lost: with its lease, as [`Lease::lost`] does, or because somebody has deleted or written its key.
+    /// Waits until the lock is lost. This happens when its lease is lost (see [`Lease::lost`]), or when its key is
+    /// deleted or overwritten.
     pub async fn lost(&self) {
         self.place.lost().await;
     }
 
-    /// Completes when the lock is lost, or will be in so much time unless a node can be reached before: time to end what it protects.
+    /// Waits until the lock is lost or is due to expire within `margin`. Use this to stop work before another process
+    /// can acquire the lock.
     pub async fn lost_within(&self, margin: Duration) {
         self.place.lost_within(margin).await;
     }
 
-    /// For how long it is certain that nobody else gets the lock, unless its key is deleted. It grows with each renewal.
+    /// Returns how long the lock remains held without another lease renewal, provided that its key isn't deleted.
     pub fn certain_for(&self) -> Duration {
         self.place.lease().certain_for()
     }
 
-    /// Releases the lock. Done when others can have it.
+    /// Releases the lock. Once this method returns, another process can acquire it.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`]. Whatever comes of it, the lock is released at the latest with its lease.
+    /// Same as [`Client::set`]. Even if the call fails, the lock is released when its lease ends.
     pub async fn unlock(self) -> Result<(), Error> {
         self.place.leave().await
     }

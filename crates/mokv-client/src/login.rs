@@ -1,4 +1,4 @@
-//! Logging in: a password is exchanged for a token, which every call then carries.
+//! Password authentication. The client exchanges the password for a token and attaches the token to every request.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,11 @@ use tonic::Status;
 use tonic::codegen::http::HeaderValue;
 use tonic::transport::Channel;
 
-/// A token that is younger was refused for another reason than its age: another one would do no better.
+/// Minimum age at which a rejected token triggers a retry with a new login. A newer token can't have expired, so
+/// logging in again wouldn't help.
 const YOUNG: Duration = Duration::from_secs(1);
 
-/// A user, and the token that it has.
+/// A user's credentials and cached auth token.
 pub(crate) struct Account {
     user: String,
     password: String,
@@ -24,11 +25,11 @@ pub(crate) struct Account {
 struct Token {
     header: HeaderValue,
     since: Instant,
-    /// When to log in again, long before it is over.
+    /// Time at which to refresh the token, halfway through its lifetime.
     renewed_at: Instant,
 }
 
-/// Without the password.
+/// Omits the password from the debug output.
 impl fmt::Debug for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Account").field("user", &self.user).finish_non_exhaustive()
@@ -45,17 +46,18 @@ impl Account {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The token, unless it is time for a new one.
+    /// Returns the cached token, or `None` if it is missing or due for a refresh.
     fn valid_token(&self) -> Option<HeaderValue> {
         self.lock().as_ref().filter(|token| token.renewed_at > Instant::now()).map(|token| token.header.clone())
     }
 }
 
-/// Logs a user in, for the calls of one runtime.
+/// Obtains auth tokens for a user. There is one instance per tokio runtime.
 #[derive(Debug)]
 pub(crate) struct Login {
     account: Arc<Account>,
-    /// Held while a call logs in. A task of another runtime may stand still, and is not waited for.
+    /// Ensures that only one task at a time logs in. The lock is per runtime, so that a task on a stalled runtime can't
+    /// block other runtimes.
     logging_in: tokio::sync::Mutex<()>,
 }
 
@@ -64,7 +66,7 @@ impl Login {
         Self { account, logging_in: tokio::sync::Mutex::default() }
     }
 
-    /// What a call has to carry. Many calls at once log in once.
+    /// Returns the `Authorization` header value, logging in first if necessary. Concurrent callers share one login.
     pub(crate) async fn token(&self, node: &Channel) -> Result<HeaderValue, Status> {
         if let Some(token) = self.account.valid_token() {
             return Ok(token);
@@ -78,14 +80,14 @@ impl Login {
         let request = LogInRequest { user: user.clone(), password: password.clone() };
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))
-            .map_err(|_| Status::internal("a token that can't be sent"))?;
+            .map_err(|_| Status::internal("the server's auth token is not a valid header value"))?;
         header.set_sensitive(true);
         let renewed_at = since + Duration::from_millis(answer.ttl_ms) / 2;
         *self.account.lock() = Some(Token { header: header.clone(), since, renewed_at });
         Ok(header)
     }
 
-    /// Takes note that a token was refused. Whether another one may be accepted.
+    /// Discards a token that the server rejected. Returns `true` if a retry with a new token might succeed.
     pub(crate) fn refused(&self, header: &HeaderValue) -> bool {
         let mut token = self.account.lock();
         match &*token {
@@ -94,7 +96,7 @@ impl Login {
                 *token = None;
                 is_old
             }
-            // Another call has logged in again meanwhile, and has a new token.
+            // Another call has already discarded or replaced the rejected token, so a retry will use a new one.
             _ => true,
         }
     }

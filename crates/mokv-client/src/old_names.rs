@@ -1,4 +1,4 @@
-//! The names that types had in commit `ccf250a`: programs that use them still compile.
+//! Deprecated aliases that keep programs written for release `ccf250a` compiling.
 
 use crate::{
     CausalSession, Client, CompareBuilder, CountResult, DeleteRangeResult, DeleteResult, GetResult, IncrementResult,
@@ -7,7 +7,7 @@ use crate::{
 
 macro_rules! renamed {
     ($($old:ident$(<$of:ident>)? => $new:ident, $note:literal;)*) => {$(
-        #[doc = concat!("The old name of [`", stringify!($new), "`].")]
+        #[doc = concat!("Deprecated alias for [`", stringify!($new), "`].")]
         #[deprecated(note = $note)]
         pub type $old$(<$of>)? = $new$(<$of>)?;
     )*};
@@ -29,7 +29,7 @@ renamed! {
 }
 
 impl Client {
-    /// The old name of [`Client::causal_session`].
+    /// Deprecated alias for [`Client::causal_session`].
     #[deprecated(note = "use `causal_session`")]
     pub fn session(&self) -> CausalSession {
         self.causal_session()

@@ -1,4 +1,4 @@
-//! An operation as the contract has it, and its answer: the same for a [`pipeline`](crate::pipeline) and for unary calls.
+//! Helpers for the operation and response types that the [`pipeline`](crate::pipeline) and unary RPCs share.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::cluster_channel::ClusterChannel;
 use crate::error::Error;
 
 pub(crate) use pipeline_operation::Operation;
-/// The answer to an operation. An error is none: that is a [`Status`].
+/// The response to an operation. Errors are converted to a [`Status`] before they reach the caller.
 pub(crate) use pipeline_result::Result as Answer;
 
-/// What an operation is called in traces.
+/// Returns the operation's name for use in tracing spans.
 pub(crate) fn name(operation: &Operation) -> &'static str {
     match operation {
         Operation::Get(_) => "get",
@@ -31,7 +31,8 @@ pub(crate) fn name(operation: &Operation) -> &'static str {
     }
 }
 
-/// Where a write says that it may be sent again; `None` for what needs not say so.
+/// Returns the request ID field that is used to deduplicate a write, or `None` if the operation is safe to retry
+/// without one.
 pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<RequestId>> {
     match operation {
         Operation::Set(request) => Some(&mut request.request_id),
@@ -41,12 +42,12 @@ pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<Reques
         Operation::Txn(request) => Some(&mut request.request_id),
         Operation::GrantLease(request) => Some(&mut request.request_id),
         Operation::RevokeLease(request) => Some(&mut request.request_id),
-        // A session that is opened twice: the one that nobody uses gives way in time.
+        // Reads are safe to retry. So is `OpenSession`, because an unused duplicate session is eventually evicted.
         Operation::Get(_) | Operation::Count(_) | Operation::OpenSession(_) | Operation::GetLease(_) => None,
     }
 }
 
-/// The revision of the store that an answer reflects; 0 if it says none.
+/// Returns the store revision of a response, or 0 if the response doesn't include one.
 pub(crate) fn revision(answer: &Answer) -> u64 {
     match answer {
         Answer::Get(answer) => answer.revision,
@@ -62,7 +63,7 @@ pub(crate) fn revision(answer: &Answer) -> u64 {
     }
 }
 
-/// Makes the unary call of an operation, and tells the server how long it waits.
+/// Sends an operation as a unary RPC with the given timeout.
 pub(crate) async fn unary(
     mut kv: KvClient<ClusterChannel>,
     operation: Operation,
@@ -97,7 +98,7 @@ fn request<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
-/// The answer to a Get that says that the key has no value, if that is what an error says.
+/// Converts a `NotFound` status into an empty `Get` response. Returns `None` for any other status.
 pub(crate) fn absence(status: &Status) -> Option<Answer> {
     if status.code() != Code::NotFound {
         return None;
@@ -107,7 +108,7 @@ pub(crate) fn absence(status: &Status) -> Option<Answer> {
     Some(Answer::Get(GetResponse { revision, ..GetResponse::default() }))
 }
 
-/// The error of an answer to another question.
+/// Returns the error for a response whose type doesn't match the request.
 pub(crate) fn mismatch() -> Error {
-    Error::Unexpected { code: Code::Ok, message: "an answer to another question".into() }
+    Error::Unexpected { code: Code::Ok, message: "the response type does not match the request".into() }
 }

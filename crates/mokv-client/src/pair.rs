@@ -1,4 +1,4 @@
-//! What calls answer, in words of the client.
+//! Result types for key-value operations.
 
 use std::time::Duration;
 
@@ -7,31 +7,31 @@ use mokv_proto::api::{
     Consistency, CountResponse, DeleteRangeResponse, DeleteResponse, GetResponse, IncrementResponse, SetResponse,
 };
 
-/// A key with its value and all that the store knows of it.
+/// A key-value pair and its metadata.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pair {
-    /// The key. Empty where it is no text: see `key_bytes`.
+    /// The key. Empty if the key is not valid UTF-8, in which case `key_bytes` is set.
     pub key: String,
-    /// The key where it is no UTF-8, as clients of etcd's API may write it.
+    /// The raw key, set only if it is not valid UTF-8. Such keys can be written through the etcd API.
     pub key_bytes: Bytes,
-    /// The value. Empty where only keys were asked for.
+    /// The value. Empty if the request was for keys only.
     pub value: Bytes,
-    /// The revision of the store that this reflects.
+    /// The store revision at which the pair was read.
     pub revision: u64,
-    /// The revision at which the key came to be, since it was last absent.
+    /// The revision at which the key was most recently created.
     pub create_revision: u64,
-    /// The revision of the last write to the key.
+    /// The revision at which the key was last modified.
     pub mod_revision: u64,
-    /// How many times the key was written since it came to be; 1 after the first.
+    /// Number of writes to the key since it was created. A new key has version 1.
     pub version: u64,
-    /// The lease that the key ends with.
+    /// ID of the lease that the key is attached to, if any.
     pub lease_id: Option<u64>,
-    /// About how long the key has still to live, if it was set with a ttl.
+    /// Approximate time until the key expires, if it was set with a TTL.
     pub ttl: Option<Duration>,
 }
 
 impl Pair {
-    /// Returns a pair as a test may need it: all other fields have their default values.
+    /// Creates a pair with the given key and value, and default metadata. This is mainly useful in tests.
     ///
     /// ```
     /// use mokv_client::Pair;
@@ -60,39 +60,40 @@ impl From<GetResponse> for Pair {
     }
 }
 
-/// What a read of a key found, and when.
+/// The result of reading a single key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GetResult {
-    /// The key's; `None` if it has no value.
+    /// The key-value pair, or `None` if the key doesn't exist.
     pub pair: Option<Pair>,
-    /// The revision of the store that the answer reflects; 0 if the server does not say.
+    /// The store revision at which the key was read, or 0 if the server didn't report it.
     pub revision: u64,
-    /// How fresh the answer is: as asked for, or better.
+    /// The consistency level at which the read was served. It is at least as strong as the requested level.
     pub served: Consistency,
 }
 
 impl From<GetResponse> for GetResult {
     fn from(found: GetResponse) -> Self {
         let (revision, served) = (found.revision, found.served());
-        // Every key has a character at least: an answer without one says that there is no value.
+        // Valid keys are never empty, so an empty key in the response means "not found".
         Self { pair: (!found.key.is_empty()).then(|| found.into()), revision, served }
     }
 }
 
-/// What a set has done.
+/// The result of setting a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SetResult {
-    /// False only if the condition did not hold: then nothing was written.
+    /// Whether the key was written. This is `false` only if the request's condition failed.
     pub ok: bool,
-    /// The revision of this write: the key's mod_revision. Where nothing was written: of the store.
+    /// The revision of this write, or the current store revision if nothing was written.
     pub revision: u64,
-    /// When the key came to be; 0 if it is absent.
+    /// The revision at which the key was created, or 0 if the key doesn't exist.
     pub create_revision: u64,
-    /// The key's last write, this one or, where nothing was written, that which is there; 0 if it is absent.
+    /// The revision at which the key was last modified, counting this write if it succeeded. 0 if the key doesn't
+    /// exist.
     pub mod_revision: u64,
-    /// How many times the key was written since it came to be; 0 if it is absent.
+    /// Number of writes to the key since it was created, or 0 if the key doesn't exist.
     pub version: u64,
-    /// What the key had before, if that was asked for and there was a value.
+    /// The previous key-value pair, if it was requested and the key existed.
     pub previous: Option<Pair>,
 }
 
@@ -109,18 +110,19 @@ impl From<SetResponse> for SetResult {
     }
 }
 
-/// What a delete has done.
+/// The result of deleting a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteResult {
-    /// False only if the condition did not hold: then nothing was deleted.
+    /// `false` if the request's condition failed, in which case nothing was deleted.
     pub ok: bool,
-    /// Whether the key had a value.
+    /// Whether the key existed before the request.
     pub existed: bool,
-    /// The revision of this write, or of the store where nothing was deleted.
+    /// The revision of the deletion, or the current store revision if nothing was deleted.
     pub revision: u64,
-    /// Where the condition did not hold: the revision of the key's last write, 0 if it is absent.
+    /// The revision at which the key was last modified, or 0 if the key doesn't exist. Only set if the condition
+    /// failed.
     pub mod_revision: u64,
-    /// What the key had, if that was asked for and there was a value.
+    /// The previous key-value pair, if it was requested and the key existed.
     pub previous: Option<Pair>,
 }
 
@@ -136,12 +138,12 @@ impl From<DeleteResponse> for DeleteResult {
     }
 }
 
-/// What deleting a range has done.
+/// The result of deleting a range of keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DeleteRangeResult {
-    /// How many keys were deleted.
+    /// Number of keys that were deleted.
     pub deleted: u64,
-    /// The revision of this write, or of the store where nothing was deleted.
+    /// The revision of the deletion, or the current store revision if nothing was deleted.
     pub revision: u64,
 }
 
@@ -151,16 +153,16 @@ impl From<DeleteRangeResponse> for DeleteRangeResult {
     }
 }
 
-/// What an increment has done.
+/// The result of incrementing a counter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IncrementResult {
-    /// The sum.
+    /// The value of the counter after the increment.
     pub value: i64,
-    /// The revision of this write.
+    /// The revision at which the increment was applied.
     pub revision: u64,
-    /// When the key came to be.
+    /// The revision at which the key was created.
     pub create_revision: u64,
-    /// How many times the key was written since it came to be.
+    /// Number of writes to the key since it was created.
     pub version: u64,
 }
 
@@ -175,14 +177,14 @@ impl From<IncrementResponse> for IncrementResult {
     }
 }
 
-/// How many keys there are, and when.
+/// The result of counting the keys in a range.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CountResult {
-    /// How many.
+    /// Number of keys in the range.
     pub count: u64,
-    /// The revision of the store that the answer reflects.
+    /// The store revision at which the keys were counted.
     pub revision: u64,
-    /// How fresh the answer is: as asked for, or better.
+    /// The consistency level at which the read was served. It is at least as strong as the requested level.
     pub served: Consistency,
 }
 

@@ -1,4 +1,4 @@
-//! The continuous backup: how far it is, and what it says of the past.
+//! Client methods for inspecting the continuous backup and reading historical data from it.
 
 use std::time::Duration;
 
@@ -11,46 +11,46 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::Effect;
 
-/// A node may take so long to load an earlier state.
+/// Timeout for requests that make a node load a full state from the backup.
 const LOADING_MAX: Duration = Duration::from_secs(3600);
 
-/// An earlier moment.
+/// A point in the store's history, given as a timestamp or a revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
-    /// Milliseconds since 1970, by the clocks of the cluster's leaders.
+    /// Milliseconds since the Unix epoch, according to the clock of the leader at the time.
     TimeMs(u64),
-    /// Right after this revision.
+    /// The point immediately after this revision was applied.
     Revision(u64),
 }
 
-/// What some keys had at an earlier moment.
+/// Key-value pairs as they were at an earlier point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Past {
-    /// The revision of the state.
+    /// The revision at which the pairs were read.
     pub revision: u64,
-    /// When its last write was proposed, in milliseconds since 1970. 0: not known.
+    /// Time at which the last included write was proposed, in milliseconds since the Unix epoch. 0 if unknown.
     pub time_ms: u64,
-    /// In the order of their keys. Those whose keys are not UTF-8 are left out.
+    /// The pairs, sorted by key. Keys that are not valid UTF-8 are omitted.
     pub pairs: Vec<PastPair>,
 }
 
-/// A key as it was.
+/// A historical key-value pair read from the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PastPair {
     /// The key.
     pub key: String,
-    /// Its value.
+    /// The value that the key had at the requested point in time.
     pub value: Bytes,
-    /// Whether it had a lease or a time to live.
+    /// Whether the key had a lease or a TTL.
     pub ends: bool,
 }
 
 impl Client {
-    /// What can be restored from the continuous backup.
+    /// Returns the status of the continuous backup, including the periods that can be restored.
     ///
     /// # Errors
     ///
-    /// See [`Error`]. The nodes may keep no backup.
+    /// Fails if the cluster has no backup configured. See [`Error`] for other errors.
     pub async fn backup(&self) -> Result<GetBackupResponse, Error> {
         let answer = self.ask(Effect::Harmless, |attempt| async move {
             attempt.inspect().get_backup(attempt.request(GetBackupRequest {})).await
@@ -58,14 +58,14 @@ impl Client {
         answer.await
     }
 
-    /// Has a node restore the backup in its memory, to try it. Returns the revision that was restored. This may take longer than the client's
-    /// timeout.
+    /// Verifies the backup by having a node restore it in memory, and returns the restored revision. This may take
+    /// longer than the client's timeout.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn try_backup(&self) -> Result<u64, Error> {
-        // Fails at once if the cluster has no backup. The call below has a long time limit.
+        // Check that a backup exists using the normal timeout, before starting a request with a very long one.
         self.backup().await?;
         let patient = self.clone().with_timeout(LOADING_MAX);
         let answer = patient.ask(Effect::Harmless, |attempt| async move {
@@ -74,18 +74,19 @@ impl Client {
         Ok(answer.await?.revision)
     }
 
-    /// Reads keys as they were, however long ago that is within the continuous backup. A node loads the whole state for this, which may take
-    /// longer than the client's timeout.
+    /// Reads the keys under `prefix` as they were at `moment`, which can be any point covered by the continuous backup.
+    ///
+    /// The node has to load the full historical state, so this may take longer than the client's timeout.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn read_past(&self, prefix: &str, moment: Moment) -> Result<Past, Error> {
         let moment = match moment {
             Moment::TimeMs(time_ms) => WireMoment::TimeMs(time_ms),
             Moment::Revision(revision) => WireMoment::Revision(revision),
         };
-        // Fails at once if the cluster has no backup. The call below has a long time limit.
+        // Check that a backup exists using the normal timeout, before starting a request with a very long one.
         self.backup().await?;
         let patient = self.clone().with_timeout(LOADING_MAX);
         let opened = patient.open(patient.limit(), |attempt| {

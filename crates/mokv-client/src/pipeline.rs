@@ -1,8 +1,7 @@
-//! Operations of many callers over one stream to a node.
+//! Multiplexes the operations of concurrent callers over one stream to a node.
 //!
-//! All that waits when the stream can take a message goes into it, and answers come back many to a message. It promises
-//! that each caller learns what became of its operation: answered, not sent, or lost. What that means for the effect is the
-//! caller's to say.
+//! Whenever the stream can accept a message, the queued operations are sent as one batch. Responses are batched too. If
+//! an operation fails, the error indicates whether it was sent, so the caller can decide whether a retry is safe.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -21,36 +20,38 @@ use crate::cluster_channel::ClusterChannel;
 use crate::duration::millis;
 use crate::operation::{Answer, Operation};
 
-/// Operations of one message at most.
+/// Maximum number of operations in one batch.
 const OPERATIONS_MAX: usize = 512;
-/// A message is not larger than this. A larger operation goes by a call of its own: a server that refuses it would end the
-/// stream, and with it the calls of others.
+/// Maximum size of a batch in bytes. Larger operations are sent as unary RPCs, because an oversized message would make
+/// the server close the stream for all callers.
 const MESSAGE_BYTES: usize = 256 << 10;
-/// How often others get to run before a message goes, as long as more and more of them ask for something.
+/// Maximum number of times to yield before sending a batch, so that other tasks can add operations to it.
 const YIELDS_MAX: usize = 8;
-/// A stream on which nothing was asked for so long is closed: an idle client costs a server nothing.
+/// Idle time after which the stream is closed to free server resources.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// A server that had no pipeline may have been replaced by a newer one after so long.
+/// Delay before trying pipelining again on a server that didn't support it. The server may have been upgraded in the
+/// meantime.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// What became of an operation that was not answered.
+/// The reason why a pipelined operation received no response.
 #[derive(Debug)]
 pub(crate) enum Failed {
-    /// The server has no pipeline, or the operation is too large for one. No effect.
+    /// The server doesn't support pipelining, or the operation is too large. The operation had no effect.
     NotSupported,
-    /// The stream was not opened, for this reason, which also says what that means for the effect.
+    /// The stream could not be opened. The status determines whether the operation may have taken effect.
     NotOpened(Status),
-    /// The stream ended before it was sent, for a reason or because nobody needed it. No effect.
+    /// The stream ended before the operation was sent, so the operation had no effect. The status is `None` if the
+    /// stream closed normally.
     NotSent(Option<Status>),
-    /// The stream broke when it was under way.
+    /// The stream failed while the operation was in flight.
     Lost(Status),
-    /// It was not sent in time. No effect.
+    /// The deadline passed before the operation was sent, so it had no effect.
     LateUnsent,
-    /// It was sent, and not answered in time.
+    /// The operation was sent, but no response arrived before the deadline.
     Late,
 }
 
-/// The way to one node.
+/// Sends batches of operations to one node over a stream that is opened on demand.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     way: Mutex<Way>,
@@ -58,16 +59,16 @@ pub(crate) struct Pipeline {
 
 #[derive(Debug, Default)]
 enum Way {
-    /// No stream was needed yet.
+    /// No stream has been opened yet.
     #[default]
     None,
-    /// To the newest stream, which may have ended.
+    /// The send queue of the most recently opened stream. The stream may have closed since.
     Stream(mpsc::UnboundedSender<Job>),
-    /// The server had none at that time.
+    /// The server did not support pipelining when it was last tried, at the given time.
     NotSupported(Instant),
 }
 
-/// When a node was last heard of.
+/// Tracks when the last response from a node was received.
 #[derive(Debug, Clone)]
 pub(crate) struct Heard(Arc<Mutex<Option<Instant>>>);
 
@@ -80,18 +81,18 @@ impl Heard {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Whether it ever was.
+    /// Returns `true` if the node has responded at least once.
     pub(crate) fn is_ever(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
-    /// Whether that was since this moment.
+    /// Returns `true` if the node has responded at or after `moment`.
     pub(crate) fn is_since(&self, moment: Instant) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|heard| heard >= moment)
     }
 
-    /// Whether that was while something was waited for. In the second half of that time: an answer from its beginning may
-    /// be the last one of a node that then hung.
+    /// Returns `true` if the node has responded since the midpoint between `began` and `until`. Earlier responses don't
+    /// count, because the node may have hung right after sending them.
     pub(crate) fn is_within(&self, began: Instant, until: Instant) -> bool {
         let halfway = began + until.saturating_duration_since(began) / 2;
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|heard| heard > halfway)
@@ -107,7 +108,8 @@ struct Job {
     reply: oneshot::Sender<Result<Answer, Failed>>,
 }
 
-/// Whether an operation is on its way. Either the stream takes it or its caller takes it back, never both.
+/// The state of a queued operation. Transitions are atomic, so an operation is either sent or withdrawn by its caller,
+/// but never both.
 #[derive(Debug, Default)]
 struct Stage(AtomicU8);
 
@@ -116,20 +118,21 @@ impl Stage {
     const SENT: u8 = 1;
     const WITHDRAWN: u8 = 2;
 
-    /// False if it was withdrawn.
+    /// Marks the operation as sent. Returns `false` if the caller has already withdrawn it.
     fn send(&self) -> bool {
         self.0.compare_exchange(Self::QUEUED, Self::SENT, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// False if it was sent.
+    /// Marks the operation as withdrawn. Returns `false` if it has already been sent.
     fn withdraw(&self) -> bool {
         self.0.compare_exchange(Self::QUEUED, Self::WITHDRAWN, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 }
 
 impl Pipeline {
-    /// Has the node carry out an operation, over the stream that there is or a new one. It is handed over at once, so that
-    /// what waits for the answer is small.
+    /// Queues an operation, opening a stream if necessary, and returns a future for the response.
+    ///
+    /// The operation is queued eagerly so that the future doesn't have to store it and stays small.
     pub(crate) fn call(
         &self,
         kv: impl FnOnce() -> KvClient<ClusterChannel>,
@@ -152,9 +155,11 @@ impl Pipeline {
                     Err(Failed::NotSupported)
                 }
                 Ok(Ok(answered)) => answered,
-                // The stream had ended, or the runtime that it was on.
+                // The stream task or its runtime shut down before the operation was sent.
                 Ok(Err(_)) if stage.withdraw() => Err(Failed::NotSent(None)),
-                Ok(Err(_)) => Err(Failed::Lost(Status::unavailable("nobody is left to take the answer"))),
+                Ok(Err(_)) => {
+                    Err(Failed::Lost(Status::unavailable("the stream task stopped before the response arrived")))
+                }
                 Err(_) if stage.withdraw() => Err(Failed::LateUnsent),
                 Err(_) => Err(Failed::Late),
             }
@@ -165,7 +170,8 @@ impl Pipeline {
         self.way.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives an operation to a stream, which is opened if there is none. False if the server has no pipeline.
+    /// Queues a job on the stream, opening a new stream if necessary. Returns `false` if the server doesn't support
+    /// pipelining.
     fn hand_over(&self, kv: impl FnOnce() -> KvClient<ClusterChannel>, heard: &Heard, job: Job) -> bool {
         let mut way = self.lock();
         let job = match &*way {
@@ -176,9 +182,9 @@ impl Pipeline {
             Way::NotSupported(since) if since.elapsed() < ASK_AGAIN_AFTER => return false,
             Way::None | Way::NotSupported(_) => job,
         };
-        // Bounded by the callers, who wait each for their one operation.
+        // An unbounded channel is safe here, because each caller queues one operation and then waits for its response.
         let (queue, jobs) = mpsc::unbounded_channel();
-        // There is somebody who takes it.
+        // Sending can't fail, because we still hold the receiver.
         drop(queue.send(job));
         tokio::spawn(Stream::new(jobs, heard.clone()).run(kv()));
         *way = Way::Stream(queue);
@@ -186,26 +192,26 @@ impl Pipeline {
     }
 }
 
-/// One stream, from its opening to its end.
+/// State of the background task that drives one pipeline stream.
 struct Stream {
     jobs: mpsc::UnboundedReceiver<Job>,
-    /// Found no room in the last message.
+    /// A job that didn't fit into the previous batch. It goes first in the next batch.
     held: Option<Job>,
     pending: Pending,
     heard: Heard,
     sent: Instant,
 }
 
-/// Why a stream ended.
+/// The reason why a pipeline stream ended.
 enum End {
-    /// It never began.
+    /// The stream could not be opened.
     NotOpened(Status),
     Broken(Status),
-    /// Nobody needs it.
+    /// The stream was closed because it was idle or no longer needed.
     Closed,
 }
 
-/// A place for a message.
+/// A reserved slot for one message in the outgoing channel.
 type Permit<'a> = mpsc::Permit<'a, PipelineRequest>;
 
 impl Stream {
@@ -223,19 +229,20 @@ impl Stream {
         self.refuse(&end).await;
     }
 
-    /// Gives back what was not sent, and takes nothing more.
+    /// Closes the queue and fails all operations that haven't been sent yet.
     async fn refuse(&mut self, end: &End) {
         self.jobs.close();
-        // Who does not listen has withdrawn it.
+        // Ignore send errors, which only mean that the caller has stopped waiting.
         let give_back = |job: Job| drop(job.reply.send(Err(end.of_unsent())));
         self.held.take().into_iter().for_each(give_back);
-        // Waits for those, too, that are just being handed over.
+        // Drain the queue with `recv`, which also waits for jobs that other threads are in the middle of queueing.
         while let Some(job) = self.jobs.recv().await {
             give_back(job);
         }
     }
 
-    /// Waits until the stream is open. What is asked meanwhile goes with it.
+    /// Waits for the stream to open. Operations queued in the meantime are sent without waiting for the response
+    /// headers.
     async fn open(
         &mut self,
         opening: impl Future<Output = Result<Response<Streaming<PipelineResponse>>, Status>>,
@@ -251,7 +258,7 @@ impl Stream {
         }
     }
 
-    /// Passes operations on and answers back.
+    /// Sends queued operations and delivers responses to their callers until the stream ends.
     async fn pass(
         &mut self,
         mut answers: Streaming<PipelineResponse>,
@@ -270,12 +277,13 @@ impl Stream {
                         self.heard.now();
                         self.pending.settle(response);
                     }
-                    Ok(None) => return End::Broken(Status::unavailable("the node ended the stream")),
+                    Ok(None) => return End::Broken(Status::unavailable("the node closed the stream")),
                     Err(status) => return End::Broken(status),
                 },
                 job = next(requests, &mut self.held, &mut self.jobs), if is_needed => match job {
                     Some((permit, job)) => self.send(permit, job).await,
-                    // All callers have gone; or the node takes nothing more, and may yet answer what it took.
+                    // Either all callers are gone or the node has stopped accepting requests. Stop sending, but keep
+                    // reading the responses to operations in flight.
                     None => {
                         is_needed = false;
                         self.refuse(&End::Closed).await;
@@ -286,9 +294,9 @@ impl Stream {
         }
     }
 
-    /// Sends an operation, and all that came meanwhile.
+    /// Sends a batch consisting of `first` and as many other queued operations as fit.
     async fn send(&mut self, permit: Permit<'_>, first: Job) {
-        // Callers that were woken together get to ask together: no time passes, but other tasks run.
+        // Yield for as long as the queue keeps growing, so that callers that woke up together share one batch.
         let mut waiting = None;
         for _ in 0..YIELDS_MAX {
             if waiting.replace(self.jobs.len()) == Some(self.jobs.len()) {
@@ -314,7 +322,7 @@ impl Stream {
     }
 }
 
-/// The next operation, when there is a place for a message with it; `None` if there will be none.
+/// Waits for capacity in the outgoing channel and for the next job. Returns `None` if either channel is closed.
 async fn next<'a>(
     requests: &'a mpsc::Sender<PipelineRequest>,
     held: &mut Option<Job>,
@@ -329,7 +337,7 @@ async fn next<'a>(
 }
 
 impl End {
-    /// What becomes of an operation that was sent.
+    /// Returns the error for operations that were in flight when the stream ended.
     fn of_sent(&self) -> Failed {
         match self {
             Self::NotOpened(status) if status.code() == Code::Unimplemented => Failed::NotSupported,
@@ -339,7 +347,7 @@ impl End {
         }
     }
 
-    /// And of one that was not.
+    /// Returns the error for operations that were still queued when the stream ended.
     fn of_unsent(&self) -> Failed {
         match self {
             Self::NotOpened(status) if status.code() == Code::Unimplemented => Failed::NotSupported,
@@ -349,7 +357,7 @@ impl End {
     }
 }
 
-/// Operations that were sent and are not answered yet.
+/// Operations that have been sent and are waiting for a response.
 #[derive(Debug, Default)]
 struct Pending {
     last_number: u64,
@@ -361,7 +369,7 @@ impl Pending {
         self.replies.is_empty()
     }
 
-    /// An operation is sent now; `None` if its caller has taken it back or gone.
+    /// Registers a job as in flight and returns the operation to send. Returns `None` if the caller has cancelled it.
     fn begin(&mut self, job: Job, now: Instant) -> Option<PipelineOperation> {
         if job.reply.is_closed() || !job.stage.send() {
             return None;
@@ -369,18 +377,19 @@ impl Pending {
         self.last_number += 1;
         self.replies.insert(self.last_number, job.reply);
         let timeout_ms = time_on_server(job.deadline.saturating_duration_since(now));
-        // Each caller waits for its answer before it goes on: what is under way at once has no order.
+        // Let the server reorder operations. Each caller waits for its response before continuing, so concurrent
+        // operations are independent.
         let operation = Some(job.operation);
         Some(PipelineOperation { number: self.last_number, timeout_ms, operation, unordered: true })
     }
 
     fn settle(&mut self, response: PipelineResponse) {
         for PipelineResult { number, result } in response.results {
-            // A caller that has gone, or a number that this stream never had.
+            // Ignore responses that don't match a pending operation.
             let Some(reply) = self.replies.remove(&number) else { continue };
             let answer = match result {
                 Some(answer) => Ok(answer),
-                None => Err(Failed::Lost(Status::internal("an answer that says nothing"))),
+                None => Err(Failed::Lost(Status::internal("the response contains no result"))),
             };
             drop(reply.send(answer));
         }
@@ -393,17 +402,19 @@ impl Pending {
     }
 }
 
-/// How long a server is to go on for a caller who waits so long, in milliseconds. A little shorter, so that operations
-/// that came together share what they wait for: servers look at each length of time apart.
+/// Returns the timeout to send to the server, in milliseconds.
+///
+/// The value is rounded down slightly, so that operations in a batch tend to have the same timeout. The server can only
+/// share a wait between operations with equal timeouts.
 fn time_on_server(time_left: Duration) -> u32 {
-    // 0 would say that there is no limit.
+    // Send at least 1 ms, because 0 means "no timeout".
     let time_left = u32::try_from(millis(time_left)).unwrap_or(u32::MAX).max(1);
-    // Of the six highest bits.
+    // Round down by keeping only the six most significant bits.
     let step = 1 << (u32::BITS - time_left.leading_zeros()).saturating_sub(6);
     time_left / step * step
 }
 
-/// The status that an error stands for.
+/// Converts the error of a pipelined operation into a gRPC status.
 pub(crate) fn status(error: PipelineError) -> Status {
     Status::with_details(Code::from(error.code), error.message, error.details)
 }
@@ -413,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_on_the_server_are_few_and_hardly_shorter() {
+    fn server_timeouts_are_rounded_down_slightly() {
         let on_server = |millis| time_on_server(Duration::from_millis(millis));
         assert_eq!([on_server(0), on_server(1), on_server(63), on_server(993), on_server(1000)], [1, 1, 63, 992, 992]);
         assert_eq!([on_server(1999), on_server(2000), on_server(1 << 20)], [1984, 1984, 1 << 20]);

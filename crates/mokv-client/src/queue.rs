@@ -1,9 +1,11 @@
-//! Places in a queue that many processes stand in, which is what locks and elections are made of (etcd's recipe).
+//! The distributed FIFO queue behind locks and elections, based on etcd's lock recipe.
 //!
-//! A place is a key `name/<lease id>`, as long as it ends with that lease; any other key there is just a key. Their create revisions
-//! are the order: the lowest is first. Whoever is not waits until the one right before it is gone, so that one goes and one wakes. A
-//! place is given up when its value here is dropped, at any moment, and at the latest with its lease. It is lost when its key is
-//! deleted or written by somebody else, so it is watched.
+//! A queue entry is a key `name/<lease id>` that is attached to that lease. Other keys under the prefix are ignored.
+//! Entries are ordered by create revision. Each waiter watches its predecessor, so removing an entry wakes only one
+//! waiter.
+//!
+//! An entry is removed when its handle is dropped or its lease ends. Each owner also watches its own key, in case
+//! another client deletes or overwrites it.
 
 use std::mem;
 use std::time::Duration;
@@ -22,34 +24,34 @@ use crate::range::KeyRange;
 use crate::txn::{Compare, Txn, TxnOp};
 use crate::watch::WatchItem;
 
-/// How soon others go on when a process is gone, unless it says otherwise.
+/// Default lease TTL for locks and elections. It determines how soon a waiter takes over from a dead process.
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
-/// Before the cluster is asked again when no node was there.
+/// Delay between retries while the cluster is unavailable.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How often a lease of its own is granted anew because a key stands in its place.
+/// Maximum number of leases to try when the key derived from the lease ID collides with an existing key.
 const GRANTS_MAX: u32 = 5;
 
-/// The largest id of a lease that a client chooses: tools that read JSON round larger numbers.
+/// Largest lease ID that the client generates (2^53 - 1). Many JSON parsers would round larger numbers.
 const LEASE_ID_MAX: f64 = 9_007_199_254_740_991.0;
 
-/// With which lease a place is taken.
+/// Selects the lease that a queue entry is attached to.
 #[derive(Debug, Clone)]
 pub(crate) enum Backing {
-    /// One of its own, with this ttl, which ends with it.
+    /// A dedicated lease with this TTL, which is revoked when the entry is removed.
     Own(Duration),
-    /// The caller's.
+    /// An existing lease provided by the caller.
     Given(Lease),
 }
 
-/// The keys of a queue.
+/// Returns the key range that holds the entries of the queue `name`.
 pub(crate) fn range(name: &str) -> KeyRange {
     KeyRange::prefix(format!("{name}/"))
 }
 
-/// Whether a pair in the [`range`] is a place: its key ends with the lease that the key names. Clients of etcd's API name it in
-/// hexadecimal.
+/// Returns `true` if `pair` is a queue entry, meaning that its key is `name/<lease id>` and it is attached to that
+/// lease. Hexadecimal IDs are also accepted, because etcd clients use them.
 pub(crate) fn is_place(name: &str, pair: &Pair) -> bool {
     pair.lease_id
         .is_some_and(|lease_id| pair.key == place_key(name, lease_id) || pair.key == format!("{name}/{lease_id:x}"))
@@ -63,7 +65,7 @@ fn is_held(key: &str, token: u64, lease_id: u64) -> Compare {
     Compare::create_revision(key).equals(token).and(Compare::lease(key).equals(lease_id))
 }
 
-/// The places of a queue, and the revision of each: the first in front.
+/// Returns the entries of a queue, oldest first.
 pub(crate) async fn places(client: &Client, name: &str) -> Result<Vec<Pair>, Error> {
     let mut places = client.list(range(name)).await?.all().await?;
     places.retain(|pair| is_place(name, pair));
@@ -71,17 +73,17 @@ pub(crate) async fn places(client: &Client, name: &str) -> Result<Vec<Pair>, Err
     Ok(places)
 }
 
-/// Where somebody stands.
+/// The position of an entry in the queue.
 #[derive(Debug, PartialEq, Eq)]
 enum Position<'a> {
     First,
-    /// Right after this place.
+    /// The entry is waiting directly behind the given entry.
     Behind(&'a Pair),
-    /// Nowhere any more.
+    /// The entry is no longer in the queue.
     Gone,
 }
 
-/// `places` in their order.
+/// Finds the position of the entry whose create revision is `token`. `places` must be sorted oldest first.
 fn position(places: &[Pair], token: u64) -> Position<'_> {
     match places.iter().position(|place| place.create_revision == token) {
         Some(0) => Position::First,
@@ -90,7 +92,7 @@ fn position(places: &[Pair], token: u64) -> Position<'_> {
     }
 }
 
-/// A place in a queue.
+/// A handle to this client's entry in the queue of a lock or election.
 #[derive(Debug)]
 pub(crate) struct QueueEntry {
     client: Client,
@@ -103,19 +105,20 @@ pub(crate) struct QueueEntry {
 
 #[derive(Debug)]
 enum State {
-    /// Being taken, by a task: a caller who gives up midway still has to know what came of it.
+    /// A spawned task is creating the key. If the caller is cancelled, cleanup uses the task's result to decide whether
+    /// there is a key to delete.
     Taking(JoinHandle<Result<SetResult, Error>>),
     Taken {
-        /// The create revision of its key.
+        /// The create revision of the entry's key, which serves as the fencing token.
         token: u64,
         sentry: Sentry,
     },
-    /// The key is not its own, or nobody knows.
+    /// The key already existed, or the write that should have created it returned an error.
     NotTaken,
     Left,
 }
 
-/// Watches the key of a place until it is the place's no more.
+/// A background watch that detects when a queue entry's key is deleted or overwritten.
 #[derive(Debug)]
 struct Sentry {
     is_lost: watch::Receiver<bool>,
@@ -139,14 +142,15 @@ impl Drop for Sentry {
     }
 }
 
-/// Completes when the place is lost.
+/// Waits until the queue entry is lost, restarting the watch after errors.
 async fn until_lost(client: &Client, name: &str, key: &str, token: u64) {
     while !has_lost(client, name, key, token).await {
         sleep(PAUSE).await;
     }
 }
 
-/// True when the place is lost; false when nobody can tell for now.
+/// Watches a queue entry's key. Returns `true` once the entry is lost, or `false` if the watch fails and should be
+/// retried.
 async fn has_lost(client: &Client, name: &str, key: &str, token: u64) -> bool {
     let is_held = |pair: Option<&Pair>| pair.is_some_and(|pair| pair.create_revision == token && is_place(name, pair));
     let mut watch = match client.watch(key).list_first().keys_only().await {
@@ -166,13 +170,14 @@ async fn has_lost(client: &Client, name: &str, key: &str, token: u64) -> bool {
 }
 
 impl QueueEntry {
-    /// Takes the last place.
+    /// Adds a new entry at the back of the queue.
     pub(crate) async fn take(client: &Client, name: &str, value: Bytes, backing: Backing) -> Result<Self, Error> {
         let mut grants = 1;
         loop {
             let (lease, owns_lease) = match &backing {
                 Backing::Own(ttl) if grants == 1 => (client.grant_lease(*ttl).await?, true),
-                // By chance: keys that count like the cluster's ids don't stand in the way again.
+                // Retry with a random lease ID. Server-assigned IDs are sequential, so they could keep colliding with
+                // keys such as `name/1` and `name/2`.
                 Backing::Own(ttl) => {
                     let lease_id = 1 + (client.draw() * (LEASE_ID_MAX - 1.0)) as u64;
                     (client.grant_lease(*ttl).id(lease_id).await?, true)
@@ -180,7 +185,8 @@ impl QueueEntry {
                 Backing::Given(lease) => (lease.clone(), false),
             };
             let key = place_key(name, lease.id());
-            // For as long as it could matter: who gives up before has to know whether there is a place to leave.
+            // Extend the write's timeout by the lease TTL. If the caller gives up earlier, cleanup still needs to learn
+            // whether the key was created.
             let patient = client.clone().with_timeout(client.timeout + lease.ttl());
             let set = patient.set(key.clone(), value.clone()).lease(lease.id()).if_absent();
             let state = State::Taking(tokio::spawn(set.into_future()));
@@ -189,12 +195,15 @@ impl QueueEntry {
                 return Ok(place);
             }
             if client.get(&place.key).await?.is_some_and(|pair| is_place(name, &pair)) {
-                // Somebody else's, who has the same lease.
-                return Err(Error::Refused(format!("lease {} has a place in {name} already", place.lease.id())));
+                // Another caller is already in this queue with the same lease.
+                return Err(Error::Refused(format!(
+                    "lease {} already holds or is waiting for {name}",
+                    place.lease.id()
+                )));
             }
             if !owns_lease || grants == GRANTS_MAX {
                 return Err(Error::Refused(format!(
-                    "the key {} is in the way: locks and elections called {name} need the keys below {name}/",
+                    "key {} already exists; a lock or election named {name} needs the prefix {name}/ for its own keys",
                     place.key
                 )));
             }
@@ -202,11 +211,11 @@ impl QueueEntry {
         }
     }
 
-    /// Whether the key was free.
+    /// Waits for the write that creates the entry's key. Returns `false` if the key already existed.
     async fn finish_taking(&mut self) -> Result<bool, Error> {
         let State::Taking(set) = &mut self.state else { return Ok(true) };
         let Ok(written) = timeout(self.client.timeout, set).await else {
-            return Err(Error::Unavailable(format!("no answer within {:?}", self.client.timeout)));
+            return Err(Error::Unavailable(format!("the request timed out after {:?}", self.client.timeout)));
         };
         self.state = State::NotTaken;
         let written = written.unwrap_or_else(|_| Err(self.lost_error()))?;
@@ -226,7 +235,7 @@ impl QueueEntry {
         &self.lease
     }
 
-    /// Grows from one who is first to the next.
+    /// Returns the fencing token, which increases with each new lock holder or leader.
     pub(crate) fn token(&self) -> u64 {
         match self.state {
             State::Taken { token, .. } => token,
@@ -234,23 +243,23 @@ impl QueueEntry {
         }
     }
 
-    /// Whether it is no longer certain that the place is held.
+    /// Returns `true` if the entry's lease is lost, or if its key was deleted or overwritten.
     pub(crate) fn is_lost(&self) -> bool {
         self.lease.is_lost() || self.sentry().is_none_or(|sentry| *sentry.is_lost.borrow())
     }
 
-    /// Completes when the place is lost, with its lease or without.
+    /// Waits until the entry's lease is lost, or its key is deleted or overwritten.
     pub(crate) async fn lost(&self) {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Completes when the place is lost, or will be in so much time unless a node renews its lease before.
+    /// Waits until the entry is lost or its lease is due to expire within `margin`.
     pub(crate) async fn lost_within(&self, margin: Duration) {
         let key_lost = async {
             if let Some(sentry) = self.sentry()
                 && sentry.is_lost.clone().wait_for(|is_lost| *is_lost).await.is_err()
             {
-                // The runtime of its task has ended.
+                // The background watch stopped because its runtime shut down, so watch the key from this task instead.
                 until_lost(&self.client, &self.name, &self.key, self.token()).await;
             }
         };
@@ -268,17 +277,19 @@ impl QueueEntry {
         }
     }
 
-    /// Holds as long as the place is not given up or lost.
+    /// Returns a transaction condition that is true while this entry is still in the queue.
     pub(crate) fn is_held(&self) -> Compare {
         is_held(&self.key, self.token(), self.lease.id())
     }
 
     pub(crate) fn lost_error(&self) -> Error {
         let (name, key, lease_id) = (&self.name, &self.key, self.lease.id());
-        Error::Refused(format!("{name} is lost: lease {lease_id} has ended, or the key {key} was deleted or written"))
+        Error::Refused(format!(
+            "lost the lock or election {name}: lease {lease_id} ended, or key {key} was deleted or overwritten"
+        ))
     }
 
-    /// Whether everybody who came before has gone.
+    /// Returns `true` if this entry is at the front of the queue.
     pub(crate) async fn is_first(&self) -> Result<bool, Error> {
         match position(&places(&self.client, &self.name).await?, self.token()) {
             Position::First => Ok(true),
@@ -287,7 +298,8 @@ impl QueueEntry {
         }
     }
 
-    /// Waits until everybody who came before has gone. As long as that takes: the lease ends it if the cluster is away.
+    /// Waits until this entry reaches the front of the queue. There is no timeout, but the wait fails if the entry is
+    /// lost, for example because its lease can't be renewed.
     pub(crate) async fn wait_until_first(&self) -> Result<(), Error> {
         tokio::select! {
             biased;
@@ -334,16 +346,16 @@ impl QueueEntry {
         }
     }
 
-    /// Gives the place up.
+    /// Removes this entry from the queue.
     pub(crate) async fn leave(mut self) -> Result<(), Error> {
         match self.begin_to_leave() {
-            // A task: it comes to its end also if the caller gives up midway.
+            // Remove the entry in a spawned task, so that the removal completes even if the caller is cancelled.
             Some(leaving) => self.client.in_background(leaving).await.unwrap_or_else(|_| Err(self.lost_error())),
             None => Ok(()),
         }
     }
 
-    /// What is to be done to give the place up; `None` if there is nothing.
+    /// Returns a future that removes this entry from the queue, or `None` if the removal has already started.
     fn begin_to_leave(&mut self) -> Option<impl Future<Output = Result<(), Error>> + Send + use<>> {
         let state = mem::replace(&mut self.state, State::Left);
         if let State::Left = state {
@@ -371,7 +383,7 @@ impl QueueEntry {
 
 impl Drop for QueueEntry {
     fn drop(&mut self) {
-        // Without a runtime there is nobody to do it: the lease is kept alive no more, and ends it.
+        // Remove the entry in the background. If there is no runtime, the entry is deleted when its lease expires.
         if let (Some(leaving), Ok(runtime)) = (self.begin_to_leave(), Handle::try_current()) {
             let _in_runtime = runtime.enter();
             drop(self.client.in_background(leaving));
@@ -386,7 +398,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_ends_with_the_lease_that_its_key_names() {
+    fn queue_entry_key_must_match_its_lease() {
         let is_place = |name: &str, key: &str, lease_id: u64| {
             is_place(name, &Pair::from(GetResponse { key: key.into(), lease_id, ..GetResponse::default() }))
         };
@@ -398,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn each_waits_for_the_one_before() {
+    fn each_entry_waits_for_its_predecessor() {
         let place = |token| Pair::from(GetResponse { create_revision: token, ..GetResponse::default() });
         let places = [place(3), place(5), place(9)];
         assert_eq!(position(&places, 3), Position::First);

@@ -1,8 +1,8 @@
-//! [`KeyRange`]: which keys a call is about.
+//! [`KeyRange`] selects the keys that a request applies to.
 
 use mokv_proto::api::{CountRequest, DeleteRangeRequest, ListRequest};
 
-/// Some of the keys: those with a prefix, at or after a start, before an end. Keys are in the order of their bytes.
+/// A range of keys, defined by an optional prefix, inclusive start and exclusive end. Keys are ordered bytewise.
 ///
 /// ```
 /// use mokv_client::KeyRange;
@@ -20,32 +20,32 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Every key.
+    /// Returns a range that contains all keys.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The keys that begin with this.
+    /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<String>) -> Self {
         Self { prefix: prefix.into(), ..Self::default() }
     }
 
-    /// Of these keys, those at or after `start`.
+    /// Restricts the range to keys greater than or equal to `start`.
     #[must_use]
     pub fn from(self, start: impl Into<String>) -> Self {
         Self { start: start.into(), ..self }
     }
 
-    /// Of these keys, those after `key`: the next page.
+    /// Restricts the range to keys greater than `key`. This is useful for pagination.
     #[must_use]
     pub fn after(self, key: impl Into<String>) -> Self {
-        // The key that comes next in the order of the bytes, whether there is such a key or not.
+        // Appending a NUL byte gives the smallest possible key that is greater than `key`.
         let mut start = key.into();
         start.push('\0');
         Self { start, ..self }
     }
 
-    /// Of these keys, those before `end`; an empty one is no bound.
+    /// Restricts the range to keys less than `end`. An empty `end` means no upper bound.
     #[must_use]
     pub fn before(self, end: impl Into<String>) -> Self {
         Self { end: end.into(), ..self }

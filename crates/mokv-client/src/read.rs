@@ -1,4 +1,4 @@
-//! Reads of one answer: [`Get`] and [`Count`]. [`List`](crate::List) has its own file.
+//! The [`Get`] and [`Count`] requests. For streaming range reads, see [`List`](crate::List).
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -11,41 +11,44 @@ use crate::operation::{Answer, Operation, mismatch};
 use crate::pair::{CountResult, GetResult, Pair};
 use crate::range::KeyRange;
 
-/// What every read can be told.
+/// Generates the builder methods that all read requests share.
 macro_rules! read_options {
     () => {
-        /// How fresh the answer has to be. [`Consistency::Linearizable`], if nothing is said.
+        /// Sets the consistency level of the read. Defaults to [`Consistency::Linearizable`].
         pub fn consistency(mut self, consistency: Consistency) -> Self {
             self.request.consistency = consistency.into();
             self
         }
 
-        /// The answer comes from the asked node's memory: never wrong, possibly old. Through a
-        /// [`CausalSession`](crate::CausalSession) it is not older than what the session has seen.
+        /// Reads from the node's local state, which contains only committed data but may be stale. In a
+        /// [`CausalSession`](crate::CausalSession), the result is never older than the session's earlier reads and
+        /// writes.
         pub fn local(self) -> Self {
             self.consistency(Consistency::Local)
         }
 
-        /// The answer reflects at least this revision.
+        /// Requires the read to be served at `revision` or later.
         pub fn min_revision(mut self, revision: u64) -> Self {
             self.request.min_revision = revision;
             self
         }
 
-        /// With [`Self::local`]: the answer is at most about so old, or the node asks the leader.
+        /// Sets an approximate limit on how stale a [`Self::local`] read may be. A node that can't meet the limit
+        /// checks with the leader first.
         pub fn max_staleness(mut self, staleness: Duration) -> Self {
-            // 0 is no bound in the contract.
+            // Send at least 1 ms, because the API treats 0 as "no limit".
             self.request.max_staleness_ms = crate::duration::millis(staleness).max(1);
             self
         }
 
-        /// As of this revision, not the newest one. [`Error::Compacted`] if the node does not remember it.
+        /// Reads at the given revision instead of the latest one. The read fails with [`Error::Compacted`] if the
+        /// revision has been compacted.
         pub fn at_revision(mut self, revision: u64) -> Self {
             self.request.revision = revision;
             self
         }
 
-        /// How long the call may take, all attempts included, instead of the client's timeout.
+        /// Overrides the client's timeout for this call. The timeout includes all retries.
         pub fn timeout(mut self, timeout: Duration) -> Self {
             self.client.timeout = timeout;
             self
@@ -55,29 +58,31 @@ macro_rules! read_options {
 pub(crate) use read_options;
 
 impl Client {
-    /// The value of a key; `None` if it has none. Reflects every write that was acknowledged, to anybody, before the call,
-    /// unless it is told to be less strict.
+    /// Reads a key. The request resolves to `None` if the key doesn't exist.
+    ///
+    /// By default, the read is linearizable: it reflects every write that was acknowledged to any client before the
+    /// call.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub fn get(&self, key: impl Into<String>) -> Get {
         Get { client: self.clone(), request: GetRequest { key: key.into(), ..GetRequest::default() } }
     }
 
-    /// How many keys a range has.
+    /// Counts the keys in a range.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub fn count(&self, range: KeyRange) -> Count {
         Count { client: self.clone(), request: range.into_count() }
     }
 }
 
-/// A read of a key. See [`Client::get`].
+/// A request to read a key. See [`Client::get`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct Get {
     client: Client,
     request: GetRequest,
@@ -86,18 +91,19 @@ pub struct Get {
 impl Get {
     read_options!();
 
-    /// The same read; the answer also says at which revision there was no value, and how fresh it is.
+    /// Sends the request and returns the full result, which includes the store revision and consistency level even if
+    /// the key doesn't exist.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn found(mut self) -> Result<GetResult, Error> {
         let asked = self.request.consistency();
         self.request.min_revision = self.client.seen().max(self.request.min_revision);
         match self.client.operate(Operation::Get(self.request)).await? {
             Answer::Get(answer) => {
                 let found = GetResult::from(answer);
-                // The error by which a server says that there is no value does not say how fresh it is.
+                // A "not found" response doesn't include a consistency level, so report the requested one.
                 Ok(if found.pair.is_none() { GetResult { served: asked, ..found } } else { found })
             }
             _ => Err(mismatch()),
@@ -114,9 +120,9 @@ impl IntoFuture for Get {
     }
 }
 
-/// A count of keys. See [`Client::count`].
+/// A request to count the keys in a range. See [`Client::count`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct Count {
     client: Client,
     request: CountRequest,

@@ -1,13 +1,14 @@
-//! What to do when an attempt fails. Pure: it is told what happened and when, and says how the call goes on.
+//! Decides whether and when to retry a failed call. This module performs no I/O.
 //!
 //! | the attempt | a read | a write in a session | a write without one |
 //! |---|---|---|---|
-//! | had no effect, and another may succeed | again | again | again |
-//! | may have had an effect | again | again: the cluster knows it by its number | ends, outcome unknown |
-//! | was answered for good | ends | ends | ends |
+//! | had no effect, and another may succeed | retry | retry | retry |
+//! | may have had an effect | retry | retry: the cluster deduplicates it | fail, outcome unknown |
+//! | failed permanently | fail | fail | fail |
 //!
-//! *Again* is at once on the nodes that were not asked yet in this round, then after a pause. A call ends by its deadline,
-//! with what the last round came to. An effect that was possible once stays possible: then a failure is reported as unknown.
+//! Calls are retried in rounds. Each round tries every eligible node once without delay, and the client backs off
+//! between rounds. At the deadline, the call fails with each node's latest error. If any attempt may have taken effect,
+//! the outcome is reported as unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,41 +18,43 @@ use tokio::time::Instant;
 use crate::error::{Error, Failure};
 use crate::routes::NodeRef;
 
-/// How long the first attempt of a read waits for a sign of the node, and each further one twice as long.
+/// Timeout for the first attempt of a read. It doubles each time an attempt times out.
 const READ_TRY: Duration = Duration::from_secs(1);
-/// As long for a write: what it waits for takes longer, a disk and perhaps an election, and asking twice costs more.
+/// Timeout for the first attempt of a write. It is longer than for reads, because a write waits for a disk sync and
+/// possibly an election, and is more expensive to retry.
 const WRITE_TRY: Duration = Duration::from_secs(2);
-/// The pause after the first round in which no node answered; each further one is twice as long.
+/// Initial backoff after all nodes have failed. It doubles with each round of retries.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// About the time that an election takes.
+/// Maximum backoff between rounds of retries. This is roughly the duration of a leader election.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Of the time that a call has: with less than this part of it left, no further attempt is begun. Servers answer by then,
-/// with a reason that is worth more than one more try.
+/// No new attempt is started in the last `1 / LAST_PART` of a call's timeout. Returning the server's latest error is
+/// more useful than an attempt that would probably time out.
 const LAST_PART: u32 = 10;
 
-/// What a call does to the cluster, which decides what a lost answer means.
+/// Classifies a call by its side effects, which determine whether it can be retried after a lost response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Nothing, or nothing that doing it again would change: a lost answer is a failure like any other.
+    /// A read or an idempotent request, which is always safe to retry.
     Harmless,
-    /// A write that the cluster knows by its number when it comes again.
+    /// A write with a sequence number. It is safe to retry, because the cluster detects duplicates.
     Numbered,
-    /// Any other write: without an answer its outcome is unknown, and it must not be sent again.
+    /// A write without a sequence number. If the response is lost, the outcome is unknown and the write must not be
+    /// retried.
     Write,
 }
 
-/// When a call is given up.
+/// Determines when to stop retrying a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// At the deadline.
+    /// Retry until the deadline.
     UntilDeadline,
-    /// At the deadline, or as soon as no node takes a connection.
+    /// Retry until the deadline, but fail immediately if no node accepts a connection.
     UntilNobodyIsThere,
-    /// When each node was asked once.
+    /// Try each node at most once.
     OnceEach,
 }
 
-/// How long a call may take, all that is done for it included.
+/// The overall time limit for a call, including all retries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limit {
     pub(crate) timeout: Duration,
@@ -59,44 +62,45 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    /// The limit of a call that begins now.
+    /// Returns a time limit that expires `timeout` from now.
     pub(crate) fn from_now(timeout: Duration) -> Self {
         Self { timeout, deadline: Instant::now() + timeout }
     }
 }
 
-/// How a call goes on.
+/// The action to take after a failed attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// With another attempt, at once.
+    /// Retry immediately on the next node.
     Again,
-    /// With another round, after a pause.
+    /// Wait for the given delay, then try all nodes again.
     After(Duration),
-    /// Not at all.
+    /// Stop retrying and return this error.
     GiveUp(Error),
-    /// Not in this session, which the cluster has forgotten or which is full. Nothing of the write was done nor will be.
+    /// Retry in a new session, because the current one has expired or is full. The write has not taken effect in the
+    /// current session and never will.
     OtherSession,
 }
 
-/// A call, and what its attempts came to.
+/// The retry state of a single call.
 #[derive(Debug)]
 pub(crate) struct Retry {
     effect: Effect,
     patience: RetryPolicy,
     limit: Limit,
-    /// Asked in this round.
+    /// Nodes that have been tried in the current round.
     tried: Vec<NodeRef>,
-    /// Rounds that came to nothing.
+    /// Number of rounds in which every attempt failed.
     rounds: u32,
-    /// Attempts that ran out of their time.
+    /// Number of attempts that timed out.
     late: u32,
-    /// An earlier attempt may have taken effect.
+    /// Whether an earlier attempt may have taken effect.
     is_unknown: bool,
-    /// Somebody took a connection.
+    /// Whether at least one node has accepted a connection.
     is_somebody_there: bool,
-    /// Nodes in this round that are in another cluster.
+    /// Number of nodes tried in this round that belong to a different cluster.
     strangers: usize,
-    /// Why each node could not answer the last time that it was asked.
+    /// The most recent error from each node, by address.
     reasons: BTreeMap<String, String>,
 }
 
@@ -116,17 +120,18 @@ impl Retry {
         }
     }
 
-    /// Who was asked in this round.
+    /// Returns the nodes that have been tried in the current round.
     pub(crate) fn tried(&self) -> &[NodeRef] {
         &self.tried
     }
 
-    /// How long the next attempt may take. A node that is alone gets all the time that there is.
+    /// Returns the deadline for the next attempt. If there is only one node, the attempt gets all of the remaining
+    /// time.
     pub(crate) fn until(&self, now: Instant, is_alone: bool) -> Instant {
         let first = match self.effect {
             Effect::Harmless => READ_TRY,
             Effect::Numbered => WRITE_TRY,
-            // Whom it was sent to has to answer: nobody else may be asked.
+            // This write can't be retried on another node, so give it all of the remaining time.
             Effect::Write => return self.limit.deadline,
         };
         if is_alone || self.patience == RetryPolicy::OnceEach {
@@ -135,7 +140,7 @@ impl Retry {
         (now + first.saturating_mul(1 << self.late.min(10))).min(self.limit.deadline)
     }
 
-    /// An attempt failed.
+    /// Records a failed attempt and decides what to do next.
     pub(crate) fn failed(&mut self, at: NodeRef, address: &str, failure: Failure, now: Instant) -> Next {
         self.tried.push(at);
         self.is_somebody_there |= !matches!(failure, Failure::Unreachable(_));
@@ -157,7 +162,8 @@ impl Retry {
             Failure::NoSession(reason) if self.is_unknown => return Next::GiveUp(Error::OutcomeUnknown(reason)),
             Failure::NoSession(_) => return Next::OtherSession,
             Failure::SessionFull(_) if !self.is_unknown => return Next::OtherSession,
-            // Room comes as other writes are answered.
+            // An earlier attempt may have taken effect, so retry in the same session. The session frees up capacity as
+            // other writes complete.
             Failure::SessionFull(reason) => (reason, false),
             Failure::Final(error) if self.is_unknown => return Next::GiveUp(self.unknown(error.to_string())),
             Failure::Final(error) => return Next::GiveUp(error),
@@ -170,9 +176,10 @@ impl Retry {
         Next::Again
     }
 
-    /// All nodes worth it were asked in this round. `draw` is between 0 and 1.
+    /// Decides whether to back off or give up once every eligible node has been tried. `draw` is a random number
+    /// between 0 and 1, used for jitter.
     pub(crate) fn round_ended(&mut self, now: Instant, draw: f64) -> Next {
-        // Every node that answers is in another cluster: waiting would not change that.
+        // Give up if every node belongs to a different cluster, because retrying won't help.
         if self.strangers > 0 && self.strangers == self.tried.len() {
             return Next::GiveUp(match self.error() {
                 Error::Unavailable(reasons) => Error::OtherCluster(reasons),
@@ -197,7 +204,7 @@ impl Retry {
         self.limit.deadline.saturating_duration_since(at) > self.limit.timeout / LAST_PART
     }
 
-    /// What the call ends with if it ends now.
+    /// Builds the call's final error from the most recent error of each node.
     pub(crate) fn error(&self) -> Error {
         let reasons: Vec<_> = self.reasons.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
         match reasons.join("; ") {
@@ -212,8 +219,10 @@ impl Retry {
     }
 }
 
-/// How long to wait before the nodes are asked again, after so many pauses in a row. Half of it is chance (`draw`, between
-/// 0 and 1), so that the clients of a lost leader don't come back all at once.
+/// Returns the exponential backoff delay after `pauses` consecutive backoffs.
+///
+/// `draw` is a random number between 0 and 1. It adds jitter, so that clients don't all retry at once after a leader
+/// failure.
 pub(crate) fn pause(pauses: u32, draw: f64) -> Duration {
     let doubled = PAUSE_MIN.saturating_mul(1 << pauses.min(10)).min(PAUSE_MAX);
     doubled.mul_f64(0.5 + draw / 2.0)
@@ -226,7 +235,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// A call to nodes `n0`, `n1`, ..., and a clock that is moved by hand.
+    /// Test fixture for a call to the nodes `n0` and `n1`, with a manually advanced clock.
     struct Play {
         retry: Retry,
         nodes: Vec<NodeRef>,
@@ -253,7 +262,7 @@ mod tests {
             self.retry.round_ended(self.now, 1.0)
         }
 
-        /// How long the next attempt may take.
+        /// Returns the timeout for the next attempt.
         fn time(&self) -> Duration {
             self.retry.until(self.now, false) - self.now
         }
@@ -272,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_no_effect_is_done_elsewhere_whatever_it_is() {
+    fn failures_without_effect_are_always_retried() {
         for effect in [Effect::Harmless, Effect::Numbered, Effect::Write] {
             let mut play = Play::new(effect, RetryPolicy::UntilDeadline);
             for failure in [unreachable(), Failure::NotReady("no leader".into()), Failure::Unavailable("busy".into())] {
@@ -282,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_had_an_effect_is_done_again_if_that_is_safe() {
+    fn ambiguous_failures_are_retried_only_when_safe() {
         let unknown = || [lost(), Failure::TimedOut("late".into()), Failure::Unknown("deposed".into())];
         for failure in unknown() {
             for effect in [Effect::Harmless, Effect::Numbered] {
@@ -294,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_failed_midway_has_perhaps_written() {
+    fn internal_error_makes_a_write_ambiguous() {
         let fault = || Failure::Fault { code: tonic::Code::Internal, message: "a bug".into() };
         let mut read = Play::new(Effect::Harmless, RetryPolicy::UntilDeadline);
         assert!(matches!(read.fail(0, fault()), Next::GiveUp(Error::Unexpected { .. })));
@@ -304,13 +313,15 @@ mod tests {
     }
 
     #[test]
-    fn an_effect_that_was_possible_once_stays_possible() {
+    fn unknown_outcome_survives_later_failures() {
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilDeadline);
         assert_eq!(play.fail(0, final_one()), Next::GiveUp(Error::DiskFull("full".into())));
 
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilDeadline);
         play.fail(0, lost());
-        let Next::GiveUp(Error::OutcomeUnknown(why)) = play.fail(1, final_one()) else { panic!("it may be there") };
+        let Next::GiveUp(Error::OutcomeUnknown(why)) = play.fail(1, final_one()) else {
+            panic!("the original cluster or write may still exist")
+        };
         assert_eq!(why, "n0: broke; then: full");
 
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilDeadline);
@@ -325,19 +336,19 @@ mod tests {
     }
 
     #[test]
-    fn another_session_is_for_what_was_never_under_way() {
+    fn write_changes_session_only_if_it_had_no_effect() {
         let (expired, full) = (|| Failure::NoSession("evicted".into()), || Failure::SessionFull("full".into()));
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilDeadline);
         play.fail(0, unreachable());
         assert_eq!(play.fail(1, expired()), Next::OtherSession);
         assert_eq!(play.fail(1, full()), Next::OtherSession);
         play.fail(0, lost());
-        assert_eq!(play.fail(1, full()), Next::Again, "there will be room");
+        assert_eq!(play.fail(1, full()), Next::Again, "the write must stay in its session");
         assert!(matches!(play.fail(1, expired()), Next::GiveUp(Error::OutcomeUnknown(_))));
     }
 
     #[test]
-    fn pauses_grow_to_a_bound_and_half_of_them_is_chance() {
+    fn backoff_is_exponential_capped_and_jittered() {
         let mut play = Play::new(Effect::Harmless, RetryPolicy::UntilDeadline);
         for longest in [50, 100, 200, 400, 800, 1_000, 1_000] {
             play.fail(0, unreachable());
@@ -350,11 +361,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_is_gone_from_all_addresses_is_not_waited_for() {
+    fn gives_up_when_all_nodes_belong_to_another_cluster() {
         let stranger = || Failure::OtherCluster("another".into());
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilDeadline);
         assert_eq!(play.fail(0, stranger()), Next::Again);
-        assert_eq!(play.fail(1, unreachable()), Next::Again, "it may be there");
+        assert_eq!(play.fail(1, unreachable()), Next::Again, "the original cluster or write may still exist");
         assert!(matches!(play.round(), Next::After(_)));
         play.fail(0, stranger());
         play.fail(1, stranger());
@@ -364,11 +375,14 @@ mod tests {
         play.fail(0, lost());
         play.round();
         play.fail(0, stranger());
-        assert!(matches!(play.round(), Next::GiveUp(Error::OutcomeUnknown(_))), "the other one may have written it");
+        assert!(
+            matches!(play.round(), Next::GiveUp(Error::OutcomeUnknown(_))),
+            "the old cluster may have applied the write"
+        );
     }
 
     #[test]
-    fn patience_ends() {
+    fn each_retry_policy_eventually_gives_up() {
         let mut play = Play::new(Effect::Harmless, RetryPolicy::UntilDeadline);
         play.now += TIMEOUT - TIMEOUT / 10 - Duration::from_millis(30);
         assert_eq!(play.fail(0, unreachable()), Next::Again);
@@ -381,7 +395,7 @@ mod tests {
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilNobodyIsThere);
         play.fail(0, Failure::NotReady("no leader".into()));
         play.fail(1, unreachable());
-        assert!(matches!(play.round(), Next::After(_)), "somebody is there");
+        assert!(matches!(play.round(), Next::After(_)), "one node is reachable");
         let mut play = Play::new(Effect::Numbered, RetryPolicy::UntilNobodyIsThere);
         play.fail(0, unreachable());
         play.fail(1, unreachable());
@@ -389,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_gets_a_part_of_the_time_and_more_each_time_that_it_is_late() {
+    fn attempt_timeout_doubles_after_each_timeout() {
         let late = || Failure::TimedOut("late".into());
         let mut read = Play::new(Effect::Harmless, RetryPolicy::UntilDeadline);
         assert_eq!(read.time(), Duration::from_secs(1));
@@ -399,12 +413,12 @@ mod tests {
         read.fail(0, late());
         assert_eq!(read.time(), Duration::from_secs(4));
         read.now += Duration::from_secs(7);
-        assert_eq!(read.time(), Duration::from_secs(3), "but never more than there is");
+        assert_eq!(read.time(), Duration::from_secs(3), "the timeout is capped by the deadline");
         assert_eq!(Play::new(Effect::Numbered, RetryPolicy::UntilDeadline).time(), Duration::from_secs(2));
         assert_eq!(
             Play::new(Effect::Write, RetryPolicy::UntilDeadline).time(),
             TIMEOUT,
-            "it can't be sent to anybody else"
+            "a write that can't be retried gets the full timeout"
         );
         assert_eq!(Play::new(Effect::Harmless, RetryPolicy::OnceEach).time(), TIMEOUT);
         let alone = Play::new(Effect::Harmless, RetryPolicy::UntilDeadline);

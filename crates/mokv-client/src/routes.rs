@@ -1,66 +1,68 @@
-//! Which node to ask. Pure: it is told what happened and when, and says whom to ask and what to find out.
+//! Selects the node for each request and decides when to probe nodes. This module performs no I/O.
 //!
-//! It knows the endpoints that were given, which always stay, and the nodes that the cluster's server lists name. A node
-//! that was only named may be out of reach from here (behind a port-forward, in another network), so no call goes to it
-//! before it has answered a question of the client's own. A node that is silent or broken is left until it answers such a
-//! question. Whatever is wrong with all of them, somebody is asked: the verdict may be old.
+//! The routing table contains the configured endpoints, which are never removed, and the nodes discovered through
+//! server lists. A discovered address may be unreachable, for example if the client connects through a port-forward, so
+//! it is only used after a successful probe.
 //!
-//! Who leads is a hint: every node takes every request.
+//! A failed node is avoided until it responds to a probe. If all nodes have failed, they are tried anyway, because they
+//! may have recovered. The known leader is only a hint, since any node can serve any request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// As long as all goes well, the server list is asked for this often.
+/// Interval between refreshes of the server list during normal operation.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// And not more often than this, whatever happens.
+/// Minimum interval between refreshes of the server list, even after failures.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Delay before the first probe of a node that had no leader or was stopping. An election takes about as long.
+/// Delay before probing a node that had no leader or was shutting down. This is roughly the duration of a leader
+/// election.
 const UNFIT_FOR: Duration = Duration::from_millis(500);
-/// A node that failed is asked whether it is well again after so long, and twice as long each time.
+/// Initial delay before probing a failed node. It doubles after each consecutive failure.
 const PROBE_AFTER_MIN: Duration = Duration::from_millis(100);
-/// But at least this often.
+/// Maximum delay between probes of a failed node.
 const PROBE_AFTER_MAX: Duration = Duration::from_secs(5);
 
-/// One of the nodes. Never given to another one.
+/// Identifies a node in the routing table. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NodeRef(u64);
 
-/// Whom a call needs.
+/// Determines which nodes are preferred for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Destination {
-    /// The leader, because a write ends there anyway.
+    /// Prefer the leader, because any other node would have to forward the write to it.
     Write,
-    /// Any node: the one that has least to do, and of equals one that does not lead.
+    /// Prefer the node with the fewest requests in flight. In a tie, prefer a follower.
     Read,
-    /// One of the endpoints that were given, in their order: who asks a node about itself means that node.
+    /// Use only the configured endpoints, in order. This is for requests such as `status`, where the user wants a
+    /// specific node to respond.
     Given,
 }
 
-/// What became of an attempt, as far as it says something about the node.
+/// The outcome of an attempt, used to update the node's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// The node answered, be it with an error.
+    /// The node responded, either successfully or with an error.
     Answered,
-    /// The node answered that it can't serve: it knows no leader, or is stopping.
+    /// The node responded that it has no leader or is shutting down.
     Unfit,
-    /// The connection was refused or broke, or there was no sign of life in time.
+    /// The connection was refused or lost, or the node didn't respond in time.
     Failed,
-    /// Nothing is known: the caller went away, or the node is busy with something else.
+    /// The caller cancelled the request, or it timed out on a busy but responsive node. The node's health is unchanged.
     Abandoned,
 }
 
-/// Something to find out, in the background.
+/// A background request that updates the routing table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Probe {
-    /// Ask the node for its server list: see [`Routes::answered`] and [`Routes::failed`].
+    /// Fetch the node's server list. Report the result with [`Routes::answered`] or [`Routes::failed`].
     Ask(NodeRef),
-    /// Ask the node who it is: see [`Routes::identified`] and [`Routes::failed`].
+    /// Fetch the node's ID. Report the result with [`Routes::identified`] or [`Routes::failed`].
     Identify(NodeRef),
 }
 
-/// A line of a server list.
+/// An entry in the cluster's server list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Listed {
     pub(crate) address: String,
@@ -68,22 +70,22 @@ pub(crate) struct Listed {
     pub(crate) is_leader: bool,
 }
 
-/// The nodes, and what is known of them.
+/// The client's routing table, which tracks the address, health and load of each known node.
 #[derive(Debug)]
 pub(crate) struct Routes {
     nodes: BTreeMap<NodeRef, Node>,
     last: NodeRef,
-    /// Only endpoints that were given are used.
+    /// If `true`, only the configured endpoints are used, and discovered nodes are ignored.
     given_only: bool,
-    /// The node id of the leader, as the last list has it; 0 if it has none.
+    /// The leader's node ID according to the latest server list, or 0 if there is no leader.
     leader_id: u64,
-    /// Whether there was a list yet.
+    /// Whether a server list has been received yet.
     has_list: bool,
-    /// When the next list is due: at once.
+    /// Time of the next server list refresh. `None` means that a refresh is due immediately.
     refresh_at: Option<Instant>,
-    /// When the last one was asked for.
+    /// Time at which the server list was last requested.
     refreshed: Option<Instant>,
-    /// And of whom.
+    /// The node from which the server list was last requested.
     asked: NodeRef,
 }
 
@@ -91,35 +93,36 @@ pub(crate) struct Routes {
 struct Node {
     address: String,
     is_given: bool,
-    /// The last list names this address.
+    /// Whether this address appears in the latest server list.
     is_listed: bool,
-    /// Who answers there; 0 as long as that is not known.
+    /// ID of the node at this address, or 0 if it isn't known yet.
     node_id: u64,
     leads: bool,
     in_flight: usize,
     health: Health,
-    /// Failures since the last call that was answered.
+    /// Number of failures since the node last responded to a request.
     strikes: u32,
-    /// Somebody is on an errand to it.
+    /// Whether a probe to this node is in flight.
     is_visited: bool,
-    /// It does not say who it is.
+    /// Whether the node's ID is unavailable because it doesn't implement the `Status` RPC.
     is_unknown: bool,
 }
 
-/// The better, the less.
+/// The health of a node. Variants are ordered from most to least preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     Well,
-    /// The node had no leader, or was stopping. It gets no calls until it answers a probe, which is sent at this time.
+    /// The node had no leader or was shutting down. It will be probed at the given time, and healthy nodes are
+    /// preferred until it recovers.
     Unfit(Instant),
-    /// Left until it answers a question, which is due then.
+    /// The node failed and is avoided until it responds to a probe. The next probe is due at the given time.
     Failed(Instant),
-    /// Named by a list and never heard of. The question is due then.
+    /// The node was discovered through a server list and has never responded. The next probe is due at the given time.
     Unproven(Instant),
 }
 
 impl Routes {
-    /// Routes to the endpoints that are given, each once. They are taken for well.
+    /// Creates a routing table from the configured endpoints, ignoring duplicates. All endpoints start out as healthy.
     pub(crate) fn new(given: impl IntoIterator<Item = String>, given_only: bool) -> Self {
         let mut routes = Self {
             nodes: BTreeMap::new(),
@@ -156,20 +159,23 @@ impl Routes {
         self.nodes.insert(self.last, node);
     }
 
-    /// Where a node is; `None` if the cluster has lost it.
+    /// Returns a node's address, or `None` if the node has left the cluster.
     pub(crate) fn address(&self, node: NodeRef) -> Option<&str> {
         self.nodes.get(&node).map(|node| node.address.as_str())
     }
 
-    /// Whether there is no choice: a call that goes elsewhere would come to the same node.
+    /// Returns `true` if there is no second node to fail over to.
     pub(crate) fn is_alone(&self) -> bool {
         self.nodes.values().filter(|node| node.is_proven()).count() < 2
     }
 
-    /// Whom to ask, and counts the call as under way there. `None` if everybody worth it was tried: then a pause is due, and
-    /// a new round in which nobody was tried yet. `draw` decides between equals.
+    /// Selects the best node that isn't in `tried` and increments its in-flight count. `draw` is a random number used
+    /// to break ties.
+    ///
+    /// Returns `None` if all eligible nodes have been tried. The caller should then back off and start a new round.
     pub(crate) fn pick(&mut self, want: Destination, tried: &[NodeRef], draw: u64) -> Option<NodeRef> {
-        // Endpoints that are no member's address may be a detour (a balancer, a proxy): for when no member is reached.
+        // Prefer direct connections to members. An endpoint that isn't in the server list may be a load balancer or
+        // proxy, so it is only a fallback.
         let has_direct = self.nodes.values().any(|node| node.is_listed && node.health == Health::Well);
         let has_served = self.nodes.values().any(|node| matches!(node.health, Health::Well | Health::Unfit(_)));
         let mut lot = draw;
@@ -188,7 +194,8 @@ impl Routes {
         let may_serve = |(at, node): &(&NodeRef, &Node)| {
             let is_meant = match want {
                 Destination::Given => node.is_given,
-                // One that failed costs a caller's time: not while others can be asked again.
+                // Skip failed nodes while any other node is responding, so that the caller doesn't wait for a likely
+                // timeout.
                 Destination::Write | Destination::Read => !(has_served && matches!(node.health, Health::Failed(_))),
             };
             is_meant && node.is_proven() && !tried.contains(at)
@@ -198,7 +205,7 @@ impl Routes {
         Some(picked)
     }
 
-    /// An attempt that [`Routes::pick`] counted is over.
+    /// Records the outcome of an attempt started with [`Routes::pick`], and decrements the node's in-flight count.
     pub(crate) fn ended(&mut self, at: NodeRef, ended: Ended, now: Instant) {
         if let Some(node) = self.nodes.get_mut(&at) {
             node.in_flight = node.in_flight.saturating_sub(1);
@@ -206,7 +213,7 @@ impl Routes {
         self.saw(at, ended, now);
     }
 
-    /// Something was seen of a node, by a call that is not counted.
+    /// Updates a node's health without changing its in-flight count.
     pub(crate) fn saw(&mut self, at: NodeRef, ended: Ended, now: Instant) {
         let Some(node) = self.nodes.get_mut(&at) else { return };
         match ended {
@@ -232,43 +239,44 @@ impl Routes {
         self.refresh_at = self.refresh_at.map(|at| at.min(soon));
     }
 
-    /// What is due. Each errand has to be reported back.
-    pub(crate) fn errands(&mut self, now: Instant) -> Vec<Probe> {
-        let mut errands = Vec::new();
+    /// Returns the probes that are due. The caller must send each probe and report its result.
+    pub(crate) fn probes(&mut self, now: Instant) -> Vec<Probe> {
+        let mut probes = Vec::new();
         if self.given_only && self.nodes.len() == 1 {
-            // Nothing could come of it.
-            return errands;
+            // Skip probing, because the client can only ever use this one endpoint.
+            return probes;
         }
         for (at, node) in self.nodes.iter_mut().filter(|(_, node)| !node.is_visited) {
             match node.health {
                 Health::Unfit(due) | Health::Failed(due) | Health::Unproven(due) if due <= now => {
-                    errands.push(Probe::Ask(*at));
+                    probes.push(Probe::Ask(*at));
                 }
                 Health::Well if self.has_list && !node.is_listed && !node.is_unknown && node.node_id == 0 => {
-                    errands.push(Probe::Identify(*at));
+                    probes.push(Probe::Identify(*at));
                 }
                 _ => continue,
             }
             node.is_visited = true;
         }
         if self.refresh_at.is_none_or(|at| at <= now) {
-            // Not the same one as last time: its view may be old.
+            // Rotate through the healthy nodes, because any single node's server list may be stale.
             let is_able = |(_, node): &(&NodeRef, &mut Node)| node.health == Health::Well && !node.is_visited;
             let last = self.asked;
             let able = self.nodes.iter_mut().filter(is_able).min_by_key(|(at, _)| (**at <= last, **at));
             if let Some((at, node)) = able {
-                errands.push(Probe::Ask(*at));
+                probes.push(Probe::Ask(*at));
                 node.is_visited = true;
                 self.asked = *at;
                 self.refreshed = Some(now);
                 self.refresh_at = Some(now + REFRESH_INTERVAL);
             }
         }
-        errands
+        probes
     }
 
-    /// Whom to ask for a server list before the first call: all endpoints that were given. Each has to be reported back.
-    pub(crate) fn first_errands(&mut self, now: Instant) -> Vec<Probe> {
+    /// Returns the initial probes, one for each configured endpoint. The caller must send each probe and report its
+    /// result.
+    pub(crate) fn first_probes(&mut self, now: Instant) -> Vec<Probe> {
         (self.refreshed, self.refresh_at) = (Some(now), Some(now + REFRESH_INTERVAL));
         let given = self.nodes.iter_mut().filter(|(_, node)| node.is_given);
         given
@@ -279,19 +287,20 @@ impl Routes {
             .collect()
     }
 
-    /// Whoever has not answered its errand yet is asked when nobody else is left.
+    /// Marks nodes that haven't responded to their pending probe as failed, so that they are only used as a last
+    /// resort.
     pub(crate) fn leave_silent(&mut self, now: Instant) {
         for node in self.nodes.values_mut().filter(|node| node.is_visited && node.health == Health::Well) {
             node.health = Health::Failed(now);
         }
     }
 
-    /// Whether more than one endpoint was given.
+    /// Returns `true` if more than one endpoint is configured.
     pub(crate) fn has_choice(&self) -> bool {
         self.nodes.values().filter(|node| node.is_given).count() > 1
     }
 
-    /// A node answered with its server list, which is empty as long as it is in no cluster.
+    /// Updates the routing table from a node's server list. The list is empty if the node hasn't joined a cluster yet.
     pub(crate) fn answered(&mut self, at: NodeRef, list: &[Listed], now: Instant) {
         let has_leader = list.iter().any(|listed| listed.is_leader);
         if let Some(node) = self.nodes.get_mut(&at) {
@@ -330,7 +339,7 @@ impl Routes {
         }
     }
 
-    /// A node said who it is.
+    /// Records the ID that a node reported in response to a probe.
     pub(crate) fn identified(&mut self, at: NodeRef, node_id: u64) {
         if let Some(node) = self.nodes.get_mut(&at) {
             node.is_visited = false;
@@ -339,7 +348,7 @@ impl Routes {
         }
     }
 
-    /// An errand came to nothing.
+    /// Records that a probe failed, and schedules the next one.
     pub(crate) fn failed(&mut self, at: NodeRef, now: Instant) {
         if let Some(node) = self.nodes.get_mut(&at) {
             node.is_visited = false;
@@ -348,7 +357,7 @@ impl Routes {
         }
     }
 
-    /// A node answered that it does not say who it is. It is not asked again.
+    /// Records that a node can't report its ID, so that the ID isn't requested again.
     pub(crate) fn stayed_unknown(&mut self, at: NodeRef) {
         if let Some(node) = self.nodes.get_mut(&at) {
             node.is_visited = false;
@@ -370,7 +379,8 @@ impl Node {
             _ => Health::Failed(now + doubled),
         };
         if !self.is_listed {
-            // Behind such an address may be another node next time.
+            // Clear the node ID, because this address may be a proxy that routes the next connection to a different
+            // node.
             self.node_id = 0;
             self.leads = false;
         }
@@ -383,7 +393,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(1);
 
-    /// Routes, and a clock that is moved by hand.
+    /// Test fixture that wraps a routing table and a manually advanced clock.
     struct Play {
         routes: Routes,
         now: Instant,
@@ -396,7 +406,7 @@ mod tests {
             Self { routes: Routes::new(given, given_only), now: Instant::now(), draw: 0 }
         }
 
-        /// Three nodes that were given by their names and know each other; the first leads.
+        /// Creates a fixture with three configured nodes, with `a:1` as the leader.
         fn of_three() -> Self {
             let mut play = Self::new(&["a:1", "b:1", "c:1"], false);
             play.list("b:1", &["a:1", "b:1", "c:1"], Some("a:1"));
@@ -408,7 +418,7 @@ mod tests {
             *found.unwrap_or_else(|| panic!("{address} is not known: {:?}", self.routes)).0
         }
 
-        /// A node answers with a list.
+        /// Simulates receiving a server list from the node at `from`.
         fn list(&mut self, from: &str, addresses: &[&str], leader: Option<&str>) {
             let line = |address: &&str| Listed {
                 address: (*address).into(),
@@ -419,7 +429,7 @@ mod tests {
             self.routes.answered(self.node(from), &list, self.now);
         }
 
-        /// Who is asked, in this order, if each is tried once.
+        /// Returns the node addresses in the order in which one round of retries would try them.
         fn round(&mut self, want: Destination) -> Vec<String> {
             let mut tried = Vec::new();
             self.draw += 1;
@@ -430,7 +440,7 @@ mod tests {
             tried.into_iter().map(|node| self.routes.address(node).expect("known").to_owned()).collect()
         }
 
-        /// Who is asked first, in many calls one after the other.
+        /// Simulates 100 sequential calls and returns the distinct addresses that were tried first.
         fn first(&mut self, want: Destination) -> Vec<String> {
             let mut first: Vec<String> = (0..100).filter_map(|_| self.round(want).into_iter().next()).collect();
             first.sort();
@@ -438,10 +448,10 @@ mod tests {
             first
         }
 
-        /// A call is under way.
+        /// Starts a request, leaves it in flight, and returns the address of the selected node.
         fn begin(&mut self, want: Destination) -> String {
             self.draw += 1;
-            let node = self.routes.pick(want, &[], self.draw).expect("somebody is asked");
+            let node = self.routes.pick(want, &[], self.draw).expect("a node should be selected");
             self.routes.address(node).expect("known").to_owned()
         }
 
@@ -449,14 +459,14 @@ mod tests {
             self.routes.ended(self.node(address), ended, self.now);
         }
 
-        /// What is due, as text.
-        fn errands(&mut self) -> Vec<String> {
-            let errands = self.routes.errands(self.now);
-            let text = |errand: Probe| match errand {
+        /// Returns the probes that are due, formatted as strings.
+        fn probes(&mut self) -> Vec<String> {
+            let probes = self.routes.probes(self.now);
+            let text = |probe: Probe| match probe {
                 Probe::Ask(node) => format!("ask {}", self.routes.address(node).expect("known")),
                 Probe::Identify(node) => format!("identify {}", self.routes.address(node).expect("known")),
             };
-            errands.into_iter().map(text).collect()
+            probes.into_iter().map(text).collect()
         }
     }
 
@@ -468,17 +478,17 @@ mod tests {
     fn writes_go_to_the_leader_and_reads_to_the_others_by_load() {
         let mut play = Play::of_three();
         assert_eq!(play.first(Destination::Write), ["a:1"]);
-        assert_eq!(play.first(Destination::Read), ["b:1", "c:1"], "of equals not the leader");
+        assert_eq!(play.first(Destination::Read), ["b:1", "c:1"], "followers are preferred in a tie");
         let mut busy = [play.begin(Destination::Read), play.begin(Destination::Read)];
         busy.sort();
         assert_eq!(busy, ["b:1", "c:1"]);
-        assert_eq!(play.begin(Destination::Read), "a:1", "it has least to do now");
+        assert_eq!(play.begin(Destination::Read), "a:1", "the leader now has the lowest load");
         play.end("c:1", Ended::Answered);
         assert_eq!(play.begin(Destination::Read), "c:1");
     }
 
     #[test]
-    fn everybody_is_asked_once_a_round() {
+    fn each_node_is_tried_once_per_round() {
         let mut play = Play::of_three();
         let mut asked = play.round(Destination::Write);
         assert_eq!(asked[0], "a:1");
@@ -494,55 +504,55 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_leader_is_passed_over_for_a_while() {
+    fn node_without_a_leader_is_temporarily_avoided() {
         let mut play = Play::of_three();
         play.begin(Destination::Write);
         play.end("a:1", Ended::Unfit);
         assert_eq!(play.first(Destination::Write), ["b:1", "c:1"]);
-        assert_eq!(play.round(Destination::Write)[2], "a:1", "but not for ever, if all have none");
+        assert_eq!(play.round(Destination::Write)[2], "a:1", "the node is still tried last");
         play.now += UNFIT_FOR;
-        assert_eq!(play.first(Destination::Write), ["b:1", "c:1"], "it may be gone");
-        assert!(play.errands().contains(&"ask a:1".to_owned()));
+        assert_eq!(play.first(Destination::Write), ["b:1", "c:1"], "the node must pass a probe first");
+        assert!(play.probes().contains(&"ask a:1".to_owned()));
         play.list("a:1", &["a:1", "b:1", "c:1"], Some("a:1"));
         assert_eq!(play.first(Destination::Write), ["a:1"]);
     }
 
     #[test]
-    fn a_node_that_failed_is_left_until_it_answers_a_question() {
+    fn failed_node_is_avoided_until_a_probe_succeeds() {
         let mut play = Play::of_three();
-        assert_eq!(play.errands(), ["ask a:1"], "the first list");
+        assert_eq!(play.probes(), ["ask a:1"], "the first list");
         play.list("a:1", &["a:1", "b:1", "c:1"], Some("a:1"));
         play.begin(Destination::Write);
         play.end("a:1", Ended::Failed);
-        assert_eq!(play.round(Destination::Write).len(), 2, "a caller does not try it");
-        assert_eq!(play.errands(), [""; 0], "not at once");
+        assert_eq!(play.round(Destination::Write).len(), 2, "calls skip the failed node");
+        assert_eq!(play.probes(), [""; 0], "the probe is not due yet");
         play.now += PROBE_AFTER_MIN;
-        assert_eq!(play.errands(), ["ask a:1"]);
-        assert_eq!(play.errands(), [""; 0], "somebody is on the way");
+        assert_eq!(play.probes(), ["ask a:1"]);
+        assert_eq!(play.probes(), [""; 0], "a probe is already in flight");
         play.routes.failed(play.node("a:1"), play.now);
         play.now += PROBE_AFTER_MIN;
-        assert!(!play.errands().contains(&"ask a:1".to_owned()), "longer each time");
+        assert!(!play.probes().contains(&"ask a:1".to_owned()), "the probe delay doubles");
         play.now += PROBE_AFTER_MIN;
-        assert!(play.errands().contains(&"ask a:1".to_owned()));
+        assert!(play.probes().contains(&"ask a:1".to_owned()));
         play.list("a:1", &["a:1", "b:1", "c:1"], Some("b:1"));
         assert_eq!(play.round(Destination::Write).len(), 3);
         assert_eq!(play.first(Destination::Write), ["b:1"]);
     }
 
     #[test]
-    fn a_client_that_begins_leaves_whom_it_has_not_heard_of() {
+    fn new_client_avoids_endpoints_that_have_not_responded() {
         let mut play = Play::new(&["a:1", "b:1", "c:1"], false);
-        assert_eq!(play.routes.first_errands(play.now).len(), 3);
+        assert_eq!(play.routes.first_probes(play.now).len(), 3);
         play.list("b:1", &["a:1", "b:1", "c:1"], Some("a:1"));
         play.routes.leave_silent(play.now);
-        assert_eq!(play.round(Destination::Write), ["b:1"], "though another one leads");
+        assert_eq!(play.round(Destination::Write), ["b:1"], "the silent leader is skipped");
         assert_eq!(play.round(Destination::Given)[0], "b:1");
         play.list("a:1", &["a:1", "b:1", "c:1"], Some("a:1"));
-        assert_eq!(play.round(Destination::Write), ["a:1", "b:1"], "it was only slower");
+        assert_eq!(play.round(Destination::Write), ["a:1", "b:1"], "the leader is used once it responds");
     }
 
     #[test]
-    fn if_all_have_failed_all_are_asked() {
+    fn all_nodes_are_tried_if_all_have_failed() {
         let mut play = Play::new(&["a:1", "b:1"], false);
         play.end("a:1", Ended::Failed);
         play.end("b:1", Ended::Failed);
@@ -552,15 +562,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_list_names_is_used_after_it_has_answered() {
+    fn discovered_node_is_used_only_after_a_probe() {
         let mut play = Play::new(&["a:1"], false);
         play.list("a:1", &["a:1", "b:1"], Some("b:1"));
         assert_eq!(play.round(Destination::Write), ["a:1"]);
-        assert!(play.errands().contains(&"ask b:1".to_owned()));
+        assert!(play.probes().contains(&"ask b:1".to_owned()));
         play.routes.failed(play.node("b:1"), play.now);
-        assert_eq!(play.round(Destination::Write), ["a:1"], "it can't be reached from here");
+        assert_eq!(play.round(Destination::Write), ["a:1"], "the unreachable leader is skipped");
         play.now += PROBE_AFTER_MIN;
-        assert!(play.errands().contains(&"ask b:1".to_owned()));
+        assert!(play.probes().contains(&"ask b:1".to_owned()));
         play.list("b:1", &["a:1", "b:1"], Some("b:1"));
         assert_eq!(play.first(Destination::Write), ["b:1"]);
         assert_eq!(play.first(Destination::Read), ["a:1"]);
@@ -570,29 +580,31 @@ mod tests {
 
     #[test]
     fn the_leader_is_found_behind_other_addresses() {
-        // Ports that are forwarded: the members call themselves otherwise, and can't be reached as that.
+        // Simulate port forwarding. The client connects to local addresses and can't reach the addresses that the
+        // members advertise.
         let mut play = Play::new(&["local:1", "local:2"], false);
         play.list("local:1", &["a:1", "b:1"], Some("b:1"));
-        let mut errands = play.errands();
-        errands.retain(|errand| errand.starts_with("identify"));
-        assert_eq!(errands, ["identify local:1", "identify local:2"]);
+        let mut probes = play.probes();
+        probes.retain(|probe| probe.starts_with("identify"));
+        assert_eq!(probes, ["identify local:1", "identify local:2"]);
         play.routes.identified(play.node("local:1"), id("a:1"));
         play.routes.identified(play.node("local:2"), id("b:1"));
         assert_eq!(play.first(Destination::Write), ["local:2"]);
         assert_eq!(play.first(Destination::Read), ["local:1"]);
         play.list("local:1", &["a:1", "b:1"], Some("a:1"));
         assert_eq!(play.first(Destination::Write), ["local:1"], "a new leader behind a known one");
-        // The tunnel may lead to another node next time.
+        // After a failure, the endpoint must be identified again, because the forwarded port may now lead to a
+        // different node.
         play.begin(Destination::Write);
         play.end("local:1", Ended::Failed);
         play.end("local:1", Ended::Answered);
-        assert!(play.errands().contains(&"identify local:1".to_owned()));
+        assert!(play.probes().contains(&"identify local:1".to_owned()));
         play.routes.stayed_unknown(play.node("local:1"));
-        assert_eq!(play.errands(), [""; 0]);
+        assert_eq!(play.probes(), [""; 0]);
     }
 
     #[test]
-    fn a_detour_is_for_when_no_member_is_reached() {
+    fn load_balancer_is_used_only_as_a_fallback() {
         let mut play = Play::new(&["balancer:1"], false);
         play.list("balancer:1", &["a:1", "b:1"], Some("a:1"));
         play.list("a:1", &["a:1", "b:1"], Some("a:1"));
@@ -608,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_given_alone_is_asked_alone() {
+    fn single_routing_uses_only_configured_endpoints() {
         let mut play = Play::new(&["a:1", "b:1"], true);
         play.list("a:1", &["a:1", "b:1", "c:1"], Some("b:1"));
         assert_eq!(play.round(Destination::Write), ["b:1", "a:1"], "the leader first");
@@ -617,11 +629,11 @@ mod tests {
         let mut alone = Play::new(&["a:1"], true);
         alone.end("a:1", Ended::Failed);
         alone.now += REFRESH_INTERVAL;
-        assert_eq!(alone.errands(), [""; 0], "nothing could come of it");
+        assert_eq!(alone.probes(), [""; 0], "a single endpoint is never probed");
     }
 
     #[test]
-    fn questions_about_a_node_go_to_what_was_given() {
+    fn admin_requests_go_to_configured_endpoints() {
         let mut play = Play::new(&["b:1", "a:1"], false);
         play.list("a:1", &["a:1", "c:1"], Some("c:1"));
         play.list("c:1", &["a:1", "c:1"], Some("c:1"));
@@ -631,35 +643,37 @@ mod tests {
     }
 
     #[test]
-    fn lists_come_from_time_to_time_and_soon_after_trouble() {
+    fn server_list_is_refreshed_periodically_and_after_failures() {
         let mut play = Play::new(&["a:1", "b:1"], false);
-        assert_eq!(play.errands(), ["ask a:1"]);
+        assert_eq!(play.probes(), ["ask a:1"]);
         play.list("a:1", &["a:1", "b:1"], Some("a:1"));
         play.now += REFRESH_INTERVAL - SOON;
-        assert_eq!(play.errands(), [""; 0]);
+        assert_eq!(play.probes(), [""; 0]);
         play.now += SOON;
-        assert_eq!(play.errands(), ["ask b:1"], "not the same one again");
+        assert_eq!(play.probes(), ["ask b:1"], "refreshes rotate between nodes");
         play.list("b:1", &["a:1", "b:1"], Some("a:1"));
         play.now += SOON;
         play.end("a:1", Ended::Unfit);
-        assert_eq!(play.errands(), [""; 0], "not more often than it does any good");
+        assert_eq!(play.probes(), [""; 0], "refreshes are rate limited");
         play.now += REFRESH_INTERVAL_MIN;
-        assert_eq!(play.errands(), ["ask b:1"]);
+        assert_eq!(play.probes(), ["ask b:1"]);
         play.list("b:1", &["a:1", "b:1"], None);
-        assert_eq!(play.errands(), [""; 0], "nobody is fit to be asked");
+        assert_eq!(play.probes(), [""; 0], "there is no healthy node to query");
         play.now += REFRESH_INTERVAL_MIN;
-        assert_eq!(play.errands(), ["ask a:1"], "which has been passed over for long enough");
+        assert_eq!(play.probes(), ["ask a:1"], "the probe delay has elapsed");
     }
 
-    /// Only the addresses of the beginning were given, and soon nobody is there any more.
+    /// Restarts each node at a new address. The client must keep working after all of its configured addresses have
+    /// become invalid.
     #[test]
-    fn nodes_are_found_again_however_fast_all_of_them_move() {
+    fn client_follows_nodes_to_new_addresses() {
         const STEP: Duration = Duration::from_millis(5);
         for (down, between) in [(50, 1_000), (300, 20), (300, 300), (300, 2_000), (2_000, 100), (2_000, 6_000)] {
             for is_orderly in [true, false] {
                 let mut play = Play::of_three();
                 let began = play.now;
-                // Where the node is that was at `a:1`, and so on.
+                // Returns a node's address at the given time: port 1 before its restart, `None` while it is down, and
+                // port 2 afterwards.
                 let at = |node: u64, now: Instant| {
                     let stops = Duration::from_millis(1_000 + node * (down + between));
                     let since = (now - began).checked_sub(stops);
@@ -694,8 +708,8 @@ mod tests {
                             play.end(&address, if has_just_stopped { Ended::Unfit } else { Ended::Failed });
                             tried.push(node);
                         }
-                        for errand in play.errands() {
-                            let (_, address) = errand.split_once(' ').expect("an errand");
+                        for probe in play.probes() {
+                            let (_, address) = probe.split_once(' ').expect("a probe description");
                             match here.iter().any(|here| here == address) {
                                 true => play.list(address, &list, Some(list[0])),
                                 false => play.routes.failed(play.node(address), now),

@@ -1,7 +1,7 @@
-//! [`PerRuntime`]: one value for each tokio runtime.
+//! [`PerRuntime`] stores a separate value for each tokio runtime.
 //!
-//! Connections and background tasks end with the runtime that they were started in, and stop while nothing runs that runtime. So a client
-//! that is used in several runtimes, one after the other or at the same time, has its own connections in each of them.
+//! Connections and background tasks only make progress while the runtime that created them is running. A client that is
+//! used from several runtimes therefore needs separate connections in each.
 
 use std::borrow::Cow;
 use std::future::pending;
@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::runtime::{Handle, Id};
 use tokio::task::AbortHandle;
 
-/// One value for each tokio runtime that asks for it.
+/// Holds one lazily created value per tokio runtime.
 #[derive(Debug)]
 pub(crate) struct PerRuntime<T> {
-    /// The value of the first runtime. Most programs have no other runtime, so this value is read without a lock.
+    /// The value for the first runtime. Most programs have only one runtime, so this is a lock-free fast path.
     first: OnceLock<Entry<T>>,
     others: Mutex<Vec<Entry<T>>>,
 }
@@ -21,7 +21,8 @@ pub(crate) struct PerRuntime<T> {
 #[derive(Debug)]
 struct Entry<T> {
     runtime: Id,
-    /// A task that ends with the runtime. A later runtime may get the same id.
+    /// An idle task used to detect that the runtime has shut down. The runtime ID alone isn't enough, because tokio may
+    /// reuse it.
     anchor: AbortHandle,
     value: Arc<T>,
 }
@@ -48,7 +49,7 @@ impl<T> PerRuntime<T> {
         Self { first: OnceLock::new(), others: Mutex::default() }
     }
 
-    /// Returns the value of the current runtime. `make` creates it at the first call in that runtime.
+    /// Returns the value for the current runtime, calling `make` to create it on first use.
     pub(crate) fn get(&self, make: impl Fn() -> T) -> Cow<'_, Arc<T>> {
         let runtime = Handle::current();
         let first = self.first.get_or_init(|| Entry::new(&runtime, make()));

@@ -1,4 +1,4 @@
-//! [`CausalSession`]: a client that remembers what it has seen.
+//! [`CausalSession`] provides read-your-writes consistency and monotonic reads.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -6,26 +6,26 @@ use std::sync::Arc;
 use crate::client::{Client, Token};
 
 impl Client {
-    /// A session: a client whose reads, also local ones, never go behind what the session has seen.
+    /// Creates a session in which every read, even a local one, reflects the session's earlier reads and writes.
     pub fn causal_session(&self) -> CausalSession {
         let token = Arc::new(Token::default());
         CausalSession { client: self.with_token(token.clone()), token }
     }
 }
 
-/// A client whose reads never go behind what the session has seen: its own writes, and what it read before.
+/// A client whose reads always reflect its own earlier reads and writes.
 ///
-/// Linearizable reads keep that by themselves; [`Get::local`](crate::Get::local) reads on any node keep it through a
-/// session, at the price of a short wait where the node has not come as far yet. What the session has seen is one number,
-/// its [revision](CausalSession::revision), which may be handed to another process.
+/// Linearizable reads already have this guarantee. A session extends it to [`Get::local`](crate::Get::local) reads,
+/// which may wait briefly for a lagging node to catch up. The session's only state is a
+/// [revision](CausalSession::revision), which you can pass to another process.
 ///
 /// ```no_run
 /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
 /// let session = client.causal_session();
 /// session.set("cart", "apples").await?;
-/// let found = session.get("cart").local().await?.expect("what was just set, on whichever node");
+/// let found = session.get("cart").local().await?.expect("a session always sees its own writes");
 ///
-/// // Elsewhere, with the revision in a cookie:
+/// // Continue the session in another process, for example by passing the revision in a cookie.
 /// let revision = session.revision();
 /// let other = client.causal_session();
 /// other.saw(revision);
@@ -34,7 +34,7 @@ impl Client {
 /// # }
 /// ```
 ///
-/// It costs the cluster nothing; make one for each user of yours if you like. Clones share what they have seen.
+/// Sessions use no server resources, so you can create one per user. Clones share the same revision.
 #[derive(Debug, Clone)]
 pub struct CausalSession {
     client: Client,
@@ -42,12 +42,12 @@ pub struct CausalSession {
 }
 
 impl CausalSession {
-    /// The highest revision that an answer to this session reflected.
+    /// Returns the highest revision that this session has seen.
     pub fn revision(&self) -> u64 {
         self.token.revision()
     }
 
-    /// From now on reads reflect at least this revision.
+    /// Ensures that all later reads in this session are served at `revision` or later.
     pub fn saw(&self, revision: u64) {
         self.token.saw(revision);
     }

@@ -1,4 +1,4 @@
-//! [`SnapshotStream`]: a copy of the whole state, as it arrives.
+//! [`SnapshotStream`] downloads a snapshot of the entire store.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use tonic::{Request, Streaming};
 use crate::client::Client;
 use crate::error::Error;
 
-/// The bytes of a snapshot file, in order. It has every write that was acknowledged before it was asked for.
+/// A stream of the bytes of a snapshot file. The snapshot includes every write that was acknowledged before it was
+/// requested.
 #[derive(Debug)]
 pub struct SnapshotStream {
     pieces: Streaming<SaveSnapshotResponse>,
@@ -18,15 +19,15 @@ pub struct SnapshotStream {
 }
 
 impl Client {
-    /// Begins to copy the whole state: the first endpoint that can. The file says by itself where it ends; what ends before
-    /// that is incomplete.
+    /// Starts downloading a snapshot of the entire store from an available node. The file format marks its own end, so
+    /// a truncated download can be detected.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn save_snapshot(&self) -> Result<SnapshotStream, Error> {
         let opened = self.open(self.limit(), |attempt| async move {
-            // Without a gRPC deadline: that would bound the whole stream.
+            // Don't set a gRPC deadline, because it would limit the lifetime of the whole stream.
             Ok(attempt.cluster().save_snapshot(Request::new(SaveSnapshotRequest {})).await?.into_inner())
         });
         Ok(SnapshotStream { pieces: opened.await?.stream, timeout: self.limit().timeout })
@@ -34,16 +35,17 @@ impl Client {
 }
 
 impl SnapshotStream {
-    /// The next bytes; `None` after the last. After an error what came is of no use: begin again.
+    /// Returns the next chunk, or `None` at the end of the snapshot. After an error, discard the partial snapshot and
+    /// start a new download.
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request fails.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         match timeout(self.timeout, self.pieces.message()).await {
             Ok(Ok(piece)) => Ok(piece.map(|piece| piece.data)),
             Ok(Err(status)) => Err(Error::of_stream(&status)),
-            Err(_) => Err(Error::Unavailable(format!("nothing of the snapshot within {:?}", self.timeout))),
+            Err(_) => Err(Error::Unavailable(format!("no snapshot data received for {:?}", self.timeout))),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Clients of clusters with TLS.
+//! Constructors for clients that connect over TLS.
 
 use std::sync::Arc;
 
@@ -9,20 +9,21 @@ use crate::error::Error;
 use crate::login::Account;
 
 impl Client {
-    /// As [`Client::connect`], over TLS. Its calls are those of the user of its certificate.
+    /// Like [`Client::connect`], but uses TLS. Requests are authenticated as the user named in the client certificate.
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`].
+    /// Same as [`Client::connect`].
     pub fn connect_with_tls(endpoints: &str, tls: ClientTls) -> Result<Self, Error> {
         Self::over_tls(endpoints, tls, None)
     }
 
-    /// As [`Client::connect_with_tls`], as a user that logs in with a password. It logs in again when it has to.
+    /// Like [`Client::connect_with_tls`], but authenticates with a username and password. The auth token is refreshed
+    /// automatically.
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`]. A password that is wrong is an error of each call.
+    /// Same as [`Client::connect`]. The password is not checked here; a wrong password makes each later call fail.
     pub fn connect_as(endpoints: &str, tls: ClientTls, user: &str, password: &str) -> Result<Self, Error> {
         Self::over_tls(endpoints, tls, Some(Account::new(user.to_owned(), password.to_owned())))
     }

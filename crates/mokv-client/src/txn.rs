@@ -1,4 +1,4 @@
-//! Transactions: [`Txn`] says what to compare and what to do, [`Client::txn`] does it, all in one revision.
+//! Transactions. Build a [`Txn`] from comparisons and operations, then execute it atomically with [`Client::txn`].
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -17,20 +17,21 @@ use crate::operation::{Answer, Operation, mismatch};
 use crate::pair::{DeleteRangeResult, DeleteResult, Pair, SetResult};
 use crate::range::KeyRange;
 
-/// Comparisons, and what to do if all of them hold, or otherwise.
+/// An atomic transaction. It runs the `then` operations if all comparisons are true, and the `otherwise` operations if
+/// any is false.
 ///
 /// ```no_run
 /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
 /// use mokv_client::{Compare, Txn, TxnOp};
 ///
-/// // Moves a task from one list to another, if nobody has taken it.
+/// // Move a task from "todo" to "doing", unless another worker has already claimed it.
 /// let moving = Txn::new()
 ///     .when(Compare::present("todo/7"))
 ///     .then(TxnOp::delete("todo/7"))
 ///     .then(TxnOp::set("doing/7", "me"))
 ///     .otherwise(TxnOp::get("doing/7"));
 /// let answer = client.txn(moving).await?;
-/// println!("mine: {}", answer.succeeded);
+/// println!("task claimed: {}", answer.succeeded);
 /// # Ok(())
 /// # }
 /// ```
@@ -40,26 +41,26 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// A transaction that does nothing yet. Without comparisons it does its `then`.
+    /// Creates an empty transaction. A transaction without comparisons always runs its `then` operations.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One more comparison that has to hold.
+    /// Adds a comparison that must be true for the transaction to succeed.
     #[must_use]
     pub fn when(mut self, compare: Compare) -> Self {
         self.request.compare.extend(compare.0);
         self
     }
 
-    /// One more operation to do if all comparisons hold.
+    /// Adds an operation to run if all comparisons are true.
     #[must_use]
     pub fn then(mut self, op: impl Into<TxnOp>) -> Self {
         self.request.then.push(op.into().into_proto());
         self
     }
 
-    /// One more operation to do if a comparison does not hold.
+    /// Adds an operation to run if any comparison is false.
     #[must_use]
     pub fn otherwise(mut self, op: impl Into<TxnOp>) -> Self {
         self.request.otherwise.push(op.into().into_proto());
@@ -67,56 +68,56 @@ impl Txn {
     }
 }
 
-/// A comparison of a [`Txn`], or several that have to hold together.
+/// A condition in a [`Txn`]. It consists of one or more comparisons that must all be true.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Compare(Vec<api::Compare>);
 
 impl Compare {
-    /// Compares the value of a key. No comparison of it holds for a key without one.
+    /// Compares the value of a key. The comparison is always false if the key doesn't exist.
     pub fn value(key: impl Into<String>) -> CompareBuilder<Bytes> {
         CompareBuilder::new(key, Target::Value)
     }
 
-    /// Compares how many times a key was written since it came to be; 0 if it is absent.
+    /// Compares a key's version, which is the number of writes since the key was created. A missing key has version 0.
     pub fn version(key: impl Into<String>) -> CompareBuilder<u64> {
         CompareBuilder::new(key, Target::Version)
     }
 
-    /// Compares the revision at which a key came to be; 0 if it is absent.
+    /// Compares the revision at which a key was created. The revision is 0 for a missing key.
     pub fn create_revision(key: impl Into<String>) -> CompareBuilder<u64> {
         CompareBuilder::new(key, Target::CreateRevision)
     }
 
-    /// Compares the revision of the last write to a key; 0 if it is absent.
+    /// Compares the revision at which a key was last modified. The revision is 0 for a missing key.
     pub fn mod_revision(key: impl Into<String>) -> CompareBuilder<u64> {
         CompareBuilder::new(key, Target::ModRevision)
     }
 
-    /// Compares the lease that a key ends with; 0 if it has none.
+    /// Compares the ID of the lease that a key is attached to. The ID is 0 if the key has no lease.
     pub fn lease(key: impl Into<String>) -> CompareBuilder<u64> {
         CompareBuilder::new(key, Target::LeaseId)
     }
 
-    /// Holds if a key has a value.
+    /// Returns a condition that is true if the key exists.
     pub fn present(key: impl Into<String>) -> Self {
         Self::version(key).greater_than(0)
     }
 
-    /// Holds if a key has no value.
+    /// Returns a condition that is true if the key doesn't exist.
     pub fn absent(key: impl Into<String>) -> Self {
         Self::version(key).equals(0)
     }
 
-    /// Holds if both do.
+    /// Returns a condition that is true if both `self` and `other` are true.
     pub(crate) fn and(mut self, other: Self) -> Self {
         self.0.extend(other.0);
         self
     }
 }
 
-/// Half a [`Compare`]: what is compared. With what is said by one of its methods.
+/// A builder for a [`Compare`]. Call a method such as `equals` to supply the operator and the value to compare against.
 #[derive(Debug, Clone)]
-#[must_use = "say what it is compared with"]
+#[must_use = "call a method such as `equals` to complete the comparison"]
 pub struct CompareBuilder<T> {
     key: String,
     range_end: String,
@@ -128,12 +129,14 @@ impl<T> CompareBuilder<T> {
         Self { key: key.into(), range_end: String::new(), target }
     }
 
-    /// Compares every key from this one on and before `end`: it has to hold for each, and holds where there is none. An
-    /// empty end is no bound.
+    /// Extends the comparison to all keys from the builder's key up to, but not including, `end`. An empty `end` means
+    /// no upper bound.
+    ///
+    /// The comparison must be true for every key in the range. It is also true if the range is empty.
     pub fn until(mut self, end: impl Into<String>) -> Self {
         self.range_end = end.into();
         if self.range_end.is_empty() {
-            // So the contract says that there is no bound: an empty text says that it is one key.
+            // The API encodes "no upper bound" as a NUL byte, because an empty `range_end` selects a single key.
             self.range_end.push('\0');
         }
         self
@@ -146,80 +149,80 @@ impl<T> CompareBuilder<T> {
 }
 
 impl CompareBuilder<u64> {
-    /// Holds where they are equal.
+    /// Requires the selected field of the key to equal `with`.
     pub fn equals(self, with: u64) -> Compare {
         self.compare(Operator::Equal, with)
     }
 
-    /// Holds where they differ.
+    /// Requires the selected field of the key to differ from `with`.
     pub fn differs_from(self, with: u64) -> Compare {
         self.compare(Operator::NotEqual, with)
     }
 
-    /// Holds where the key's is greater than `with`.
+    /// Requires the selected field of the key to be greater than `with`.
     pub fn greater_than(self, with: u64) -> Compare {
         self.compare(Operator::Greater, with)
     }
 
-    /// Holds where the key's is less than `with`.
+    /// Requires the selected field of the key to be less than `with`.
     pub fn less_than(self, with: u64) -> Compare {
         self.compare(Operator::Less, with)
     }
 }
 
 impl CompareBuilder<Bytes> {
-    /// Holds where they are equal.
+    /// Requires the key's value to equal `with`.
     pub fn equals(self, with: impl Into<Bytes>) -> Compare {
         self.compare(Operator::Equal, with.into())
     }
 
-    /// Holds where they differ.
+    /// Requires the key's value to differ from `with`.
     pub fn differs_from(self, with: impl Into<Bytes>) -> Compare {
         self.compare(Operator::NotEqual, with.into())
     }
 
-    /// Holds where the key's is greater than `with`.
+    /// Requires the key's value to be lexicographically greater than `with`.
     pub fn greater_than(self, with: impl Into<Bytes>) -> Compare {
         self.compare(Operator::Greater, with.into())
     }
 
-    /// Holds where the key's is less than `with`.
+    /// Requires the key's value to be lexicographically less than `with`.
     pub fn less_than(self, with: impl Into<Bytes>) -> Compare {
         self.compare(Operator::Less, with.into())
     }
 }
 
-/// An operation of a [`Txn`]. Each sees what those before it did.
+/// An operation in a [`Txn`]. Each operation sees the effects of the operations before it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TxnOp(Op);
 
 impl TxnOp {
-    /// Sets a key.
+    /// Creates an operation that sets `key` to `value`.
     pub fn set(key: impl Into<String>, value: impl Into<Bytes>) -> TxnSet {
         TxnSet(SetRequest { key: key.into(), value: value.into(), ..SetRequest::default() })
     }
 
-    /// Sets a key to a copy of a borrowed value, as [`Client::set_copy`] does.
+    /// Creates an operation that sets `key` to a copy of a borrowed value. See [`Client::set_copy`].
     pub fn set_copy(key: impl Into<String>, value: impl AsRef<[u8]>) -> TxnSet {
         Self::set(key, Bytes::copy_from_slice(value.as_ref()))
     }
 
-    /// Deletes a key.
+    /// Creates an operation that deletes `key`.
     pub fn delete(key: impl Into<String>) -> TxnDelete {
         TxnDelete(DeleteRequest { key: key.into(), ..DeleteRequest::default() })
     }
 
-    /// Deletes every key of a range.
+    /// Creates an operation that deletes all keys in `range`.
     pub fn delete_range(range: KeyRange) -> Self {
         Self(Op::DeleteRange(range.into_delete()))
     }
 
-    /// Reads a key.
+    /// Creates an operation that reads `key`.
     pub fn get(key: impl Into<String>) -> Self {
         Self(Op::Get(GetRequest { key: key.into(), ..GetRequest::default() }))
     }
 
-    /// Reads a range.
+    /// Creates an operation that lists the key-value pairs in `range`.
     pub fn list(range: KeyRange) -> TxnList {
         TxnList(range.to_list())
     }
@@ -229,38 +232,38 @@ impl TxnOp {
     }
 }
 
-/// A transaction within a transaction.
+/// Allows a transaction to be nested inside another transaction.
 impl From<Txn> for TxnOp {
     fn from(txn: Txn) -> Self {
         Self(Op::Txn(txn.request))
     }
 }
 
-/// A set of a [`Txn`].
+/// An operation that sets a key as part of a [`Txn`].
 #[derive(Debug, Clone, PartialEq)]
-#[must_use = "give it to a Txn"]
+#[must_use = "an operation does nothing unless added to a `Txn`"]
 pub struct TxnSet(SetRequest);
 
 impl TxnSet {
-    /// As [`Set::ttl`](crate::Set::ttl).
+    /// Makes the key expire after `ttl`. See [`Set::ttl`](crate::Set::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl_ms = ttl_millis(ttl);
         self
     }
 
-    /// As [`Set::lease`](crate::Set::lease).
+    /// Attaches the key to a lease. See [`Set::lease`](crate::Set::lease).
     pub fn lease(mut self, lease_id: u64) -> Self {
         self.0.lease_id = lease_id;
         self
     }
 
-    /// As [`Set::keep_ttl`](crate::Set::keep_ttl).
+    /// Preserves the key's existing TTL or lease. See [`Set::keep_ttl`](crate::Set::keep_ttl).
     pub fn keep_ttl(mut self) -> Self {
         self.0.keep_ttl = true;
         self
     }
 
-    /// As [`Set::previous`](crate::Set::previous).
+    /// Includes the previous key-value pair in the result.
     pub fn previous(mut self) -> Self {
         self.0.return_previous = true;
         self
@@ -273,13 +276,13 @@ impl From<TxnSet> for TxnOp {
     }
 }
 
-/// A delete of a [`Txn`].
+/// An operation that deletes a key as part of a [`Txn`].
 #[derive(Debug, Clone, PartialEq)]
-#[must_use = "give it to a Txn"]
+#[must_use = "an operation does nothing unless added to a `Txn`"]
 pub struct TxnDelete(DeleteRequest);
 
 impl TxnDelete {
-    /// As [`Delete::previous`](crate::Delete::previous).
+    /// Includes the deleted key-value pair in the result.
     pub fn previous(mut self) -> Self {
         self.0.return_previous = true;
         self
@@ -292,25 +295,25 @@ impl From<TxnDelete> for TxnOp {
     }
 }
 
-/// A list of a [`Txn`].
+/// An operation that lists a range of keys as part of a [`Txn`].
 #[derive(Debug, Clone, PartialEq)]
-#[must_use = "give it to a Txn"]
+#[must_use = "an operation does nothing unless added to a `Txn`"]
 pub struct TxnList(ListRequest);
 
 impl TxnList {
-    /// At most so many pairs; 0 means all.
+    /// Sets the maximum number of pairs to return. 0 means no limit.
     pub fn limit(mut self, limit: u64) -> Self {
         self.0.limit = limit;
         self
     }
 
-    /// Leave the values out.
+    /// Requests only the keys, without their values.
     pub fn keys_only(mut self) -> Self {
         self.0.keys_only = true;
         self
     }
 
-    /// From the last key to the first.
+    /// Lists the pairs in descending key order.
     pub fn reverse(mut self) -> Self {
         self.0.reverse = true;
         self
@@ -324,26 +327,27 @@ impl From<TxnList> for TxnOp {
 }
 
 impl Client {
-    /// Compares, then does one of two lists of operations, all in one revision.
+    /// Executes a transaction atomically. The comparisons select one of its two branches, and all writes in that branch
+    /// share one revision.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub fn txn(&self, txn: Txn) -> TxnBuilder {
         TxnBuilder { client: self.clone(), txn }
     }
 }
 
-/// A transaction that is sent. See [`Client::txn`].
+/// A request to execute a transaction. See [`Client::txn`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct TxnBuilder {
     client: Client,
     txn: Txn,
 }
 
 impl TxnBuilder {
-    /// How long the call may take, all attempts included, instead of the client's timeout.
+    /// Overrides the client's timeout for this call. The timeout includes all retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
@@ -372,8 +376,8 @@ impl IntoFuture for TxnBuilder {
 }
 
 impl Client {
-    /// Fetches the values that the answer had no room for, as the transaction saw them. Returns whether the answer is whole now: a list that
-    /// ended early stays as it is.
+    /// Fetches the values that the server omitted from an oversized transaction response. Returns `true` if the
+    /// response is now complete. Truncated lists are not extended.
     async fn complete(&self, answer: &mut TxnResponse) -> bool {
         let (revision, mut omitted) = (answer.revision, Vec::new());
         let mut is_complete = !find_omitted(answer, &mut omitted);
@@ -385,15 +389,18 @@ impl Client {
                     pair.value_omitted = false;
                 }
                 Ok(None) => is_complete = false,
-                // What was done is to be told, whatever can't be read any more.
+                // Don't propagate the read error. The transaction has already been applied, so the caller must still
+                // get its result.
                 Err(_) => return false,
             }
         }
         is_complete
     }
 
-    /// The value that a pair had when the transaction of this revision read it: the transaction itself may have changed it then. Only
-    /// those two revisions are certain to be remembered.
+    /// Fetches the value of `pair` as seen by the transaction at `revision`.
+    ///
+    /// The transaction may have overwritten the key after reading it, so this tries both `revision` and the revision
+    /// before it. Older revisions may already be compacted.
     async fn value_at(&self, pair: &GetResponse, revision: u64) -> Result<Option<Bytes>, Error> {
         for revision in [revision, revision.saturating_sub(1)].into_iter().filter(|revision| *revision > 0) {
             let found = self.get(&pair.key).at_revision(revision).await?;
@@ -405,11 +412,12 @@ impl Client {
     }
 }
 
-/// Adds the pairs without their values to `omitted`. Whether there is a list that ended early.
+/// Collects the pairs whose values the server omitted. Returns `true` if any list in the response was truncated.
 fn find_omitted<'a>(answer: &'a mut TxnResponse, omitted: &mut Vec<&'a mut GetResponse>) -> bool {
     let mut ended_early = false;
     for result in answer.results.iter_mut().filter_map(|result| result.result.as_mut()) {
-        // Servers of earlier releases don't say which values are left out. A list may have been asked for its keys alone.
+        // Older servers don't set `value_omitted`, so treat any empty value as possibly omitted. Exclude lists, because
+        // a keys-only list has empty values by design.
         let may_be_omitted = !matches!(result, Done::List(_));
         let pairs: Vec<_> = match result {
             Done::Set(set) => set.previous.iter_mut().collect(),
@@ -431,39 +439,40 @@ fn find_omitted<'a>(answer: &'a mut TxnResponse, omitted: &mut Vec<&'a mut GetRe
     ended_early
 }
 
-/// What a transaction has done.
+/// The result of a transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TxnAnswer {
-    /// Whether the comparisons held.
+    /// Whether all comparisons were true.
     pub succeeded: bool,
-    /// The revision of this write, or of the store where nothing was changed.
+    /// The revision of the transaction's writes, or the current store revision if nothing was modified.
     pub revision: u64,
-    /// Of the operations that were done, one each.
+    /// One result for each operation that was executed, in order.
     pub results: Vec<TxnResult>,
-    /// The answers were too large for one message, and this is not all: a list ended early, or a value could not be read afterwards and
-    /// is empty.
+    /// Whether the results are incomplete because they exceeded the response size limit. If so, a list was cut short,
+    /// or a value is empty because it couldn't be fetched separately.
     pub truncated: bool,
 }
 
-/// What one operation of a transaction has done.
+/// The result of a single operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TxnResult {
-    /// Of [`TxnOp::set`].
+    /// The result of [`TxnOp::set`].
     Set(SetResult),
-    /// Of [`TxnOp::delete`].
+    /// The result of [`TxnOp::delete`].
     Delete(DeleteResult),
-    /// Of [`TxnOp::delete_range`].
+    /// The result of [`TxnOp::delete_range`].
     DeleteRange(DeleteRangeResult),
-    /// Of [`TxnOp::get`]: `None` if the key has no value.
+    /// The result of [`TxnOp::get`]. Contains `None` if the key doesn't exist.
     Get(Option<Pair>),
-    /// Of [`TxnOp::list`].
+    /// The result of [`TxnOp::list`].
     List {
-        /// In the order of their keys, or against it.
+        /// The pairs, sorted by key. The order is descending if `reverse` was requested.
         pairs: Vec<Pair>,
-        /// There are more: the limit was reached, or the answers of this transaction are as large as they get.
+        /// Whether the range has more pairs that were omitted because of the requested limit or the response size
+        /// limit.
         more: bool,
     },
-    /// Of a transaction within this one.
+    /// The result of a nested transaction.
     Txn(TxnAnswer),
 }
 
@@ -498,7 +507,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_is_what_was_said() {
+    fn builder_produces_the_expected_request() {
         let inner = Txn::new().then(TxnOp::delete_range(KeyRange::all()));
         let Txn { request } = Txn::new()
             .when(Compare::value("a").equals("1"))
@@ -517,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_result_is_no_answer() {
+    fn response_with_a_missing_result_is_rejected() {
         let answer = TxnResponse { results: vec![api::TxnResult::default()], ..TxnResponse::default() };
         assert!(matches!(TxnAnswer::try_from(answer), Err(Error::Unexpected { .. })));
     }

@@ -1,8 +1,8 @@
-//! Watching keys: [`WatchBuilder`] asks, [`Watch`] is what changes, revision by revision, whatever becomes of single nodes.
+//! Watches on keys and ranges. [`WatchBuilder`] configures a watch, and [`Watch`] manages its stream and timeouts.
 //!
-//! [`Cursor`] is the part that decides: answers and failures go in; items, and the request with which to go on, come out.
-//! It promises that each revision comes whole, once and in order, through any number of nodes that die, hang or restart,
-//! or else an item or an error that says what was missed. [`Watch`] is the shell: the stream, and how long to wait for it.
+//! [`Cursor`] tracks the watch's position without performing I/O. It delivers each revision completely, exactly once
+//! and in order, even if nodes crash, hang or restart. If changes were missed, the caller receives an error or a fresh
+//! listing.
 
 use std::collections::VecDeque;
 use std::future::IntoFuture;
@@ -22,64 +22,66 @@ use crate::pair::Pair;
 use crate::range::KeyRange;
 use crate::retry::{Limit, pause};
 
-/// How long a node may say nothing. It is asked for a mark of its progress several times within that.
+/// Default time without any message after which a watch switches to another node. A healthy node sends several progress
+/// notifications within this time.
 const SILENCE: Duration = Duration::from_secs(10);
-/// Marks of progress within the time of silence: one that is late, or two, are no reason to leave a node.
+/// Number of progress notifications to request per idle timeout, so that one or two late notifications don't trigger a
+/// failover.
 const MARKS_PER_SILENCE: u32 = 3;
-/// The least that a server takes between two marks.
+/// The shortest interval between progress notifications that the server accepts.
 const MARK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// What changed in one revision, of the keys that are watched.
+/// All changes to the watched keys in a single revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// The revision of the store.
+    /// The revision at which the changes were made.
     pub revision: u64,
-    /// Each key that changed, in the order of the changes.
+    /// One event per changed key, in the order in which the changes were applied.
     pub events: Vec<Event>,
 }
 
-/// What became of a key.
+/// A change to a single key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Event {
-    /// The key.
+    /// The key that changed.
     pub key: String,
-    /// What the key has now; `None` if it was deleted, by whomever: a caller, its ttl, its lease.
+    /// The new key-value pair, or `None` if the key was deleted or expired.
     pub pair: Option<Pair>,
-    /// What the key had before, if that was asked for and there was a value.
+    /// The previous key-value pair, if it was requested and the key existed.
     pub previous: Option<Pair>,
 }
 
-/// What a [`Watch`] has to tell.
+/// An item returned by a [`Watch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
-    /// A revision in which something changed.
+    /// The changes made to the watched keys in one revision.
     Changes(Changes),
-    /// With [`WatchBuilder::list_first`]: all that there is, as of a revision; what changes afterwards follows. What was known
-    /// before is void.
+    /// A full listing of the watched keys, which replaces any state that the caller has cached. Only sent if
+    /// [`WatchBuilder::list_first`] is set.
     Listed {
-        /// The revision.
+        /// The revision at which the keys were listed.
         revision: u64,
-        /// In the order of their keys.
+        /// The key-value pairs, sorted by key.
         pairs: Vec<Pair>,
-        /// Not the first one: changes were missed, because they came faster than they were read or the watch was away for
-        /// too long. What is not among the pairs was deleted meanwhile.
+        /// `true` if the keys were listed again because the watch fell behind or was disconnected for too long. Any key
+        /// missing from `pairs` has been deleted in the meantime.
         again: bool,
     },
 }
 
-/// A watch of a key or a range. See [`Client::watch`].
+/// A request to watch a key or a range of keys. See [`Client::watch`].
 #[derive(Debug, Clone)]
-#[must_use = "a watch begins when it is awaited"]
+#[must_use = "a watch does not start unless awaited"]
 pub struct WatchBuilder {
     client: Client,
     request: WatchRequest,
-    /// Not of a range.
+    /// Whether the watch is on a single key rather than a range.
     is_of_key: bool,
     silence: Duration,
 }
 
 impl Client {
-    /// What becomes of a key from now on.
+    /// Watches a key for changes.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -88,8 +90,8 @@ impl Client {
     /// let mut watch = client.watch("config").list_first().await?;
     /// loop {
     ///     match watch.next().await? {
-    ///         WatchItem::Listed { pairs, .. } => println!("it is {:?}", pairs.first().map(|pair| &pair.value)),
-    ///         WatchItem::Changes(changes) => println!("it became {:?} at {}", changes.events, changes.revision),
+    ///         WatchItem::Listed { pairs, .. } => println!("current value: {:?}", pairs.first().map(|pair| &pair.value)),
+    ///         WatchItem::Changes(changes) => println!("changes: {:?} at revision {}", changes.events, changes.revision),
     ///     }
     /// }
     /// # }
@@ -103,7 +105,7 @@ impl Client {
         WatchBuilder { is_of_key: true, ..watch }
     }
 
-    /// What becomes of the keys of a range from now on.
+    /// Watches a range of keys for changes.
     ///
     /// # Errors
     ///
@@ -120,59 +122,63 @@ impl WatchBuilder {
         Self { client: client.clone(), request, is_of_key: false, silence: SILENCE }
     }
 
-    /// Begin with the changes of this revision, which may be past; 0 is the default, from now on.
-    /// [`Error::Compacted`] if no node remembers it any more.
+    /// Starts the watch at `revision` (inclusive), which may be in the past. The default of 0 watches only future
+    /// changes.
+    ///
+    /// The watch fails with [`Error::Compacted`] if all nodes have compacted the revision.
     pub fn from_revision(mut self, revision: u64) -> Self {
         self.request.start_revision = revision;
         self
     }
 
-    /// First all that there is, then what changes after that, with no gap between. Where changes are missed all the same,
-    /// it begins anew. Not together with [`WatchBuilder::from_revision`].
+    /// Lists the current key-value pairs first, then delivers all changes made after the listing. If the watch ever
+    /// misses changes, it lists the pairs again.
+    ///
+    /// This can't be combined with [`WatchBuilder::from_revision`].
     pub fn list_first(mut self) -> Self {
         self.request.list_first = true;
         self
     }
 
-    /// Also what there was before.
+    /// Includes the previous key-value pair in each event.
     pub fn previous(mut self) -> Self {
         self.request.previous = true;
         self
     }
 
-    /// Leave the values out.
+    /// Requests only the keys, without their values.
     pub fn keys_only(mut self) -> Self {
         self.request.keys_only = true;
         self
     }
 
-    /// Leave out that keys are set.
+    /// Filters out the events for keys that are created or updated.
     pub fn no_puts(mut self) -> Self {
         self.request.no_puts = true;
         self
     }
 
-    /// Leave out that keys are deleted.
+    /// Filters out the events for keys that are deleted.
     pub fn no_deletes(mut self) -> Self {
         self.request.no_deletes = true;
         self
     }
 
-    /// How fresh the node has to be with which the watch begins. [`Consistency::Linearizable`], if nothing is said: then
-    /// nothing is missed that happens after it has begun.
+    /// Sets the consistency level used to determine the watch's starting revision. The default,
+    /// [`Consistency::Linearizable`], starts at the cluster's latest revision and misses no later change.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.request.consistency = consistency.into();
         self
     }
 
-    /// How long a node may say nothing, not even that nothing has happened, until another is asked. 10 s, if nothing is said.
+    /// Sets how long to wait for an event or progress notification before switching to another node. Defaults to 10
+    /// seconds.
     pub fn silence(mut self, silence: Duration) -> Self {
         self.silence = silence;
         self
     }
 
-    /// How long it may take until the watch has begun, and to go on with it at another node, instead of the client's
-    /// timeout.
+    /// Overrides the client's timeout for starting the watch and for resuming it on another node.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
@@ -187,9 +193,9 @@ impl IntoFuture for WatchBuilder {
         let interval = (self.silence / MARKS_PER_SILENCE).max(MARK_INTERVAL_MIN);
         self.request.progress_interval_ms = millis(interval);
         Box::pin(async move {
-            // The contract takes no key for every key.
+            // Reject an empty key here, because the server would interpret it as "watch all keys".
             if self.is_of_key && self.request.key.is_empty() {
-                return Err(Error::Invalid("key: an empty one is none".into()));
+                return Err(Error::Invalid("the key to watch must not be empty".into()));
             }
             let cursor = Cursor::new(self.request)?;
             let mut watch = Watch {
@@ -209,31 +215,36 @@ impl IntoFuture for WatchBuilder {
     }
 }
 
-/// What changes, as it happens. Dropped, it ends.
+/// A stream of changes to the watched keys. Dropping it cancels the watch.
 ///
-/// It costs the cluster next to nothing to be read slowly: the nodes keep no queue for it. Who reads so slowly that the
-/// nodes have forgotten what comes next is told so.
+/// A slow consumer costs the cluster very little, because nodes don't queue events per watch. The consumer is notified
+/// if it falls so far behind that its next revision has been compacted.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
     cursor: Cursor<Source>,
     silence: Duration,
     stream: Option<Opened<Streaming<WatchResponse>>>,
-    /// Since when no node has answered, and how often one did not.
+    /// Time at which the current series of connection attempts started. Reset when a node responds.
     failing_since: Option<Instant>,
     failures: u32,
     ready: VecDeque<WatchItem>,
 }
 
 impl Watch {
-    /// The next that happened. A node that dies or says nothing is left for another, and the watch goes on where it was.
-    /// May be given up and called again: nothing is lost by that.
+    /// Waits for the next item. If the serving node fails or stops responding, the watch resumes on another node
+    /// without losing events.
+    ///
+    /// This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no node answers for the client's timeout: the watch has missed nothing, calling again goes
-    /// on with it. [`Error::Compacted`] if changes were missed, and [`Error::OtherCluster`] if the cluster is gone: the watch has
-    /// ended, unless it was asked to list first; then it lists again. For the rest see [`Error`].
+    /// - [`Error::Unavailable`] if no node responds within the client's timeout. Call this method again to resume where
+    ///   the watch left off.
+    /// - [`Error::Compacted`] if changes were missed, or [`Error::OtherCluster`] if the cluster was replaced. Both end
+    ///   the watch. A watch with `list_first` lists the keys again instead of failing.
+    ///
+    /// See [`Error`] for other errors.
     pub async fn next(&mut self) -> Result<WatchItem, Error> {
         loop {
             if let Some(item) = self.ready.pop_front() {
@@ -243,11 +254,11 @@ impl Watch {
         }
     }
 
-    /// The same up to a revision: `None` once all that happened up to there has been handed out.
+    /// Like `next`, but returns `None` once all changes up to and including `revision` have been delivered.
     ///
     /// # Errors
     ///
-    /// As [`Watch::next`].
+    /// Same as [`Watch::next`].
     pub async fn next_until(&mut self, revision: u64) -> Result<Option<WatchItem>, Error> {
         while self.revision() < revision {
             if let Some(item) = self.ready.pop_front() {
@@ -258,7 +269,8 @@ impl Watch {
         Ok(None)
     }
 
-    /// Up to which revision all that happened has been handed out. Right after the watch has begun: with which it began.
+    /// Returns the revision up to which all changes have been delivered. Initially, this is the revision at which the
+    /// watch started.
     pub fn revision(&self) -> u64 {
         match self.ready.front() {
             Some(WatchItem::Changes(Changes { revision, .. }) | WatchItem::Listed { revision, .. }) => {
@@ -268,7 +280,7 @@ impl Watch {
         }
     }
 
-    /// Takes in one answer or failure.
+    /// Processes one response or error from the stream, or opens a stream if none is open.
     async fn advance(&mut self) -> Result<(), Error> {
         let Some(opened) = &mut self.stream else { return self.begin().await };
         if !self.client.is_local(&opened.source) {
@@ -281,12 +293,12 @@ impl Watch {
                 self.ready.extend(self.cursor.answered(answer));
                 return Ok(());
             }
-            Ok(Ok(None)) => Error::Unavailable("the node has ended the watch".into()),
+            Ok(Ok(None)) => Error::Unavailable("the node closed the watch stream".into()),
             Ok(Err(status)) => {
                 opened.source.broke(&status);
                 Error::of_stream(&status)
             }
-            Err(_) => Error::Unavailable(format!("nothing within {:?}", self.silence)),
+            Err(_) => Error::Unavailable(format!("the watch received no response for {:?}", self.silence)),
         };
         let source = opened.source.clone();
         self.stream = None;
@@ -294,17 +306,17 @@ impl Watch {
         self.failed(source, error)
     }
 
-    /// Asks a node to go on.
+    /// Opens a stream that starts or resumes the watch at the cursor's position.
     async fn begin(&mut self) -> Result<(), Error> {
         let since = *self.failing_since.get_or_insert_with(Instant::now);
         let deadline = since + self.client.timeout;
-        // The first time at once: the others have not failed yet.
+        // Back off only from the second failure on. After the first failure, try another node immediately.
         if let Some(pauses) = self.failures.checked_sub(2) {
             sleep_until(deadline.min(Instant::now() + pause(pauses, self.client.draw()))).await;
         }
         let request = self.cursor.request();
         let opened = self.client.open(Limit { timeout: self.client.timeout, deadline }, |attempt| {
-            // Without a gRPC deadline: that would bound the whole stream.
+            // Don't set a gRPC deadline, because it would limit the lifetime of the whole stream.
             let request = Request::new(request.clone());
             async move { keep_refusal(attempt.kv().watch(request).await) }
         });
@@ -317,7 +329,7 @@ impl Watch {
                 source.avoid();
                 self.failed(source, Error::of_stream(&status))
             }
-            // What is there now is listed, as after any gap.
+            // The cluster was replaced. Switch to the new cluster and list the keys again.
             Err(Error::OtherCluster(_)) if self.cursor.asked.list_first => {
                 self.client = self.client.start_over();
                 self.cursor.list_again();
@@ -344,7 +356,8 @@ impl Watch {
     }
 }
 
-/// That a node has forgotten what is asked for is an answer, of that one node: another may remember it.
+/// Moves an `OutOfRange` (revision compacted) error into the inner result, so that the retry loop doesn't treat it as
+/// fatal. Another node may still have the revision.
 fn keep_refusal<T>(answer: Result<T, Status>) -> Result<Result<T, Status>, Status> {
     match answer {
         Err(status) if status.code() == Code::OutOfRange => Ok(Err(status)),
@@ -352,34 +365,35 @@ fn keep_refusal<T>(answer: Result<T, Status>) -> Result<Result<T, Status>, Statu
     }
 }
 
-/// Where a watch is.
+/// Tracks the position of a watch, so that the watch can be resumed on another node.
 #[derive(Debug)]
 struct Cursor<N> {
-    /// As the caller asked.
+    /// The caller's original request.
     asked: WatchRequest,
     phase: Phase,
-    /// Whether a node has answered.
+    /// Whether at least one response has been received.
     is_confirmed: bool,
-    /// These have forgotten what comes next.
+    /// Nodes that have already compacted the revision that the watch needs next.
     forgetful: Vec<N>,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// No node has said with which revision it begins.
+    /// Waiting for the first response, which contains the starting revision.
     Beginning,
-    /// Some of all that there is. None of it was handed out; whoever goes on begins anew.
+    /// Receiving a full listing. Pairs are buffered until the listing is complete, and discarded if the stream fails.
     Listing { pairs: Vec<Pair>, again: bool },
-    /// Everything up to `seen` was handed out. `part` is the beginning of a revision after that.
+    /// Receiving changes. All revisions up to `seen` have been delivered, and `part` buffers a partially received
+    /// revision.
     Following { seen: u64, part: Option<Changes> },
 }
 
-/// What to do after a failure.
+/// The action to take after a watch stream fails.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    /// Send [`Cursor::request`] to another node.
+    /// Resume the watch by sending [`Cursor::request`] to another node.
     Again(Error),
-    /// Tell the caller.
+    /// Return the error to the caller.
     End(Error),
 }
 
@@ -388,7 +402,7 @@ impl<N: PartialEq> Cursor<N> {
         let phase = match (asked.list_first, asked.start_revision) {
             (true, 0) => Phase::Listing { pairs: Vec::new(), again: false },
             (true, _) => {
-                return Err(Error::Invalid("list_first begins with the newest revision, not an older one".into()));
+                return Err(Error::Invalid("list_first cannot be combined with a start revision".into()));
             }
             (false, 0) => Phase::Beginning,
             (false, start) => Phase::Following { seen: start - 1, part: None },
@@ -396,7 +410,7 @@ impl<N: PartialEq> Cursor<N> {
         Ok(Self { asked, phase, is_confirmed: false, forgetful: Vec::new() })
     }
 
-    /// Whether a node has said that nothing which happens from now on is missed.
+    /// Returns `true` once a node has confirmed the watch and any initial listing is complete.
     fn has_begun(&self) -> bool {
         self.is_confirmed && matches!(self.phase, Phase::Following { .. })
     }
@@ -408,7 +422,8 @@ impl<N: PartialEq> Cursor<N> {
         }
     }
 
-    /// With what to ask the next node. What came in parts comes again from its beginning.
+    /// Builds the request that starts or resumes the watch. A partially received listing or revision is discarded and
+    /// requested again.
     fn request(&mut self) -> WatchRequest {
         let mut request = self.asked.clone();
         match &mut self.phase {
@@ -416,7 +431,7 @@ impl<N: PartialEq> Cursor<N> {
             Phase::Listing { pairs, again } => {
                 pairs.clear();
                 if *again {
-                    // Not behind what was handed out before.
+                    // Use a linearizable read, so that the new listing isn't older than the events already delivered.
                     request.set_consistency(Consistency::Linearizable);
                 }
             }
@@ -450,7 +465,7 @@ impl<N: PartialEq> Cursor<N> {
         }
     }
 
-    /// Changes were missed: everything is void, and comes anew.
+    /// Restarts the watch with a full listing after changes were missed.
     fn list_again(&mut self) {
         if let Phase::Following { .. } = self.phase {
             self.phase = Phase::Listing { pairs: Vec::new(), again: true };
@@ -464,7 +479,7 @@ impl<N: PartialEq> Cursor<N> {
                 self.list_again();
                 Next::Again(error)
             }
-            // A node that came late to the cluster remembers less than the others.
+            // Try the other nodes before giving up, because a node that joined recently has less history.
             Error::Compacted { .. } if !self.forgetful.contains(&node) => {
                 self.forgetful.push(node);
                 Next::Again(error)
@@ -474,7 +489,8 @@ impl<N: PartialEq> Cursor<N> {
     }
 }
 
-/// Takes an answer in, and returns the revisions that are whole by it.
+/// Groups a response's events by revision and returns the complete revisions. An incomplete last revision is buffered
+/// in `part`.
 fn follow(seen: &mut u64, part: &mut Option<Changes>, answer: WatchResponse) -> Vec<WatchItem> {
     let whole_until = if answer.more { answer.revision.saturating_sub(1) } else { answer.revision };
     let mut items = Vec::new();
@@ -482,7 +498,7 @@ fn follow(seen: &mut u64, part: &mut Option<Changes>, answer: WatchResponse) -> 
         let kind = event.kind();
         let Some(pair) = event.pair.map(Pair::from) else { continue };
         let revision = pair.mod_revision;
-        // A node that goes on from an earlier revision than it was asked to says nothing new.
+        // Skip events that have already been delivered, in case a node resumes from an earlier revision than requested.
         if revision <= *seen {
             continue;
         }
@@ -523,10 +539,10 @@ mod tests {
     }
 
     fn cursor(asked: WatchRequest) -> Cursor<u8> {
-        Cursor::new(asked).expect("a request that makes sense")
+        Cursor::new(asked).expect("a valid request")
     }
 
-    /// `7 a b-`: revision 7 set a and deleted b.
+    /// Formats watch items for assertions. For example, `7 a b-` means that revision 7 set `a` and deleted `b`.
     fn told(items: Vec<WatchItem>) -> Vec<String> {
         let names = |changes: &Changes| {
             let events = changes.events.iter();
@@ -552,7 +568,7 @@ mod tests {
     const OTHER: u8 = 1;
 
     #[test]
-    fn revisions_come_whole_and_once() {
+    fn revisions_are_delivered_complete_and_once() {
         let mut cursor = cursor(WatchRequest::default());
         assert!(!cursor.has_begun());
         assert!(cursor.answered(answer(4, false, [])).is_empty());
@@ -560,47 +576,47 @@ mod tests {
         let events = [put("a", 5), event("b", 5, Kind::Delete), put("a", 6)];
         assert_eq!(told(cursor.answered(answer(8, false, events))), ["5 a b-", "6 a"]);
         assert_eq!(cursor.seen(), 8);
-        // In parts: 9 is whole when something of another revision or the end of it comes.
+        // Revision 9 is split across several responses, and is not delivered until it is complete.
         assert!(cursor.answered(answer(9, true, [put("a", 9)])).is_empty());
         assert_eq!(cursor.seen(), 8);
         assert!(cursor.answered(answer(9, true, [put("b", 9)])).is_empty());
         assert_eq!(told(cursor.answered(answer(10, true, [put("c", 9), put("a", 10)]))), ["9 a b c"]);
-        // The rest of 10 is nothing that is watched.
+        // The event for revision 11 shows that revision 10 is complete, so both are delivered.
         assert_eq!(told(cursor.answered(answer(11, false, [put("a", 11)]))), ["10 a", "11 a"]);
         assert!(cursor.answered(answer(12, true, [put("a", 12)])).is_empty());
         assert_eq!(told(cursor.answered(answer(12, false, []))), ["12 a"]);
     }
 
     #[test]
-    fn it_goes_on_after_the_last_revision_that_was_whole() {
+    fn watch_resumes_after_the_last_complete_revision() {
         let mut cursor = cursor(WatchRequest { key: "a".into(), ..WatchRequest::default() });
         assert_eq!(cursor.failed(NODE, unavailable()), Next::Again(unavailable()));
-        assert_eq!(cursor.request().start_revision, 0, "nothing was promised yet");
+        assert_eq!(cursor.request().start_revision, 0, "the watch has no start revision yet");
         cursor.answered(answer(4, false, []));
         cursor.answered(answer(6, true, [put("a", 6)]));
         assert_eq!(cursor.failed(NODE, unavailable()), Next::Again(unavailable()));
         let request = cursor.request();
         assert_eq!((request.start_revision, request.key.as_str()), (6, "a"));
-        // The other node lags behind, and repeats what has been told.
+        // The watch resumes on a lagging node, which resends an old event. The cursor must skip that event.
         assert!(cursor.answered(answer(3, false, [])).is_empty());
         let events = [put("a", 4), put("a", 6)];
         assert_eq!(told(cursor.answered(answer(6, false, events))), ["6 a"]);
         assert_eq!(cursor.request().start_revision, 7);
-        // Marks of progress count.
+        // A progress notification without events also advances the resume position.
         cursor.answered(answer(20, false, []));
         assert_eq!(cursor.request().start_revision, 21);
     }
 
     #[test]
-    fn what_is_forgotten_by_one_node_may_be_known_to_another() {
+    fn compacted_revision_is_retried_on_other_nodes() {
         let mut cursor = cursor(WatchRequest { start_revision: 3, ..WatchRequest::default() });
-        assert!(!cursor.has_begun(), "no node has agreed");
+        assert!(!cursor.has_begun(), "no node has confirmed the watch");
         let compacted = || Error::Compacted { oldest: 5, message: "forgotten".into() };
         assert_eq!(cursor.failed(NODE, compacted()), Next::Again(compacted()));
         assert_eq!(cursor.failed(OTHER, compacted()), Next::Again(compacted()));
         assert_eq!(cursor.request().start_revision, 3);
         assert_eq!(cursor.failed(NODE, compacted()), Next::End(compacted()));
-        // An answer in between: nobody is forgetful any more.
+        // A successful response clears the list of nodes that reported compaction, so they are tried again.
         cursor.answered(answer(7, false, []));
         assert_eq!(cursor.failed(NODE, compacted()), Next::Again(compacted()));
         let invalid = || Error::Invalid("key".into());
@@ -608,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_comes_whole_or_begins_anew() {
+    fn interrupted_listing_restarts() {
         let mut cursor = cursor(WatchRequest {
             list_first: true,
             consistency: Consistency::Local.into(),
@@ -624,7 +640,7 @@ mod tests {
         assert!(cursor.has_begun());
         assert_eq!(told(cursor.answered(answer(7, false, [put("b", 7)]))), ["7 b"]);
 
-        // Changes were missed: all again, not behind what was told.
+        // After a compaction error, the cursor requests a new listing with a linearizable read.
         let compacted = || Error::Compacted { oldest: 50, message: "forgotten".into() };
         assert_eq!(cursor.failed(NODE, compacted()), Next::Again(compacted()));
         assert_eq!(cursor.failed(NODE, compacted()), Next::Again(compacted()));
@@ -632,14 +648,14 @@ mod tests {
         assert!(request.list_first && request.start_revision == 0);
         assert_eq!(request.consistency(), Consistency::Linearizable);
         assert_eq!(told(cursor.answered(listed(60, false, &["d"]))), ["60 = d again"]);
-        // From then on it follows, also at another node.
+        // Once the listing is complete, a failover resumes at the next revision without listing again.
         assert_eq!(cursor.failed(NODE, unavailable()), Next::Again(unavailable()));
         let request = cursor.request();
         assert!(!request.list_first && request.start_revision == 61);
     }
 
     #[test]
-    fn a_list_of_the_past_is_refused() {
+    fn list_first_with_a_start_revision_is_rejected() {
         let asked = WatchRequest { list_first: true, start_revision: 3, ..WatchRequest::default() };
         assert!(matches!(Cursor::<u8>::new(asked), Err(Error::Invalid(_))));
     }

@@ -1,4 +1,4 @@
-//! Writes of one key or one range: [`Set`], [`Delete`], [`DeleteRange`], [`Increment`].
+//! Write requests: [`Set`], [`Delete`], [`DeleteRange`] and [`Increment`].
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::pair::{DeleteRangeResult, DeleteResult, IncrementResult, SetResult};
 use crate::range::KeyRange;
 
 impl Client {
-    /// Sets a key. Once answered, the write is on disk on a majority of the voters.
+    /// Sets a key to a value. When the call succeeds, the write has been persisted on a majority of the voters.
     ///
-    /// The value is a literal, a [`String`], a [`Vec<u8>`] or [`Bytes`], and is sent without being copied.
-    /// [`Client::set_copy`] takes values that are borrowed.
+    /// The value can be a literal, [`String`], [`Vec<u8>`] or [`Bytes`], and is not copied. For borrowed values, use
+    /// [`Client::set_copy`].
     ///
     /// # Errors
     ///
-    /// See [`Error`]; after [`Error::OutcomeUnknown`] the write may have taken effect.
+    /// See [`Error`]. If the error is [`Error::OutcomeUnknown`], the write may have taken effect.
     pub fn set(&self, key: impl Into<String>, value: impl Into<Bytes>) -> Set {
         let request = SetRequest { key: key.into(), value: value.into(), ..SetRequest::default() };
         Set { client: self.clone(), request }
@@ -40,90 +40,94 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub fn set_copy(&self, key: impl Into<String>, value: impl AsRef<[u8]>) -> Set {
         self.set(key, Bytes::copy_from_slice(value.as_ref()))
     }
 
-    /// Gives a key another ttl or lease, or with neither takes them away; the value stays what it is. If the key has no
-    /// value, [`SetResult::ok`](crate::SetResult::ok) is false.
+    /// Replaces a key's TTL or lease without changing its value. If the request sets neither, the key no longer
+    /// expires.
+    ///
+    /// If the key doesn't exist, [`SetResult::ok`](crate::SetResult::ok) is `false`.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub fn touch(&self, key: impl Into<String>) -> Set {
         let request = SetRequest { key: key.into(), keep_value: true, ..SetRequest::default() };
         Set { client: self.clone(), request }
     }
 
-    /// Deletes a key. Deleting a missing key succeeds; [`DeleteResult::existed`](crate::DeleteResult::existed) says which it was.
+    /// Deletes a key. Deleting a missing key is not an error; check
+    /// [`DeleteResult::existed`](crate::DeleteResult::existed) to see whether the key existed.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub fn delete(&self, key: impl Into<String>) -> Delete {
         Delete { client: self.clone(), request: DeleteRequest { key: key.into(), ..DeleteRequest::default() } }
     }
 
-    /// Deletes every key of a range, in one revision.
+    /// Atomically deletes all keys in a range.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub fn delete_range(&self, range: KeyRange) -> DeleteRange {
         DeleteRange { client: self.clone(), request: range.into_delete() }
     }
 
-    /// Adds to a number that is kept as decimal text. A key without a value counts as 0.
+    /// Atomically adds `delta` to a counter that is stored as a decimal string. A missing key is treated as 0.
     ///
     /// # Errors
     ///
-    /// As [`Client::set`]; [`Error::Refused`] if the value is not a 64-bit signed integer, or the result would overflow.
+    /// Returns [`Error::Refused`] if the value is not a 64-bit signed integer or the result would overflow. See
+    /// [`Client::set`] for other errors.
     pub fn increment(&self, key: impl Into<String>, delta: i64) -> Increment {
         let request = IncrementRequest { key: key.into(), delta, ..IncrementRequest::default() };
         Increment { client: self.clone(), request }
     }
 }
 
-/// A set of a key. See [`Client::set`].
+/// A request to set a key. See [`Client::set`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct Set {
     client: Client,
     request: SetRequest,
 }
 
 impl Set {
-    /// The key is deleted so long after this write, at least a millisecond. It lives at least so long, whatever becomes of
-    /// leaders.
+    /// Makes the key expire `ttl` after this write. The minimum is one millisecond. The key never expires early, even
+    /// if the leader changes.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.request.ttl_ms = ttl_millis(ttl);
         self
     }
 
-    /// The key is deleted with this lease.
+    /// Attaches the key to a lease. The key is deleted when the lease expires or is revoked.
     pub fn lease(mut self, lease_id: u64) -> Self {
         self.request.lease_id = lease_id;
         self
     }
 
-    /// The ttl or the lease that the key has stays what it is. Otherwise a set without them takes them away.
+    /// Preserves the key's existing TTL or lease. By default, setting a key clears them.
     pub fn keep_ttl(mut self) -> Self {
         self.request.keep_ttl = true;
         self
     }
 
-    /// Only if the key has no value; else [`SetResult::ok`] is false.
+    /// Sets the key only if it doesn't exist. If it exists, [`SetResult::ok`] is `false`.
     pub fn if_absent(self) -> Self {
         self.condition(Is::Absent(true))
     }
 
-    /// Only if the key has a value; else [`SetResult::ok`] is false.
+    /// Sets the key only if it already exists. If it doesn't, [`SetResult::ok`] is `false`.
     pub fn if_present(self) -> Self {
         self.condition(Is::Present(true))
     }
 
-    /// Only if the key's last write has this revision; else [`SetResult::ok`] is false.
+    /// Sets the key only if it was last modified at `mod_revision`. On a mismatch, [`SetResult::ok`] is `false`.
     pub fn if_revision(self, mod_revision: u64) -> Self {
         self.condition(Is::ModRevision(mod_revision))
     }
@@ -133,13 +137,13 @@ impl Set {
         self
     }
 
-    /// Answer with what the key had before.
+    /// Includes the previous key-value pair in the result.
     pub fn previous(mut self) -> Self {
         self.request.return_previous = true;
         self
     }
 
-    /// How long the call may take, all attempts included, instead of the client's timeout.
+    /// Overrides the client's timeout for this call. The timeout includes all retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
@@ -161,21 +165,21 @@ impl IntoFuture for Set {
     }
 }
 
-/// A delete of a key. See [`Client::delete`].
+/// A request to delete a key. See [`Client::delete`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct Delete {
     client: Client,
     request: DeleteRequest,
 }
 
 impl Delete {
-    /// Only if the key has a value; else [`DeleteResult::ok`] is false.
+    /// Requires the key to exist. If it doesn't, [`DeleteResult::ok`] is `false`.
     pub fn if_present(self) -> Self {
         self.condition(Is::Present(true))
     }
 
-    /// Only if the key's last write has this revision; else [`DeleteResult::ok`] is false.
+    /// Deletes the key only if it was last modified at `mod_revision`. On a mismatch, [`DeleteResult::ok`] is `false`.
     pub fn if_revision(self, mod_revision: u64) -> Self {
         self.condition(Is::ModRevision(mod_revision))
     }
@@ -185,13 +189,13 @@ impl Delete {
         self
     }
 
-    /// Answer with what the key had.
+    /// Includes the deleted key-value pair in the result.
     pub fn previous(mut self) -> Self {
         self.request.return_previous = true;
         self
     }
 
-    /// How long the call may take, all attempts included, instead of the client's timeout.
+    /// Overrides the client's timeout for this call. The timeout includes all retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
@@ -212,16 +216,16 @@ impl IntoFuture for Delete {
     }
 }
 
-/// A delete of a range of keys. See [`Client::delete_range`].
+/// A request to delete a range of keys. See [`Client::delete_range`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct DeleteRange {
     client: Client,
     request: DeleteRangeRequest,
 }
 
 impl DeleteRange {
-    /// How long the call may take, all attempts included, instead of the client's timeout.
+    /// Overrides the client's timeout for this call. The timeout includes all retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self
@@ -242,22 +246,22 @@ impl IntoFuture for DeleteRange {
     }
 }
 
-/// An addition to a number. See [`Client::increment`].
+/// A request to increment a counter. See [`Client::increment`].
 #[derive(Debug, Clone)]
-#[must_use = "a request is sent when it is awaited"]
+#[must_use = "a request is not sent unless awaited"]
 pub struct Increment {
     client: Client,
     request: IncrementRequest,
 }
 
 impl Increment {
-    /// If the key comes to be, it is deleted so long after this write. A key that is there keeps what it has.
+    /// Sets the TTL to use if this increment creates the key. An existing key keeps its current expiry.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.request.ttl_ms = ttl_millis(ttl);
         self
     }
 
-    /// How long the call may take, all attempts included, instead of the client's timeout.
+    /// Overrides the client's timeout for this call. The timeout includes all retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
         self

@@ -1,4 +1,4 @@
-//! The client against a server that misbehaves on command.
+//! Tests the client against a fake server with fault injection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::IntoFuture;
@@ -29,46 +29,46 @@ use tonic::{Code, Request, Response, Status, Streaming, transport};
 use tonic_types::{ErrorDetails, StatusExt};
 use tower::util::MapResponseLayer;
 
-/// What an operation meets before it is carried out.
+/// A fault that the fake server injects into an operation.
 enum Trouble {
-    /// It is refused, without effect.
+    /// Reject the operation without applying it.
     Refuse(Status),
-    /// It takes effect, and its answer is replaced.
+    /// Apply the operation, but respond with this error.
     LoseAnswer(Status),
-    /// No answer, ever.
+    /// Never respond to the operation.
     Hang,
-    /// It takes effect, and is answered after this time.
+    /// Apply the operation and respond after this delay.
     Tarry(Duration),
-    /// It takes effect, and the connection's stream ends.
+    /// Apply the operation, then close the stream without responding.
     EndStream,
 }
 
-/// What a proxy makes of an answer.
+/// A way in which a simulated proxy breaks a response.
 enum Lost {
-    /// It answers itself, as if its server were down.
+    /// Replace the response with this HTTP status, as if the backend were down.
     Status(u16),
-    /// The end is missing, and the status with it.
+    /// Drop the response's trailers, which contain the gRPC status.
     End,
 }
 
 struct Write {
     id: Option<RequestId>,
-    /// How long its caller waits.
+    /// The timeout that the client sent with the write.
     timeout: Duration,
 }
 
-/// A server of one process that does what it is told.
+/// An in-process fake server that supports fault injection.
 #[derive(Clone, Default)]
 struct Fake {
-    /// Of writes.
+    /// Faults to inject into the next write or list requests, one per request.
     troubles: Arc<Mutex<VecDeque<Trouble>>>,
-    /// Nothing is answered as long as this is set.
+    /// While this flag is set, the server doesn't respond to operations or probes.
     hangs: Arc<AtomicBool>,
     has_pipeline: bool,
     pairs: Arc<Mutex<BTreeMap<String, bytes::Bytes>>>,
-    /// In the order in which they came.
+    /// All writes received, in order of arrival.
     writes: Arc<Mutex<Vec<Write>>>,
-    /// Operations, one message each.
+    /// Number of operations in each pipeline message received.
     messages: Arc<Mutex<Vec<usize>>>,
     reads: Arc<AtomicUsize>,
     sessions: Arc<AtomicU64>,
@@ -86,7 +86,7 @@ impl Fake {
         fake
     }
 
-    /// Serves on a free port for as long as the test runs.
+    /// Starts the server on a free port and returns its address. The server runs until the test ends.
     async fn start(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -96,7 +96,7 @@ impl Fake {
         address
     }
 
-    /// The same behind a proxy that loses its first answers, of whatever calls.
+    /// Starts the server behind a simulated proxy that applies the faults in `lost` to the first responses.
     async fn start_behind_proxy(&self, lost: impl IntoIterator<Item = Lost>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -118,7 +118,7 @@ impl Fake {
         address
     }
 
-    /// Says that these are the members, the first of them the leader.
+    /// Sets the server list that this server returns. The first address is reported as the leader.
     fn lists(&self, addresses: &[&str]) {
         let server = |(index, address): (usize, &&str)| Server {
             id: format!("node-{index}"),
@@ -130,7 +130,7 @@ impl Fake {
         *self.servers.lock().unwrap() = addresses.iter().enumerate().map(server).collect();
     }
 
-    /// Answers nothing for as long as it is told so.
+    /// Waits until the `hangs` flag is cleared.
     async fn stand_still(&self) {
         while self.hangs.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -166,7 +166,7 @@ impl Fake {
                 let client_id = self.sessions.fetch_add(1, Ordering::SeqCst) + 1;
                 Ok(Answer::OpenSession(OpenSessionResponse { client_id }))
             }
-            _ => Err(Status::unimplemented("not by this one")),
+            _ => Err(Status::unimplemented("not supported by the fake server")),
         }
     }
 
@@ -196,13 +196,13 @@ impl Fake {
     }
 }
 
-/// Carries out an operation that came alone.
+/// Implements a unary RPC handler by delegating to `Fake::carry_out`.
 macro_rules! unary {
     ($fake:ident, $request:ident, $operation:ident) => {{
         let timeout = grpc_timeout(&$request);
         match $fake.carry_out(Operation::$operation($request.into_inner()), timeout).await? {
             Answer::$operation(answer) => Ok(Response::new(answer)),
-            _ => unreachable!("the answer to another question"),
+            _ => unreachable!("the response type does not match the request"),
         }
     }};
 }
@@ -311,7 +311,7 @@ impl Kv for Fake {
                             }),
                         };
                         let results = vec![PipelineResult { number, result: Some(result) }];
-                        // Nobody may be there any more.
+                        // Ignore send errors, because the client may have disconnected.
                         drop(answers.send(Ok(PipelineResponse { results })).await);
                     });
                 }
@@ -380,7 +380,7 @@ fn unknown() -> Status {
     status(Code::Unavailable, "OUTCOME_UNKNOWN")
 }
 
-/// An address where nobody listens.
+/// Returns a local address that refuses connections.
 async fn nobody() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap().to_string()
@@ -390,11 +390,11 @@ fn connect(endpoints: &[&str]) -> Client {
     Client::connect(&format!("mokv://{}", endpoints.join(","))).unwrap()
 }
 
-/// Waits for a condition that comes soon, or never.
+/// Polls until the condition is true. Panics after 20 seconds.
 async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(20), "it never came: {what}");
+        assert!(began.elapsed() < Duration::from_secs(20), "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -417,7 +417,7 @@ async fn reads_and_writes_come_through_with_and_without_a_pipeline() {
 }
 
 #[tokio::test]
-async fn callers_side_by_side_share_messages() {
+async fn concurrent_requests_are_batched() {
     let fake = Fake::new();
     let client = connect(&[&fake.start().await]);
     client.set("a", "1").await.unwrap();
@@ -431,7 +431,7 @@ async fn callers_side_by_side_share_messages() {
 }
 
 #[tokio::test]
-async fn messages_are_no_larger_than_a_server_takes() {
+async fn batches_respect_the_message_size_limit() {
     let fake = Fake::new();
     let client = connect(&[&fake.start().await]);
     let value = vec![7; 3 << 20];
@@ -456,7 +456,7 @@ async fn a_list_arrives_in_order_with_its_revision() {
 }
 
 #[tokio::test]
-async fn a_list_that_breaks_goes_on_where_it_was() {
+async fn interrupted_list_resumes_after_the_last_key() {
     let fake = Fake::new();
     let client = connect(&[&fake.start().await]);
     for key in ["a", "b"] {
@@ -477,7 +477,7 @@ async fn a_list_that_breaks_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn behind_a_proxy_nothing_is_missed() {
+async fn list_is_complete_despite_proxy_errors() {
     for lost in [Lost::Status(502), Lost::Status(503), Lost::Status(504), Lost::End] {
         let fake = Fake::new();
         for n in 0..5 {
@@ -491,7 +491,7 @@ async fn behind_a_proxy_nothing_is_missed() {
 }
 
 #[tokio::test]
-async fn a_list_that_stalls_is_given_up() {
+async fn stalled_list_times_out() {
     let fake = Fake::with_troubles([Trouble::Hang, Trouble::Hang]);
     let client = connect(&[&fake.start().await]).with_timeout(Duration::from_millis(50));
     let mut list = client.list(KeyRange::all()).await.unwrap();
@@ -499,7 +499,7 @@ async fn a_list_that_stalls_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_down_is_passed_over() {
+async fn unreachable_node_is_skipped() {
     let fake = Fake::new();
     let (down, up) = (nobody().await, fake.start().await);
     let client = connect(&[&down, &up]);
@@ -511,7 +511,7 @@ async fn a_node_that_is_down_is_passed_over() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_unavailable_and_says_who() {
+async fn unavailable_error_lists_all_endpoints() {
     let (one, two) = (nobody().await, nobody().await);
     let error = connect(&[&one, &two]).fail_fast().set("a", "1").await.unwrap_err();
     let Error::Unavailable(reason) = error else { panic!("{error:?}") };
@@ -519,7 +519,7 @@ async fn nobody_there_is_unavailable_and_says_who() {
 }
 
 #[tokio::test]
-async fn a_write_without_session_goes_on_only_if_nothing_happened() {
+async fn at_most_once_write_is_retried_only_if_it_had_no_effect() {
     let fake = Fake::with_troubles([Trouble::Refuse(no_leader())]);
     let client = connect(&[&fake.start().await]).at_most_once();
     client.set("a", "1").await.unwrap();
@@ -530,12 +530,12 @@ async fn a_write_without_session_goes_on_only_if_nothing_happened() {
         let client = connect(&[&fake.start().await]).at_most_once();
         assert!(matches!(client.set("a", "1").await, Err(Error::OutcomeUnknown(_))));
         assert_eq!(fake.writes(), [None]);
-        assert_eq!(client.set("a", "2").await.unwrap().revision, 9, "the next one is not concerned");
+        assert_eq!(client.set("a", "2").await.unwrap().revision, 9, "the next write is unaffected");
     }
 }
 
 #[tokio::test]
-async fn a_write_is_sent_until_it_is_answered() {
+async fn write_is_retried_with_the_same_request_id() {
     let troubles = [
         Trouble::LoseAnswer(unknown()),
         Trouble::Refuse(no_leader()),
@@ -551,7 +551,7 @@ async fn a_write_is_sent_until_it_is_answered() {
 }
 
 #[tokio::test]
-async fn writes_stand_side_by_side() {
+async fn pending_write_does_not_block_other_writes() {
     let fake = Fake::with_troubles([Trouble::Hang]);
     let client = connect(&[&fake.start().await]);
     let slow = tokio::spawn(client.set("a", "1").into_future());
@@ -565,7 +565,7 @@ async fn writes_stand_side_by_side() {
 }
 
 #[tokio::test]
-async fn a_session_that_is_forgotten_is_opened_anew_if_nothing_can_have_happened() {
+async fn expired_session_is_reopened_if_the_write_had_no_effect() {
     let expired = || Trouble::Refuse(status(Code::Aborted, "SESSION_EXPIRED"));
     let full = Trouble::Refuse(status(Code::ResourceExhausted, "SESSION_FULL"));
     let fake = Fake::with_troubles([expired(), full]);
@@ -580,11 +580,11 @@ async fn a_session_that_is_forgotten_is_opened_anew_if_nothing_can_have_happened
     assert_eq!(fake.writes()[3..], [id(3, 2), id(3, 2), id(3, 3)]);
 
     fake.troubles.lock().unwrap().extend((0..10).map(|_| expired()));
-    assert!(matches!(client.set("a", "1").await, Err(Error::Unavailable(_))), "it does not go on for ever");
+    assert!(matches!(client.set("a", "1").await, Err(Error::Unavailable(_))), "session retries are limited");
 }
 
 #[tokio::test]
-async fn no_answer_ends_with_the_deadline_which_the_server_knows() {
+async fn deadline_is_enforced_and_sent_to_the_server() {
     for has_pipeline in [true, false] {
         let fake = Fake { has_pipeline, ..Fake::with_troubles([Trouble::Hang]) };
         let client = connect(&[&fake.start().await]).at_most_once().with_timeout(Duration::from_millis(200));
@@ -597,7 +597,7 @@ async fn no_answer_ends_with_the_deadline_which_the_server_knows() {
     }
 }
 
-/// Though they share a stream.
+/// Each call times out independently, even though all calls share one stream.
 #[tokio::test]
 async fn each_caller_has_a_deadline_of_its_own() {
     let fake = Fake::with_troubles([(); 4].map(|()| Trouble::Hang));
@@ -623,11 +623,11 @@ async fn each_caller_has_a_deadline_of_its_own() {
 async fn a_write_gives_up_at_the_deadline_too() {
     let client = connect(&[&nobody().await]).with_timeout(Duration::from_millis(100));
     let error = client.set("a", "1").await.unwrap_err();
-    // The reason, not that time ran out while it lasted.
+    // The error must report the refused connection rather than a generic timeout.
     assert!(matches!(&error, Error::Unavailable(reason) if reason.contains("refused")), "{error:?}");
 }
 
-/// Passes connections on to a server, and breaks one as soon as an operation on `key` comes.
+/// Starts a TCP proxy for `server` that drops a connection as soon as the bytes `key` pass through it.
 async fn breaking(server: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -671,7 +671,7 @@ async fn a_node_that_never_answered_gets_no_write() {
     assert!(matches!(&error, Error::Unavailable(reason) if reason.contains("does not answer")), "{error:?}");
 }
 
-/// Three servers that name each other; the first leads.
+/// Starts three fake servers that report each other as members, with the first one as the leader.
 async fn three() -> ([Fake; 3], [String; 3]) {
     let fakes = [Fake::new(), Fake::new(), Fake::new()];
     let addresses = [fakes[0].start().await, fakes[1].start().await, fakes[2].start().await];
@@ -688,7 +688,7 @@ async fn one_endpoint_is_enough_to_find_the_leader_and_the_others() {
     while fakes[0].writes().is_empty() || fakes[2].reads.load(Ordering::SeqCst) == 0 {
         client.set("a", "1").await.unwrap();
         client.get("a").await.unwrap();
-        assert!(began.elapsed() < Duration::from_secs(10), "the others are not found");
+        assert!(began.elapsed() < Duration::from_secs(10), "the other nodes were not discovered");
     }
     let elsewhere = fakes[1].writes().len() + fakes[2].writes().len();
     for _ in 0..20 {
@@ -701,7 +701,7 @@ async fn one_endpoint_is_enough_to_find_the_leader_and_the_others() {
 async fn addresses_that_can_not_be_reached_do_no_harm() {
     let (fakes, addresses) = three().await;
     let nowhere = nobody().await;
-    // As it is behind a port-forward: what the members call themselves means nothing here.
+    // Simulate a port-forward, where the client can't reach the addresses that the members advertise.
     fakes[1].lists(&[&nowhere, "10.255.255.1:8400"]);
     let client = connect(&[&addresses[1]]).with_timeout(Duration::from_secs(2));
     for _ in 0..50 {
@@ -712,7 +712,7 @@ async fn addresses_that_can_not_be_reached_do_no_harm() {
 }
 
 #[tokio::test]
-async fn with_single_routing_nobody_else_is_asked() {
+async fn single_routing_ignores_discovered_nodes() {
     let (fakes, addresses) = three().await;
     let client = Client::connect(&format!("{}?routing=single", addresses[1])).unwrap();
     for _ in 0..50 {
@@ -722,7 +722,7 @@ async fn with_single_routing_nobody_else_is_asked() {
     assert_eq!((fakes[1].writes().len(), fakes[1].reads.load(Ordering::SeqCst)), (50, 50));
 }
 
-/// A client of three nodes that writes to the first, which leads.
+/// Connects to three servers and returns the client once it sends its writes to the leader.
 async fn leader_found(addresses: &[String; 3], fakes: &[Fake; 3]) -> Client {
     let client = connect(&addresses.each_ref().map(|address| &**address));
     let began = Instant::now();
@@ -731,7 +731,7 @@ async fn leader_found(addresses: &[String; 3], fakes: &[Fake; 3]) -> Client {
         for _ in 0..8 {
             client.set("a", "1").await.unwrap();
         }
-        // Not by chance.
+        // Require eight consecutive writes to reach the leader, to rule out lucky random routing.
         if fakes[0].writes().len() == before + 8 {
             return client;
         }
@@ -740,7 +740,7 @@ async fn leader_found(addresses: &[String; 3], fakes: &[Fake; 3]) -> Client {
 }
 
 #[tokio::test]
-async fn an_answer_from_before_it_hung_does_not_speak_for_a_node() {
+async fn early_response_does_not_mask_a_hung_node() {
     let (fakes, addresses) = three().await;
     let client = leader_found(&addresses, &fakes).await;
     fakes[0].troubles.lock().unwrap().extend([Trouble::Tarry(Duration::from_millis(200)), Trouble::Hang]);
@@ -755,15 +755,15 @@ async fn an_answer_from_before_it_hung_does_not_speak_for_a_node() {
 
     let began = Instant::now();
     client.set("c", "2").await.unwrap();
-    assert!(began.elapsed() < Duration::from_secs(1), "it is asked again: {:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(1), "the hung node was tried again: {:?}", began.elapsed());
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_is_left_and_comes_back() {
+async fn hung_node_is_avoided_until_it_recovers() {
     let (fakes, addresses) = three().await;
     let client = leader_found(&addresses, &fakes).await;
 
-    // The process hears nothing, but its connections stay.
+    // Make the leader stop responding while its connections stay open.
     fakes[0].hangs.store(true, Ordering::SeqCst);
     let began = Instant::now();
     client.set("b", "1").await.unwrap();
@@ -771,36 +771,40 @@ async fn a_node_that_hangs_is_left_and_comes_back() {
     let began = Instant::now();
     for number in 0..50 {
         client.set("c", "1").await.unwrap();
-        // Where it was not written, in this play.
+        // Read a missing key, because the fake servers don't replicate writes to each other.
         client.get(format!("missing-{number}")).await.unwrap();
     }
-    assert!(began.elapsed() < Duration::from_millis(1_500), "it is asked again and again: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_millis(1_500),
+        "the hung node is still being tried: {:?}",
+        began.elapsed()
+    );
 
     fakes[0].hangs.store(false, Ordering::SeqCst);
     let before = fakes[0].writes().len();
     let began = Instant::now();
     while fakes[0].writes().len() <= before + 10 {
         client.set("d", "1").await.unwrap();
-        assert!(began.elapsed() < Duration::from_secs(20), "it never comes back");
+        assert!(began.elapsed() < Duration::from_secs(20), "the recovered node was never used again");
     }
 }
 
 #[tokio::test]
-async fn a_session_reads_what_it_has_seen() {
+async fn causal_session_tracks_the_highest_revision() {
     let fake = Fake::new();
     let client = connect(&[&fake.start().await]);
     let session = client.causal_session();
     assert_eq!(session.revision(), 0);
     session.set("a", "1").await.unwrap();
     assert_eq!(session.revision(), 9);
-    // That of an answer which reflects less.
+    // A response with an older revision must not lower the session's revision.
     session.get("a").local().await.unwrap();
     assert_eq!(session.revision(), 9);
     session.saw(12);
     assert_eq!((session.revision(), client.causal_session().revision()), (12, 0));
 }
 
-/// Programs that were written for the names of before.
+/// Programs that use the deprecated names from release `ccf250a` must keep working.
 #[tokio::test]
 #[allow(deprecated)]
 async fn old_names_still_work() {
@@ -819,11 +823,11 @@ async fn old_names_still_work() {
     assert!(deleted.ok);
     let requests: (ListKeys, Transact, WatchKeys, Comparing<u64>) =
         (client.list(KeyRange::all()), client.txn(Txn::new()), client.watch("a"), Compare::version("a"));
-    // This server has no such answers.
+    // Only check that these aliases compile, because the fake server doesn't implement their operations.
     drop((requests, None::<(Counted, DeletedRange, Incremented, Leadership)>));
 }
 
-/// A runtime that runs only while a test blocks on it.
+/// Creates a single-threaded runtime, which makes progress only during `block_on`.
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
@@ -843,14 +847,15 @@ fn one_client_serves_runtimes_one_after_the_other() {
 }
 
 #[test]
-fn one_client_serves_runtimes_that_stand_still_between_calls() {
+fn client_works_across_runtimes_that_are_idle_between_calls() {
     let servers = Runtime::new().unwrap();
     let fake = Fake::new();
     let client = connect(&[&servers.block_on(fake.start())]).with_timeout(Duration::from_secs(20));
     let mut runtimes = vec![runtime(), runtime(), runtime()];
     while !runtimes.is_empty() {
         for runtime in &runtimes {
-            // An attempt whose answer is lost would be repeated, and counted here.
+            // Check that the server receives the write only once. A lost response would cause a retry and a higher
+            // count.
             let writes = fake.writes.lock().unwrap().len();
             runtime.block_on(client.set("key", "value").into_future()).unwrap();
             assert_eq!(fake.writes.lock().unwrap().len(), writes + 1);
@@ -860,12 +865,12 @@ fn one_client_serves_runtimes_that_stand_still_between_calls() {
 }
 
 #[test]
-fn a_list_goes_on_in_another_runtime() {
+fn list_resumes_in_another_runtime() {
     let servers = Runtime::new().unwrap();
     let fake = Fake::new();
     let pairs = ["a", "b", "c"].map(|key| (key.to_owned(), "1".into()));
     fake.pairs.lock().unwrap().extend(pairs);
-    // Without another request, the end of the list would not come before the client's timeout.
+    // Make the first stream hang, so that the list can only finish in time if the client reopens it.
     fake.troubles.lock().unwrap().push_back(Trouble::Hang);
     let client = connect(&[&servers.block_on(fake.start())]).with_timeout(Duration::from_secs(300));
     let (first, second) = (runtime(), runtime());

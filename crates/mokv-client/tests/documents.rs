@@ -1,4 +1,4 @@
-//! What the READMEs and the heads of the examples say works.
+//! Checks that the READMEs and the run instructions in the examples match the code.
 
 #![allow(missing_docs, clippy::disallowed_methods)]
 
@@ -10,7 +10,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Both READMEs have the program of `examples/greeting.rs`, which is compiled with the tests.
+/// Both READMEs must contain the exact code of `examples/greeting.rs`, which is compiled along with the tests.
 #[test]
 fn the_program_in_the_readmes_compiles() {
     let example = read("examples/greeting.rs");
@@ -22,7 +22,7 @@ fn the_program_in_the_readmes_compiles() {
 }
 
 #[test]
-fn the_heads_of_the_examples_say_how_to_run_them() {
+fn examples_include_run_instructions() {
     for example in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples")).expect("examples") {
         let name = example.expect("an example").file_name().into_string().expect("a name");
         let command = format!("//! cargo run -p mokv-client --example {}", name.trim_end_matches(".rs"));

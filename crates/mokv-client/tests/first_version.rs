@@ -1,4 +1,4 @@
-//! A program as people wrote it for the first version of this client. It must compile as it is, with the default features.
+//! A program written for the first release of this client. It must keep compiling unchanged with the default features.
 
 #![allow(deprecated, clippy::print_stdout)]
 
@@ -10,7 +10,7 @@ use mokv_client::{
     Server, Session, Txn, TxnAnswer, TxnOp, TxnResult, WatchItem, Written,
 };
 
-/// What the program reads from a pair.
+/// Formats a pair's key, value and metadata for printing.
 fn describe(pair: &Pair) -> String {
     let Pair { key, value, version, lease_id, ttl, .. } = pair;
     format!("{key}={} v{version} {lease_id:?} {ttl:?}", String::from_utf8_lossy(value))
