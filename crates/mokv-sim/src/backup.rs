@@ -1,5 +1,5 @@
-//! Tests the backup of a simulated cluster. Its disk, which all nodes share, is slow, and sometimes refuses calls or hangs.
-//! In the end, every moment that the backup has reported as safe has to be restored.
+//! Tests the continuous backup of a simulated cluster. All nodes share a slow backup disk that sometimes fails or
+//! hangs. At the end of a run, revisions that the backup reported as restorable are restored and verified.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,31 +21,33 @@ use crate::observer::Observer;
 use crate::seed;
 use crate::trace::Trace;
 
-/// Nodes have lower numbers.
+/// Identifies the backup disk in the trace. Chosen to be higher than any node's disk number.
 const DISK_NUMBER: usize = 99;
 
 const INTERVAL: Duration = Duration::from_millis(300);
 
-/// No run is so long: nothing expires.
+/// Backup retention period. It is longer than any run, so no backup expires.
 const KEEP: Duration = Duration::from_secs(86_400);
 
-/// How long the backup may take to have everything, once nothing fails any more. After several failures it waits for a minute.
+/// Timeout for the backup to catch up once faults have stopped. It allows for the one-minute backoff after repeated
+/// failures.
 const COMPLETE_MAX: Duration = Duration::from_secs(180);
 
-/// Moments that are restored in the end, besides the last one. Each takes a state.
+/// Maximum number of earlier revisions to restore at the end of a run. Kept low because each restore loads a full
+/// store.
 const RESTORED_MAX: usize = 3;
 
-/// Where the nodes of a run keep their backup. Cheap to clone.
+/// The simulated disk on which all nodes store their backup. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct BackupDisk {
     disk: SimDisk,
     control: Control,
     trace: Trace,
-    /// Ends that were called safe.
+    /// Restore points that the backup's catalog listed during the run.
     safe: Arc<Mutex<Vec<End>>>,
 }
 
-/// The backup on a disk.
+/// Returns a backup target that stores its files under `/backup` on `disk`.
 pub(crate) fn target(tasks: &Tasks, disk: Arc<dyn Disk>) -> Folder {
     Folder::new(tasks.clone(), disk, "/backup".into())
 }
@@ -66,13 +68,14 @@ impl BackupDisk {
         self.disk.copy()
     }
 
-    /// Lets a node take part.
+    /// Starts the continuous backup on `node`, using this disk as the target.
     pub(crate) fn start(&self, node: &Node) {
         let options = BackupOptions { interval: INTERVAL, keep: KEEP };
         Backup::start(node.clone(), Arc::new(self.target(node.tasks())), options);
     }
 
-    /// Makes trouble for a while, and notes what is called safe meanwhile.
+    /// Injects faults into the backup disk for the duration `span`. Between faults, records the latest restore point
+    /// for later verification.
     pub(crate) fn disturb(&self, seed: u64, span: Duration) {
         let (backup, rng) = (self.clone(), seed::generator(seed, "backup trouble"));
         harness(async move { backup.trouble(rng, span).await });
@@ -100,7 +103,8 @@ impl BackupDisk {
         }
     }
 
-    /// Checks that every write reaches the backup within [`COMPLETE_MAX`], and that each moment that was reported as safe can be restored.
+    /// Checks that all writes reach the backup within [`COMPLETE_MAX`], and that a sample of the recorded restore
+    /// points can be restored.
     pub(crate) async fn check(&self, observer: &Observer) {
         let tasks = Tasks::new(0, DiskTasks::Inline);
         let target = self.target(&tasks);
@@ -136,13 +140,15 @@ impl BackupDisk {
                 self.trace.count("check.safe moment restored");
             }
             Ok(restored) => self.trace.violate(format_args!(
-                "revision {} was called safe, and comes back as another state: {:?}",
+                "restoring revision {} from the backup produced the wrong state: {:?}",
                 end.revision,
                 restored.store.stats()
             )),
             Err(error) => {
-                self.trace
-                    .violate(format_args!("revision {} was called safe, and can't be restored: {error}", end.revision));
+                self.trace.violate(format_args!(
+                    "the backup listed revision {}, but restoring it failed: {error}",
+                    end.revision
+                ));
             }
         }
     }

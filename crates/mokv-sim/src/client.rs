@@ -1,7 +1,7 @@
-//! The clients of a run: they write, read and list through every node, by the public services, and record what they saw.
+//! Simulated clients, which send random requests through the public API and record the results.
 //!
-//! A client knows no more than a real one. What a call that failed has left behind it takes from the reason in the answer:
-//! "failed" and "unknown" have to be right, or the history is illegal.
+//! Like a real client, a simulated client relies on the error reason to tell whether a failed write may have taken
+//! effect. If the server reports the wrong reason, the history check fails.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -27,19 +27,19 @@ use crate::recorder::Recorder;
 use crate::seed;
 use crate::watcher;
 
-/// A message between a client and a node takes up to this long.
+/// Maximum one-way latency between a client and a node.
 const LATENCY_MAX: Duration = Duration::from_millis(2);
 
-/// How likely an answer is lost on its way to the client.
+/// Probability that a response is lost on its way to the client.
 const ANSWER_LOST: f64 = 0.005;
 
-/// How long a client waits before it sends a session's write again.
+/// Maximum delay before a client retries a write in a session.
 const RETRY_PAUSE: Duration = Duration::from_millis(40);
 
-/// Leases that a client remembers.
+/// Maximum number of lease IDs that a client keeps for later requests.
 const LEASES_MAX: usize = 4;
 
-/// What a session shares between its clients.
+/// State of an exactly-once session, which several clients may share.
 struct Session {
     client_id: Option<u64>,
     last_sequence: u64,
@@ -48,7 +48,7 @@ struct Session {
 
 type SharedSession = Arc<Mutex<Session>>;
 
-/// One client.
+/// A simulated client that makes one call at a time and records it in the history.
 pub struct Client {
     number: u64,
     cluster: Cluster,
@@ -56,17 +56,17 @@ pub struct Client {
     load: Load,
     rng: SmallRng,
     session: SharedSession,
-    /// The node that is asked, or any.
+    /// The host that receives all of this client's requests. If `None`, each request goes to a random host.
     home: Option<usize>,
     tokens: u64,
-    /// Leases that it was granted, the newest last.
+    /// IDs of the leases recently granted to this client, oldest first.
     leases: Vec<u64>,
-    /// The highest revision that was seen.
+    /// The highest revision that this client has seen.
     revision: u64,
 }
 
-/// Starts the clients of a plan. They go on until `stop` is true, and are over when all senders of the returned watch are
-/// dropped.
+/// Starts the plan's clients, which run until `stop` becomes `true`. The returned channel closes once all clients have
+/// finished.
 pub fn start(cluster: &Cluster, recorder: &Recorder, stop: &watch::Receiver<bool>) -> watch::Receiver<()> {
     let (over, ended) = watch::channel(());
     let over = Arc::new(over);
@@ -100,20 +100,21 @@ fn new_session() -> SharedSession {
     Arc::new(Mutex::new(Session { client_id: None, last_sequence: 0, unanswered: BTreeSet::new() }))
 }
 
-/// What a call has left behind, by what its caller was told.
+/// A failed call, classified by whether it may have taken effect.
 enum Failure {
-    /// Nothing, and nothing will come.
+    /// The call had no effect and never will.
     None(String),
-    /// Perhaps something.
+    /// The call may have taken effect.
     Unknown(String),
-    /// Nothing will come from this attempt, but an earlier one may have had an effect; another one makes no sense.
+    /// The session no longer accepts this write, so retrying is pointless. This attempt had no effect, but an earlier
+    /// one may have.
     NoneNow(String),
-    /// There is no such lease: an answer.
+    /// The lease doesn't exist. This is recorded as a valid result rather than a failure.
     NoLease(String),
 }
 
 impl Client {
-    /// A client with its own session.
+    /// Creates a client that doesn't share its session with other clients.
     pub fn alone(number: u64, cluster: &Cluster, recorder: &Recorder) -> Self {
         Self::new(number, cluster, recorder, new_session())
     }
@@ -127,14 +128,14 @@ impl Client {
         Self { number, cluster, recorder, load, rng, session, home, tokens: 0, leases: Vec::new(), revision: 0 }
     }
 
-    /// From now on asks this host only.
+    /// Makes the client send all requests to `host`.
     #[must_use]
     pub fn at(mut self, host: usize) -> Self {
         self.home = Some(host);
         self
     }
 
-    /// From now on waits at most this long for an answer.
+    /// Sets the timeout for the client's calls.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.load.timeout = timeout;
@@ -146,7 +147,8 @@ impl Client {
     }
 
     async fn step(&mut self) {
-        // Drawn only where it counts: the other seeds stay what they are.
+        // Skip the random draw if extra lease calls are disabled, so that the option doesn't affect the random sequence
+        // of other seeds.
         if self.load.lease_calls > 0 && self.draw(self.load.lease_calls) {
             match self.leases.is_empty() {
                 true => {
@@ -280,11 +282,12 @@ impl Client {
         set
     }
 
-    /// No list of it writes a key twice: each operation has a key of its own.
+    /// Generates a random transaction. Within a branch, each key is written at most once.
     fn any_txn(&mut self, may_nest: bool) -> Txn {
         let compare = (0..self.rng.random_range(0..3)).map(|_| self.any_compare()).collect();
         let then = self.any_ops(may_nest);
-        // Of a transaction within, both lists count.
+        // Leave a nested transaction's `otherwise` branch empty, because the duplicate key check counts both of its
+        // branches.
         let otherwise = if may_nest { self.any_ops(false) } else { Vec::new() };
         Txn { compare, then, otherwise }
     }
@@ -331,7 +334,7 @@ impl Client {
         }
     }
 
-    /// Keeps a lease alive, or only asks for it, and records the outcome.
+    /// Renews the lease if `keeps` is `true`, or else only queries it. Records the outcome in the history.
     pub async fn ask_for_lease(&mut self, lease: u64, keeps: bool) -> Outcome {
         let deadline = Instant::now() + self.load.timeout;
         let op = if keeps { Op::KeepAlive { lease } } else { Op::GetLease { lease } };
@@ -364,7 +367,7 @@ impl Client {
         let outcome = match answered {
             Ok(answer) => Outcome::Ok { answer },
             Err(Failure::NoLease(_)) => Outcome::Ok { answer: Answer::NoLease },
-            // It may have lengthened a life, which harms nobody.
+            // Record any other failure as unknown, because a failed renewal may still have extended the lease.
             Err(failure) => Outcome::Unknown { reason: failure.into_reason() },
         };
         if matches!(outcome, Outcome::Ok { answer: Answer::NoLease }) {
@@ -379,7 +382,7 @@ impl Client {
         self.rng.random_range(0..100) < of_100
     }
 
-    /// A value that nobody else writes.
+    /// Returns a unique value, so that the checker can trace each read back to a single write.
     pub fn token(&mut self) -> String {
         self.tokens += 1;
         let padding = self.rng.random_range(0..=self.load.padding_max);
@@ -402,7 +405,7 @@ impl Client {
         }
     }
 
-    /// Writes, and records the outcome.
+    /// Executes a write and records the outcome in the history.
     pub async fn write(&mut self, op: Op, in_session: bool) -> Outcome {
         let deadline = Instant::now() + self.load.timeout;
         let request_id = match in_session {
@@ -419,7 +422,7 @@ impl Client {
         let written = self.attempts(&op, request_id, deadline).await;
         if let Some(id) = &request_id {
             let mut session = self.session();
-            // Another client may have opened a new session meanwhile.
+            // Only update the session if another client hasn't replaced it in the meantime.
             if session.client_id == Some(id.client_id) {
                 session.unanswered.remove(&id.sequence);
             }
@@ -446,7 +449,7 @@ impl Client {
         outcome
     }
 
-    /// Sends a write, and again if it has a request id, until it is answered or its time is up.
+    /// Sends a write. If the write has a request ID, it is retried until it has a final result or the deadline passes.
     async fn attempts(&mut self, op: &Op, id: Option<RequestId>, deadline: Instant) -> Result<Answer, Failure> {
         let mut earlier: Option<String> = None;
         loop {
@@ -514,7 +517,7 @@ impl Client {
                 let message = messages::txn(txn, id);
                 let call = |running: Running, request| async move { running.kv().txn(request).await };
                 let done = self.call("Txn", message, deadline, call).await?;
-                messages::txn_answer(done).ok_or_else(|| Failure::Unknown("the answer was cut".into()))
+                messages::txn_answer(done).ok_or_else(|| Failure::Unknown("the response was truncated".into()))
             }
             Op::GrantLease { ttl_ms, lease } => {
                 let message = api::GrantLeaseRequest { ttl_ms: *ttl_ms, lease_id: *lease, request_id: id };
@@ -529,12 +532,12 @@ impl Client {
                 Ok(Answer::RevokeLease { revision: done.revision, deleted: done.deleted })
             }
             Op::Get { .. } | Op::List(_) | Op::Count { .. } | Op::KeepAlive { .. } | Op::GetLease { .. } => {
-                unreachable!("no write")
+                unreachable!("the operation is not a write")
             }
         }
     }
 
-    /// Reads a key, and records the outcome.
+    /// Reads a key and records the outcome in the history.
     pub async fn get(&mut self, key: &str, read: Read) -> Outcome {
         let op = Op::Get { key: key.to_owned(), read };
         let call = self.recorder.call(self.number, op.clone());
@@ -566,7 +569,7 @@ impl Client {
         self.end_read(call, &op, outcome)
     }
 
-    /// Lists a prefix, and records the outcome.
+    /// Lists the keys under `prefix` and records the outcome in the history.
     pub async fn list(&mut self, prefix: &str, read: Read) -> Outcome {
         self.list_of(List { range: Range::prefix(prefix), read, ..List::default() }).await
     }
@@ -587,7 +590,7 @@ impl Client {
             let response = running.kv().list(request).await?;
             let revision = response.metadata().get(mokv_server::rpc::REVISION);
             let revision = revision.and_then(|text| text.to_str().ok()?.parse::<u64>().ok());
-            let revision = revision.ok_or_else(|| Status::internal("a list without its revision"))?;
+            let revision = revision.ok_or_else(|| Status::internal("the list response has no revision header"))?;
             let mut stream = response.into_inner();
             let mut pairs = Vec::new();
             while let Some(found) = stream.message().await? {
@@ -638,14 +641,14 @@ impl Client {
         drop(self.call("GetServers", (), deadline, call).await);
     }
 
-    /// The session's client id; opens a session if there is none.
+    /// Returns the session's client ID, opening a session first if necessary.
     async fn open_session(&mut self, deadline: Instant) -> Result<u64, String> {
         if let Some(client_id) = self.session().client_id {
             return Ok(client_id);
         }
         let call = |running: Running, request| async move { running.kv().open_session(request).await };
         let opened = self.call("OpenSession", OpenSessionRequest {}, deadline, call).await;
-        let opened = opened.map_err(|failure| format!("no session: {}", failure.into_reason()))?;
+        let opened = opened.map_err(|failure| format!("failed to open a session: {}", failure.into_reason()))?;
         let mut session = self.session();
         if session.client_id.is_none() {
             *session = Session { client_id: Some(opened.client_id), last_sequence: 0, unanswered: BTreeSet::new() };
@@ -662,7 +665,7 @@ impl Client {
         RequestId { client_id, sequence, first_unanswered }
     }
 
-    /// One call to a node, as it would go over a network.
+    /// Sends one request to a node, simulating network latency and lost responses.
     async fn call<Q, A, F, R>(
         &mut self,
         name: &'static str,
@@ -695,12 +698,12 @@ impl Client {
         match answered {
             _ if is_lost => {
                 trace.count("client.answer lost");
-                Err(Failure::Unknown("the answer was lost".into()))
+                Err(Failure::Unknown("the response was lost".into()))
             }
             Err(_) => {
                 calling.abort();
                 trace.count("client.timeout");
-                Err(Failure::Unknown("no answer in time".into()))
+                Err(Failure::Unknown("the client timed out".into()))
             }
             Ok(Err(_)) => {
                 trace.count("client.connection lost");
@@ -732,17 +735,18 @@ impl Failure {
     }
 }
 
-/// A read has no effect, whatever became of it.
+/// Converts a read error into a definite failure. A read has no side effects, so its outcome is never unknown.
 fn failed_read(failure: Failure) -> Outcome {
     Outcome::Failed { reason: failure.into_reason() }
 }
 
-/// The reason that mökv gave.
+/// Returns the reason from the status's `ErrorInfo`, falling back to the gRPC code.
 fn reason(status: &Status) -> String {
     status.get_details_error_info().map_or_else(|| format!("{:?}", status.code()), |info| info.reason)
 }
 
-/// What a reason says of the effect: the table in the server's `rpc::status`, read as a client reads it.
+/// Classifies an error reason by whether the request may have taken effect. This mirrors the table in the server's
+/// `rpc::call::status` module.
 fn failure(reason: &str, status: &Status) -> Failure {
     let text = format!("{reason}: {}", status.message());
     match reason {
@@ -766,7 +770,7 @@ fn failure(reason: &str, status: &Status) -> Failure {
     }
 }
 
-/// The revision of a view in which a key has no value.
+/// Extracts the store revision from a "key not found" error. Returns `None` for other errors.
 fn revision_of_nothing(status: &Status) -> Option<u64> {
     let info = status.get_details_error_info().filter(|_| status.code() == Code::NotFound)?;
     info.metadata.get("revision")?.parse().ok()
@@ -780,7 +784,7 @@ fn consistency(read: Read) -> api::Consistency {
     }
 }
 
-/// A call in a line of the trace.
+/// Formats an operation and its outcome as a single line for the trace.
 fn report(op: &Op, outcome: &Outcome) -> String {
     let op = brief(op);
     match outcome {

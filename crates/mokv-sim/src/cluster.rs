@@ -1,4 +1,5 @@
-//! The simulated cluster: whole nodes of the server, each with a disk, that are started, killed and replaced.
+//! The simulated cluster. Each host runs a complete server node with its own disk, and can be started, killed or
+//! replaced.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -44,22 +45,22 @@ use crate::plan::{Discovery, Plan};
 use crate::seed;
 use crate::trace::Trace;
 
-/// As the server's default.
+/// Timeout for a graceful shutdown. Matches the server's default.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
-/// How long a change of the membership may take.
+/// Timeout for a membership change request.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node whose log has failed ends within this time.
+/// Maximum time that a node may keep running after its log has failed.
 const FAILURE_NOTICED_MAX: Duration = Duration::from_millis(50);
 
-/// How often a condition is looked at.
+/// Polling interval when waiting for a condition.
 const POLL: Duration = Duration::from_millis(20);
 
-/// The gRPC services of a node, without a port.
+/// A node's gRPC services, called in-process rather than over a socket.
 pub type Service = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Infallible>;
 
-/// The nodes of one run. Cheap to clone; clones are the same cluster.
+/// A handle to the simulated cluster. Cloning is cheap, and clones share the same state.
 #[derive(Clone)]
 pub struct Cluster {
     inner: Arc<Inner>,
@@ -72,13 +73,13 @@ struct Inner {
     observer: Observer,
     hosts: Mutex<Vec<Host>>,
     rng: Mutex<SmallRng>,
-    /// Changes whenever a node came or went.
+    /// A counter that is incremented whenever a node starts or stops.
     changed: watch::Sender<u64>,
     is_formed: AtomicBool,
     backup: Option<BackupDisk>,
-    /// The backup with which a new cluster begins.
+    /// The backup from which to initialize the cluster, if any.
     begins_with: Mutex<Option<SimDisk>>,
-    /// The wall clock of all nodes counts from here.
+    /// Origin of the simulated wall clock that all nodes share.
     epoch: Instant,
 }
 
@@ -86,29 +87,29 @@ struct Host {
     addr: String,
     disk: SimDisk,
     control: Control,
-    /// How often a node was started here. Also tells the present one from those before.
+    /// Number of times a node has been started on this host. Also used to ignore events from earlier processes.
     starts: u64,
     state: State,
-    /// Why the node may end by itself, or refuse to start.
+    /// An injected fault that allows the node to exit or fail to start without violating an invariant.
     excuse: Option<Excuse>,
-    /// Whether nothing starts here any more.
+    /// Whether the host is permanently shut down.
     is_gone: bool,
-    /// Whether a node here forms the cluster if its disk is empty.
+    /// Whether a node that starts on this host with an empty disk bootstraps a new cluster.
     bootstrap: bool,
-    /// The node whose data is on the disk, once one has started.
+    /// ID of the node whose data is on this host's disk. `None` until a node has started.
     node_id: Option<NodeId>,
 }
 
-/// Why a node may end by itself, or refuse to start.
+/// An injected fault that allows a node to exit or fail to start. Any other failure is reported as a violation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Excuse {
-    /// A call to its disk fails. A start after that has no excuse.
+    /// A disk operation fails. The node must start successfully once the fault is cleared.
     FailedCall,
-    /// Its disk is full. A start when there is room has no excuse.
+    /// The disk is full. The node must start successfully once space is available.
     FullDisk,
-    /// Its data was damaged: it has the excuse until its disk is replaced.
+    /// The node's data is corrupted. The node may keep failing until its disk is replaced.
     Damage,
-    /// Its disk is an old copy, or another node has a copy of it: as long.
+    /// The disk is a stale or duplicated copy. The node may keep failing until its disk is replaced.
     OldDisk,
 }
 
@@ -120,42 +121,42 @@ impl Excuse {
 
 enum State {
     Off,
-    /// The tasks of the node, which may be anywhere in its start.
+    /// The node is starting up. Holds its tasks so that it can be killed during startup.
     Starting(Tasks),
     On(Running),
-    /// It ended by itself, or did not start.
+    /// The node exited or failed to start, with the given error.
     Ended(String),
 }
 
-/// A node that runs.
+/// A handle to a running node.
 #[derive(Clone)]
 pub struct Running {
-    /// The node.
+    /// The server node, for direct access to its internal state.
     pub node: Node,
-    /// Its services.
+    /// The node's gRPC services.
     pub service: Service,
     watchers: Vec<AbortHandle>,
 }
 
 impl Running {
-    /// A client of the public service.
+    /// Returns a client for the node's key-value service.
     pub fn kv(&self) -> KvClient<Service> {
         KvClient::new(self.service.clone())
     }
 
-    /// A client of etcd's watches.
+    /// Returns a client for the node's etcd-compatible watch service.
     pub fn etcd_watch(&self) -> WatchClient<Service> {
         WatchClient::new(self.service.clone())
     }
 
-    /// A client of the operators' service.
+    /// Returns a client for the node's cluster administration service.
     pub fn operator(&self) -> ClusterClient<Service> {
         ClusterClient::new(self.service.clone())
     }
 }
 
 impl Cluster {
-    /// As many hosts as the plan says, without nodes.
+    /// Creates a cluster with one host for each node in the plan. No nodes are started yet.
     pub fn new(plan: Plan, trace: Trace, net: Net, observer: Observer) -> Self {
         let rng = seed::generator(plan.seed, "cluster");
         let nodes = plan.nodes;
@@ -180,7 +181,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a host without a node.
+    /// Adds a host with an empty disk and returns its index. No node is started on it.
     pub fn add_host(&self) -> usize {
         let mut hosts = self.hosts();
         let number = hosts.len();
@@ -202,32 +203,32 @@ impl Cluster {
         number
     }
 
-    /// The number of hosts.
+    /// Returns the number of hosts.
     pub fn len(&self) -> usize {
         self.hosts().len()
     }
 
-    /// Whether there is no host.
+    /// Returns `true` if the cluster has no hosts.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The plan of the run.
+    /// Returns the configuration of this simulation run.
     pub fn plan(&self) -> &Plan {
         &self.inner.plan
     }
 
-    /// The events of the run.
+    /// Returns the event trace of this simulation run.
     pub fn trace(&self) -> &Trace {
         &self.inner.trace
     }
 
-    /// The network.
+    /// Returns the simulated network.
     pub fn net(&self) -> &Net {
         &self.inner.net
     }
 
-    /// Has the cluster, which is not formed yet, begin with a backup.
+    /// Makes the cluster initialize itself from `backup`. Must be called before the cluster is formed.
     pub fn begin_with(&self, backup: SimDisk) {
         *self.inner.begins_with.lock().unwrap_or_else(PoisonError::into_inner) = Some(backup);
     }
@@ -236,37 +237,37 @@ impl Cluster {
         self.inner.begins_with.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The disk with the backup, as it is now.
+    /// Returns a copy of the backup disk, or `None` if backups are disabled.
     pub fn backup_disk(&self) -> Option<SimDisk> {
         self.inner.backup.as_ref().map(BackupDisk::copy)
     }
 
-    /// The backup, if there is one.
+    /// Returns the shared backup disk, or `None` if backups are disabled.
     pub(crate) fn backup(&self) -> Option<&BackupDisk> {
         self.inner.backup.as_ref()
     }
 
-    /// What is checked.
+    /// Returns the observer that checks the cluster's invariants.
     pub fn observer(&self) -> &Observer {
         &self.inner.observer
     }
 
-    /// How the disk of a host behaves.
+    /// Returns a handle for injecting faults into a host's disk.
     pub fn disk_control(&self, host: usize) -> Control {
         self.hosts()[host].control.clone()
     }
 
-    /// The disk of a host, as it is now.
+    /// Returns a handle to a host's current disk.
     pub fn disk(&self, host: usize) -> SimDisk {
         self.hosts()[host].disk.clone()
     }
 
-    /// The node whose data is on a host's disk, whether it runs or not.
+    /// Returns the ID of the node whose data is on a host's disk, even if the node isn't running.
     pub fn node_id(&self, host: usize) -> Option<NodeId> {
         self.hosts()[host].node_id
     }
 
-    /// The node on a host, if one runs.
+    /// Returns the node on `host`, or `None` if it isn't running.
     pub fn running(&self, host: usize) -> Option<Running> {
         match &self.hosts()[host].state {
             State::On(running) => Some(running.clone()),
@@ -274,22 +275,22 @@ impl Cluster {
         }
     }
 
-    /// The nodes that run.
+    /// Returns all running nodes along with their host indexes.
     pub fn all_running(&self) -> Vec<(usize, Running)> {
         (0..self.len()).filter_map(|host| Some((host, self.running(host)?))).collect()
     }
 
-    /// Whether the node on a host runs and is fit to serve.
+    /// Returns `true` if the node on `host` is running and ready to serve requests.
     pub fn is_ready(&self, host: usize) -> bool {
         self.running(host).is_some_and(|running| *running.node.readiness().borrow() == Readiness::Ready)
     }
 
-    /// Whether there is a process on a host, ready or not.
+    /// Returns `true` if the node on `host` is starting or running.
     pub fn is_up(&self, host: usize) -> bool {
         matches!(self.hosts()[host].state, State::On(_) | State::Starting(_))
     }
 
-    /// Why the last node on a host ended by itself, or did not start.
+    /// Returns the error with which the node on `host` exited or failed to start, if any.
     pub fn ended(&self, host: usize) -> Option<String> {
         match &self.hosts()[host].state {
             State::Ended(why) => Some(why.clone()),
@@ -297,13 +298,14 @@ impl Cluster {
         }
     }
 
-    /// From now on the node on this host may end by itself.
+    /// Allows the node on `host` to exit because of an injected fault, without this counting as a violation.
     pub fn excuse(&self, host: usize, why: Excuse) {
         let excuse = &mut self.hosts()[host].excuse;
         *excuse = (*excuse).filter(|excuse| excuse.stays()).or(Some(why));
     }
 
-    /// The host that leads, as the leader itself sees it. The one of the latest term, if several believe so.
+    /// Returns the host whose node considers itself the leader. If there are several, returns the one with the highest
+    /// term.
     pub fn leader(&self) -> Option<usize> {
         let leading = self.all_running().into_iter().filter_map(|(host, running)| {
             let leadership = running.node.raft().leadership().borrow().clone();
@@ -312,7 +314,7 @@ impl Cluster {
         leading.max().map(|(_, host)| host)
     }
 
-    /// Starts a node on a host that has none.
+    /// Starts a node on `host`. Does nothing if a node is already up or the host is permanently shut down.
     pub fn start(&self, host: usize) {
         let mut hosts = self.hosts();
         let count = hosts.len();
@@ -345,14 +347,15 @@ impl Cluster {
         };
         slot.state = State::Starting(tasks.clone());
         drop(hosts);
-        self.inner.trace.note(format_args!("node {host} starts for the {start}. time"));
+        self.inner.trace.note(format_args!("node {host} is starting (start number {start})"));
         let starting = tasks.spawn(Node::start(environment, options));
         let cluster = self.clone();
         harness(async move {
             match starting.await {
                 Ok(Ok(node)) => cluster.started(host, start, node, gossip),
                 Ok(Err(error)) => cluster.failed(host, start, error.to_string()),
-                // The panic hook has noted the panic.
+                // The node was killed or panicked during startup. The panic hook records panics, so there is nothing to
+                // report here.
                 Err(_) => {}
             }
         });
@@ -364,7 +367,7 @@ impl Cluster {
         if slot.starts != start || !matches!(slot.state, State::Starting(_)) {
             return;
         }
-        self.inner.trace.note(format_args!("node {host} runs as {}", node.node_id()));
+        self.inner.trace.note(format_args!("node {host} is running with ID {}", node.node_id()));
         slot.node_id = Some(node.node_id());
         self.inner.observer.started(&node, host, &slot.disk, slot.excuse == Some(Excuse::OldDisk));
         self.inner.net.up(host, PeerService::new(node.clone()));
@@ -384,7 +387,7 @@ impl Cluster {
             let peers = feed.peers();
             let transport = self.inner.net.gossip_of(host);
             let gossip = Gossip::start(node.tasks(), node.data_dir(), transport, Arc::new(look_up), options, feed);
-            let gossip = gossip.expect("short tags");
+            let gossip = gossip.expect("the gossip tags should fit the size limit");
             node.membership()
                 .follow_peers(peers, Policy { failed_grace: self.inner.plan.failed_grace, ..Policy::default() });
             watchers.push(harness(watch_departure(self.clone(), host, node.clone(), gossip)));
@@ -394,7 +397,7 @@ impl Cluster {
         self.notify();
     }
 
-    /// A node that can't go on ends its process.
+    /// Simulates a process exit after a fatal error. Reports a violation unless an injected fault explains the error.
     fn failed(&self, host: usize, start: u64, why: String) {
         let excuse = {
             let mut hosts = self.hosts();
@@ -410,13 +413,15 @@ impl Cluster {
         self.inner.net.down(host, false);
         self.inner.trace.count("ended by itself");
         match excuse {
-            Some(excuse) => self.inner.trace.note(format_args!("node {host} ends ({excuse:?}): {why}")),
-            None => self.inner.trace.violate(format_args!("node {host} ended without a cause: {why}")),
+            Some(excuse) => {
+                self.inner.trace.note(format_args!("node {host} exited after an injected fault ({excuse:?}): {why}"))
+            }
+            None => self.inner.trace.violate(format_args!("node {host} exited unexpectedly: {why}")),
         }
         self.notify();
     }
 
-    /// Kills the process on a host. What it wrote is still there, synced or not.
+    /// Kills the process on `host`, like `SIGKILL`. All of its writes survive, including unsynced ones.
     pub fn kill(&self, host: usize) {
         let mut hosts = self.hosts();
         let slot = &mut hosts[host];
@@ -429,7 +434,8 @@ impl Cluster {
         self.notify();
     }
 
-    /// Ends all nodes when the run is over. They know the network, which knows them: nothing would be freed otherwise.
+    /// Stops all nodes at the end of a run. This breaks the reference cycle between the nodes and the network, which
+    /// would otherwise leak memory.
     pub fn end(&self) {
         for (host, slot) in self.hosts().iter_mut().enumerate() {
             stop_tasks(&slot.state);
@@ -438,18 +444,18 @@ impl Cluster {
         }
     }
 
-    /// Kills the process on a host, and lets nothing start there any more.
+    /// Kills the process on `host` and prevents it from ever restarting.
     pub fn abandon(&self, host: usize) {
         self.hosts()[host].is_gone = true;
         self.kill(host);
     }
 
-    /// Whether nothing starts on a host any more.
+    /// Returns `true` if `host` is permanently shut down.
     pub fn is_gone(&self, host: usize) -> bool {
         self.hosts()[host].is_gone
     }
 
-    /// Asks the node on a host to leave its cluster for good, as an operator would. It ends by itself then.
+    /// Makes the node on `host` leave the cluster through the admin API. The node exits once it has left.
     pub async fn leave(&self, host: usize) -> Result<(), Status> {
         let running = self.running(host).ok_or_else(|| Status::unavailable("down"))?;
         let mut operator = running.operator();
@@ -458,7 +464,7 @@ impl Cluster {
         leaving.await.map_err(|_| Status::unavailable("the node died"))?
     }
 
-    /// Takes the power from a host. Of what was not synced, each sector and each name is there or is not.
+    /// Simulates a power failure on `host`. Each unsynced sector and directory entry is randomly kept or lost.
     pub fn cut_power(&self, host: usize) {
         let mut rng = seed::generator(self.rng().random(), "power");
         let kept = [0.0, 0.5, 0.9, 1.0][rng.random_range(0..4)];
@@ -468,15 +474,15 @@ impl Cluster {
         slot.disk = left_behind(slot.disk.crash(|_| rng.random_bool(kept)));
         slot.state = State::Off;
         drop(hosts);
-        self.inner.trace.note(format_args!("host {host} loses its power, {kept} of what was pending stays"));
+        self.inner.trace.note(format_args!("host {host} lost power; fraction of unsynced data kept: {kept}"));
         self.inner.net.down(host, rng.random_bool(0.5));
         self.notify();
     }
 
-    /// Stops the node on a host as SIGTERM does. Returns when it has ended.
+    /// Shuts down the node on `host` gracefully, like `SIGTERM`, and waits for it to exit.
     pub async fn stop(&self, host: usize) {
         let Some(running) = self.running(host) else { return };
-        self.inner.trace.note(format_args!("node {host} is stopped"));
+        self.inner.trace.note(format_args!("node {host} is shutting down"));
         let start = self.hosts()[host].starts;
         let deadline = Instant::now() + SHUTDOWN_GRACE;
         let node = running.node.clone();
@@ -484,9 +490,9 @@ impl Cluster {
             node.hand_over(SHUTDOWN_GRACE / 3).await;
         });
         drop(timeout_at(deadline, stopping).await);
-        // From here on it is no failure that consensus and the log end.
+        // Stop monitoring the node, so that the shutdown of Raft and the log isn't reported as a failure.
         running.watchers.iter().for_each(AbortHandle::abort);
-        // `shutdown` ends the tasks of the node in the end: it can't be one of them.
+        // Call `shutdown` from outside the node's own tasks, because it aborts all of them.
         drop(timeout_at(deadline, running.node.shutdown()).await);
         let mut hosts = self.hosts();
         let slot = &mut hosts[host];
@@ -502,25 +508,25 @@ impl Cluster {
         self.notify();
     }
 
-    /// Lets the process on a host stand still.
+    /// Pauses the process on `host`, like `SIGSTOP`.
     pub fn pause(&self, host: usize) {
         if let State::On(Running { node, .. }) = &self.hosts()[host].state {
             node.tasks().pause();
         }
-        self.inner.trace.note(format_args!("node {host} stands still"));
+        self.inner.trace.note(format_args!("node {host} is paused"));
     }
 
-    /// Lets it go on.
+    /// Resumes the paused process on `host`, like `SIGCONT`.
     pub fn resume(&self, host: usize) {
         match &self.hosts()[host].state {
             State::On(Running { node, .. }) => node.tasks().resume(),
             State::Starting(tasks) => tasks.resume(),
             State::Off | State::Ended(_) => {}
         }
-        self.inner.trace.note(format_args!("node {host} goes on"));
+        self.inner.trace.note(format_args!("node {host} is resumed"));
     }
 
-    /// Cuts a host off from all others, in both directions, until the network is healed.
+    /// Blocks all traffic between `host` and the other hosts until the network is healed.
     pub fn isolate(&self, host: usize) {
         for other in (0..self.len()).filter(|other| *other != host) {
             self.inner.net.cut(host, other);
@@ -528,11 +534,11 @@ impl Cluster {
         }
     }
 
-    /// Puts an empty disk into a host without a node: what starts there next is a new node.
+    /// Gives a stopped host an empty disk. The next node to start on the host gets a new identity.
     pub fn replace_disk(&self, host: usize) {
         let mut hosts = self.hosts();
         let slot = &mut hosts[host];
-        assert!(matches!(slot.state, State::Off | State::Ended(_)), "a node runs on the disk that is to be replaced");
+        assert!(matches!(slot.state, State::Off | State::Ended(_)), "cannot replace the disk of a running node");
         slot.disk = SimDisk::default();
         slot.control.restore();
         slot.state = State::Off;
@@ -543,14 +549,14 @@ impl Cluster {
         self.inner.trace.note(format_args!("host {host} gets an empty disk"));
     }
 
-    /// Puts this disk into a host without a node.
+    /// Replaces the disk of a stopped host with `disk`.
     pub fn set_disk(&self, host: usize, disk: SimDisk) {
         let mut hosts = self.hosts();
         hosts[host].disk = disk;
     }
 
-    /// Makes the node on a host a member, as an operator would: again and again until it is one, or until the deadline. A
-    /// node that is down is started.
+    /// Adds the node on `host` to the cluster, starting it if necessary. Retries until the deadline and returns whether
+    /// the node joined.
     pub async fn join(&self, host: usize, deadline: Instant) -> bool {
         if self.inner.plan.discovery != Discovery::Operator {
             return self.follows(host, deadline).await;
@@ -572,7 +578,7 @@ impl Cluster {
         has_joined
     }
 
-    /// Waits until the node on a host has found the others, and votes.
+    /// Waits for the node on `host` to join through gossip and become a voter. Returns `false` on timeout.
     async fn follows(&self, host: usize, deadline: Instant) -> bool {
         let is_voter = || {
             let voters = self.inner.observer.voters();
@@ -588,7 +594,8 @@ impl Cluster {
         true
     }
 
-    /// Removes a member, as an operator would. Where nodes find each other, the one that takes its place replaces it.
+    /// Removes a member through the admin API, retrying until the deadline. Does nothing with gossip discovery, where a
+    /// replacement node displaces the old member automatically.
     pub async fn remove(&self, node_id: NodeId, deadline: Instant) -> bool {
         if self.inner.plan.discovery != Discovery::Operator {
             return true;
@@ -602,7 +609,8 @@ impl Cluster {
                     })
                     .await;
                 match removed {
-                    // An attempt before, of which nobody heard.
+                    // Treat `NotFound` as success, because an earlier attempt may have removed the member and lost its
+                    // response.
                     Err(status) if status.code() == tonic::Code::NotFound => Ok(()),
                     other => other,
                 }
@@ -614,7 +622,7 @@ impl Cluster {
         is_removed
     }
 
-    /// Asks for a promotion, which has no effect for a voter.
+    /// Promotes a learner to voter. Has no effect if the node is already a voter.
     pub async fn promote(&self, node_id: NodeId) -> Result<(), Status> {
         self.change(|mut operator| {
             let request = PromoteMemberRequest { member: node_id.to_string() };
@@ -623,7 +631,7 @@ impl Cluster {
         .await
     }
 
-    /// Hands leadership to whoever is fittest.
+    /// Transfers leadership to the most up-to-date voter.
     pub async fn transfer(&self) -> Result<(), Status> {
         self.change(|mut operator| async move {
             operator.transfer_leader(with_timeout(TransferLeaderRequest { member: String::new() })).await.map(drop)
@@ -631,7 +639,7 @@ impl Cluster {
         .await
     }
 
-    /// Asks some node of the cluster to change it.
+    /// Sends an admin request to a randomly chosen running member.
     async fn change<F, R>(&self, call: F) -> Result<(), Status>
     where
         F: Fn(ClusterClient<Service>) -> R,
@@ -640,7 +648,7 @@ impl Cluster {
         let running: Vec<_> =
             self.all_running().into_iter().filter(|(_, running)| !running.node.raft().members().is_empty()).collect();
         if running.is_empty() {
-            return Err(Status::unavailable("no node runs"));
+            return Err(Status::unavailable("no cluster member is running"));
         }
         let (_, running) = &running[self.rng().random_range(0..running.len())];
         let calling = running.node.tasks().spawn(call(running.operator()));
@@ -662,9 +670,7 @@ impl Cluster {
         loop {
             match attempt().await {
                 Ok(()) => return true,
-                Err(status) => {
-                    self.inner.trace.note(format_args!("a change of the cluster failed: {}", status.message()))
-                }
+                Err(status) => self.inner.trace.note(format_args!("membership change failed: {}", status.message())),
             }
             if Instant::now() > deadline {
                 return false;
@@ -673,7 +679,7 @@ impl Cluster {
         }
     }
 
-    /// Starts all nodes and makes them one cluster.
+    /// Starts all nodes and waits until they have formed a cluster.
     pub async fn form(&self) {
         let hosts = self.len();
         (0..hosts).for_each(|host| self.start(host));
@@ -689,12 +695,12 @@ impl Cluster {
         self.inner.is_formed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether all nodes have become one cluster. Until then each may have what no other has.
+    /// Returns `true` once all nodes have joined the cluster. Before that, a node may hold the only copy of some data.
     pub fn is_formed(&self) -> bool {
         self.inner.is_formed.load(Ordering::Relaxed)
     }
 
-    /// Waits until `is_reached`, looking every few milliseconds. False if it is not by the deadline.
+    /// Polls `is_reached` until it returns `true`. Returns `false` if the deadline passes first.
     pub async fn wait(&self, deadline: Instant, is_reached: impl Fn() -> bool) -> bool {
         while !is_reached() {
             if Instant::now() > deadline {
@@ -705,7 +711,7 @@ impl Cluster {
         true
     }
 
-    /// What a node says of itself, through the operators' service.
+    /// Fetches the status of the node on `host` through the admin API.
     pub async fn status(&self, host: usize) -> Result<mokv_proto::cluster::StatusResponse, Status> {
         let running = self.running(host).ok_or_else(|| Status::unavailable("down"))?;
         let mut operator = running.operator();
@@ -726,7 +732,7 @@ impl Cluster {
     }
 }
 
-/// The disk of a process that is gone, which took the calls with it that were to fail.
+/// Clears a disk's pending sync failures after its process has exited, so that they don't affect the next process.
 pub(crate) fn left_behind(disk: SimDisk) -> SimDisk {
     disk.fail_syncs(0);
     disk
@@ -749,7 +755,7 @@ fn stop_tasks(state: &State) {
     }
 }
 
-/// Shows the observer what a node applies.
+/// Reports the log entries that a node applies to the invariant checker.
 async fn tap(cluster: Cluster, node: Node) {
     let mut progress = node.store().progress();
     let mut seen = 0;
@@ -762,13 +768,13 @@ async fn tap(cluster: Cluster, node: Node) {
     }
 }
 
-/// Ends a node that can't go on, as its process would.
+/// Waits for a node to hit a fatal error, then simulates its process exiting.
 async fn watch_failure(cluster: Cluster, host: usize, start: u64, node: Node) {
     let why = node.failed().await;
     cluster.failed(host, start, why);
 }
 
-/// Ends a node that has left its cluster, as its process would.
+/// Waits for a node to leave the cluster, then simulates its process exiting.
 async fn watch_departure(cluster: Cluster, host: usize, node: Node, gossip: Gossip) {
     node.membership().left().await;
     cluster.trace().note(format_args!("node {host} has left"));
@@ -776,27 +782,27 @@ async fn watch_departure(cluster: Cluster, host: usize, node: Node, gossip: Goss
     cluster.abandon(host);
 }
 
-/// Addresses are numbers here.
+/// Resolves an address by parsing it, since simulated gossip addresses are always IP literals.
 fn look_up(address: String) -> Found {
     let parsed = address.parse::<SocketAddr>();
     Box::pin(ready(parsed.map(|address| vec![address]).map_err(io::Error::other)))
 }
 
-/// A node whose log has failed must not go on as if it had one.
+/// Reports a violation if a node keeps running after its log has failed.
 async fn watch_log(cluster: Cluster, host: usize, node: Node) {
     let mut status = node.log().status();
     let Some(why) = status.wait_for(|now| now.failure.is_some()).await.ok().and_then(|now| now.failure.clone()) else {
         return;
     };
     sleep(FAILURE_NOTICED_MAX).await;
-    cluster.trace().violate(format_args!("node {host} goes on, though its log has failed: {why}"));
+    cluster.trace().violate(format_args!("node {host} kept running after its log failed: {why}"));
 }
 
 thread_local! {
     static PANIC: std::cell::RefCell<Option<String>> = const { std::cell::RefCell::new(None) };
 }
 
-/// From now on a panic on any thread is remembered by it. Called once.
+/// Installs a panic hook that records the first panic on each thread. Call this only once.
 pub fn note_panics() {
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -807,7 +813,7 @@ pub fn note_panics() {
     }));
 }
 
-/// The first panic of this thread since the last call.
+/// Returns and clears the first panic message recorded on the current thread.
 pub fn take_panic() -> Option<String> {
     PANIC.take()
 }

@@ -1,4 +1,4 @@
-//! Messages in a few characters, for the trace.
+//! Formats Raft messages compactly for the simulation trace.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ fn log_id(id: Option<&LogId>) -> String {
     id.map_or_else(|| "-".to_owned(), |id| format!("{}.{}", id.term, id.index))
 }
 
-/// Entries by term and index, and what the leader says is committed.
+/// Formats an append request, showing its range of entries and the leader's commit position.
 pub(crate) fn append(request: &AppendRequest) -> String {
     let term = request.vote.as_ref().map_or(0, |vote| vote.term);
     let mut text = format!("append t{term} after {}", log_id(request.prev_log_id.as_ref()));

@@ -1,4 +1,4 @@
-//! A node's disk: the server's simulated disk ([`SimDisk`]) with the time that calls take, and faults.
+//! Wraps the server's [`SimDisk`] to add I/O latency and fault injection.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,67 +14,67 @@ use tokio::time::sleep;
 
 use crate::trace::Trace;
 
-/// How a disk behaves. Changed while it is in use.
+/// Latency and fault settings of a simulated disk. They can be changed while the disk is in use.
 #[derive(Debug, Clone)]
 pub struct Behaviour {
-    /// A sync takes at least this long.
+    /// Minimum latency of a sync.
     pub sync_min: Duration,
-    /// A sync takes up to this long.
+    /// Maximum latency of a sync.
     pub sync_max: Duration,
-    /// Any other call takes up to this long.
+    /// Maximum latency of operations other than sync.
     pub call_max: Duration,
-    /// Nothing comes back.
+    /// While `true`, disk operations block.
     pub is_hung: bool,
-    /// The next sync fails, and what was to be synced is lost.
+    /// If `true`, the next sync fails and the unsynced data is lost.
     pub fail_sync: bool,
-    /// The next write fails.
+    /// If `true`, the next write fails.
     pub fail_write: bool,
-    /// Calls of some kinds fail, for as long as this is set.
+    /// A persistent fault that makes certain kinds of operation fail until it is cleared.
     pub refusal: Option<Refusal>,
-    /// The next such call hangs before it has an effect, and all others from then on.
+    /// Makes the whole disk hang just before the next operation that matches this step.
     pub hang_before: Option<Step>,
 }
 
-/// A state of a machine in which some calls to its disk fail and others don't.
+/// A persistent system condition that makes some disk operations fail while others succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// The file system was mounted again, to be read only. Files that were open for writing can still be synced.
+    /// The file system was remounted read-only. Files that are already open can still be synced.
     ReadOnly,
-    /// Somebody deleted the directories. Files that were open are still there for who has them open.
+    /// The data directory was deleted. Files that are already open remain usable.
     Deleted,
-    /// The process has as many files open as it may.
+    /// The process has run out of file descriptors.
     NoDescriptors,
 }
 
-/// A kind of call.
+/// A kind of file system operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// A file is opened that is there.
+    /// Opening an existing file.
     Open,
-    /// A file is created.
+    /// Creating a new file.
     Create,
-    /// A file is written, or gets another size.
+    /// Writing to a file or changing its size.
     Write,
-    /// A file gets another name, which is the one that counts.
+    /// Renaming a file. Fault injection matches on the destination path.
     Rename,
-    /// A file is removed.
+    /// Deleting a file.
     Remove,
-    /// A directory is synced.
+    /// Syncing a directory.
     SyncDir,
 }
 
-/// A call of this kind to a file or directory whose path ends so.
+/// Matches a file system operation by its kind and path suffix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// The kind of call.
+    /// The kind of operation to match.
     pub call: Call,
-    /// The end of the path.
+    /// The suffix that the operation's path must have.
     pub path_end: &'static str,
 }
 
 impl Refusal {
     fn check(self, call: Call) -> io::Result<()> {
-        /// Too many open files.
+        /// The `errno` value for "too many open files".
         const EMFILE: i32 = 24;
         match (self, call) {
             (Self::ReadOnly, Call::Create | Call::Write | Call::Rename | Call::Remove) => {
@@ -83,7 +83,7 @@ impl Refusal {
             (Self::Deleted, Call::Open | Call::Create | Call::Rename | Call::Remove | Call::SyncDir) => {
                 Err(io::ErrorKind::NotFound.into())
             }
-            // A directory is opened to be synced.
+            // `SyncDir` fails too, because syncing a directory requires opening it.
             (Self::NoDescriptors, Call::Open | Call::Create | Call::SyncDir) => {
                 Err(io::Error::from_raw_os_error(EMFILE))
             }
@@ -107,7 +107,7 @@ impl Default for Behaviour {
     }
 }
 
-/// Sets how a disk behaves. Cheap to clone; clones set the same disk.
+/// A handle for changing a disk's latency and faults. Clones control the same disk.
 #[derive(Clone)]
 pub struct Control {
     node: usize,
@@ -118,39 +118,39 @@ pub struct Control {
 }
 
 impl Control {
-    /// The control of the disk of node number `node`, which behaves as `usual` unless it is told otherwise.
+    /// Creates a control handle for the disk of `node`. `usual` is the disk's behavior when no faults are injected.
     pub fn new(node: usize, trace: Trace, rng: SmallRng, usual: Behaviour) -> Self {
         let behaviour = Arc::new(watch::Sender::new(usual.clone()));
         Self { node, trace, usual, behaviour, rng: Arc::new(Mutex::new(rng)) }
     }
 
-    /// Lets the disk behave as it usually does.
+    /// Clears all faults and restores the disk's normal latency.
     pub fn restore(&self) {
         self.behaviour.send_replace(self.usual.clone());
     }
 
-    /// Lets syncs take as long as they usually do.
+    /// Restores the normal sync latency without clearing other faults.
     pub fn restore_syncs(&self) {
         self.set(|behaviour| (behaviour.sync_min, behaviour.sync_max) = (self.usual.sync_min, self.usual.sync_max));
     }
 
-    /// Changes how the disk behaves from now on.
+    /// Modifies the disk's latency and fault settings.
     pub fn set(&self, change: impl FnOnce(&mut Behaviour)) {
         self.behaviour.send_modify(change);
     }
 
-    /// How the disk behaves.
+    /// Returns the disk's current latency and fault settings.
     pub fn get(&self) -> Behaviour {
         self.behaviour.borrow().clone()
     }
 
-    /// Whether a call is to fail that has not come yet.
+    /// Returns `true` if a fault is armed that will make a future disk operation fail.
     pub fn is_about_to_fail(&self) -> bool {
         let behaviour = self.behaviour.borrow();
         behaviour.fail_sync || behaviour.fail_write || behaviour.refusal.is_some()
     }
 
-    /// The disk with this behaviour.
+    /// Wraps `disk` so that this handle controls its latency and faults.
     pub fn attach(&self, disk: SimDisk) -> Arc<dyn Disk> {
         Arc::new(TimedDisk { disk, control: self.clone() })
     }
@@ -163,7 +163,7 @@ impl Control {
 
     async fn while_hung(&self) {
         let mut behaviour = self.behaviour.subscribe();
-        // The sender lives in `self`.
+        // `wait_for` can't fail, because `self` keeps the sender alive.
         drop(behaviour.wait_for(|now| !now.is_hung).await);
     }
 
@@ -179,7 +179,7 @@ impl Control {
         self.take_time(sync_min, sync_max).await;
     }
 
-    /// Hangs or fails a call that is to hang or fail, before it has an effect.
+    /// Applies any configured hang or error before an operation is executed.
     async fn before(&self, call: Call, path: &Path) -> io::Result<()> {
         let is_due = |step: &Step| step.call == call && path.to_string_lossy().ends_with(step.path_end);
         if self.get().hang_before.is_some_and(|step| is_due(&step)) {
@@ -197,7 +197,7 @@ impl Control {
         self.rng.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the fault is due, which happens once.
+    /// Clears a one-shot fault flag and returns whether it was set.
     fn takes(&self, fault: impl FnOnce(&mut Behaviour) -> &mut bool) -> bool {
         let mut is_due = false;
         self.behaviour.send_modify(|behaviour| is_due = std::mem::take(fault(behaviour)));
@@ -284,7 +284,7 @@ impl File for TimedFile {
             self.control.before(Call::Write, &self.path).await?;
             if self.control.takes(|behaviour| &mut behaviour.fail_write) {
                 self.control.trace.note(format_args!("disk {} fails a write", self.control.node));
-                return Err(io::Error::other("simulated failure of a write"));
+                return Err(io::Error::other("simulated write failure"));
             }
             self.file.write_at(offset, data).await
         })

@@ -1,4 +1,4 @@
-//! Watches by etcd's API, asked for and told of in the words of the judges.
+//! Runs watches through the etcd API and converts their responses to the history checker's types.
 
 use std::future::ready;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use tonic::Status;
 
 use crate::cluster::Running;
 
-/// How often a watcher asks how far it is.
+/// Interval between progress requests on a watch stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a watcher is told, until an error ends it.
+/// Opens a watch through the etcd API and returns its stream of responses.
 pub(crate) async fn watch(
     running: &Running,
     watch: &Watch,
@@ -54,7 +54,7 @@ fn create(watch: &Watch) -> WatchCreateRequest {
     }
 }
 
-/// A zero byte stands for the first key, and for no end.
+/// Converts the watched keys to etcd's `key` and `range_end`. An unbounded start or end is encoded as a NUL byte.
 fn bounds(keys: &Watched) -> (Bytes, Bytes) {
     let range = match keys {
         Watched::Key(key) => return (key.clone().into(), Bytes::new()),
@@ -68,12 +68,15 @@ fn bounds(keys: &Watched) -> (Bytes, Bytes) {
     (or_zero(start), or_zero(end))
 }
 
-/// What an answer tells; `None`: nothing. One that begins with the newest revision is told first which that is.
+/// Converts an etcd watch response for the history checker.
+///
+/// The initial "created" response is skipped, unless `begins` indicates a watch from the latest revision. In that case,
+/// the response provides the starting revision.
 fn seen(answer: WatchResponse, begins: bool) -> Result<Option<Seen>, Status> {
     if answer.canceled {
         return Err(match answer.compact_revision {
             0 => Status::cancelled(answer.cancel_reason),
-            revision => Status::out_of_range(format!("the revisions before {revision} are forgotten")),
+            revision => Status::out_of_range(format!("revisions before {revision} have been compacted")),
         });
     }
     if answer.created && !begins {

@@ -1,21 +1,21 @@
-//! The mökv server under seeded simulation.
+//! Deterministic simulation testing for the mökv server.
 //!
-//! Whole nodes of the shipped server run in one thread, on a paused clock, with simulated disks and a simulated network.
-//! Everything that happens follows from one seed: the size of the cluster, its tuning, the faults, the clients, the order
-//! of events. So a failure is a seed, and running the seed again shows it again. `docs/testing.md` is the rejoin check.
+//! Complete server nodes run on a single thread with a simulated clock, disks and network. One seed determines the
+//! cluster size, configuration, faults, workload and order of events, so any failure can be reproduced from its seed.
+//! See `docs/testing.md` for usage.
 //!
 //! ```text
 //! run -> plan, nemesis (faults), client (load) -> cluster (nodes) -> net, disk
 //!                                                   observer (invariants), recorder (history), trace (events)
 //! ```
 //!
-//! What is real: log, snapshots, store, sessions, proposer, read index, forwarding, membership, gRPC services and their
-//! errors, consensus. What is simulated: files, connections between nodes, time, scheduling.
+//! The log, snapshots, store, sessions, proposer, read index, forwarding, membership, gRPC services and consensus all
+//! run production code. Files, connections between nodes, time and scheduling are simulated.
 
 #[cfg(not(tokio_unstable))]
 compile_error!(
-    "the simulator needs `--cfg tokio_unstable`, which .cargo/config.toml sets: RUSTFLAGS in the environment replaces it, so \
-     unset RUSTFLAGS or add the cfg to it"
+    "the simulator requires `--cfg tokio_unstable`. RUSTFLAGS overrides this setting in .cargo/config.toml, so \
+     either unset RUSTFLAGS or add the flag to it"
 );
 
 mod backup;

@@ -1,4 +1,4 @@
-//! Runs seeds. `docs/testing.md` tells what for.
+//! Command-line interface of the simulator. See `docs/testing.md` for usage.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -13,11 +13,11 @@ use mokv_sim::cluster;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::{self, Report};
 
-/// Runs pass a tenth sooner than with the system's.
+/// mimalloc makes simulation runs about 10% faster than the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The mökv server under seeded simulation.
+/// Deterministic simulation testing for the mökv server.
 #[derive(Debug, Parser)]
 #[command(name = "mokv-sim")]
 struct Args {
@@ -27,51 +27,51 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run seeds; exit with 1 if a promise was broken.
+    /// Simulate a range of seeds. Exits with status 1 if an invariant is violated.
     Run {
-        /// How many.
+        /// Number of seeds to run.
         #[arg(long, default_value_t = 100)]
         seeds: u64,
-        /// The first one.
+        /// First seed of the range.
         #[arg(long, default_value_t = 0)]
         first: u64,
-        /// Start no further seed after so many minutes.
+        /// Stop starting new seeds after this many minutes.
         #[arg(long)]
         minutes: Option<u64>,
-        /// Threads; each runs one seed at a time. All cores if not given.
+        /// Number of seeds to run in parallel. Defaults to the number of CPU cores.
         #[arg(long)]
         jobs: Option<NonZeroUsize>,
-        /// Go on after a seed that broke a promise.
+        /// Continue with the remaining seeds after a failure.
         #[arg(long)]
         keep_going: bool,
     },
-    /// Run one seed again and print all that happens.
+    /// Replay a single seed and print every event.
     Replay {
-        /// The seed.
+        /// The seed to replay.
         seed: u64,
-        /// Show the server's own log too, at this level (`debug`, `mokv_server=trace`, ...).
+        /// Also print server logs that match this filter, such as `debug` or `mokv_server=trace`.
         #[arg(long)]
         log: Option<String>,
-        /// Print the report only.
+        /// Print only the report, not the individual events.
         #[arg(long)]
         quiet: bool,
-        /// Write the history to this file, for `mokv-check`.
+        /// Write the operation history to this file, for use with `mokv-check`.
         #[arg(long)]
         history: Option<PathBuf>,
     },
-    /// Plant each bug that the server has for this purpose, and run seeds until it is noticed.
+    /// Enable each of the server's deliberate test bugs (mutants) in turn, and run seeds until the bug is detected.
     #[cfg(mokv_mutants)]
     Mutants {
-        /// Seeds for one mutant at most.
+        /// Maximum number of seeds to run per mutant.
         #[arg(long, default_value_t = 500)]
         seeds: u64,
-        /// Only mutants whose name contains this.
+        /// Run only the mutants whose name contains this string.
         #[arg(default_value = "")]
         name: String,
     },
-    /// Print the hash of each seed: the same in every process, or something does not follow from the seed.
+    /// Print the trace hash of each seed. A hash that differs between runs indicates nondeterminism.
     Hashes {
-        /// Seeds, in this order.
+        /// The seeds to run, in order.
         seeds: Vec<u64>,
     },
 }
@@ -105,7 +105,7 @@ mod mutants {
 
     use super::{ExitCode, NonZeroUsize, run, say};
 
-    /// Shows for each mutant how many seeds it took to notice it.
+    /// Runs each mutant and prints how many seeds it took to detect the bug.
     pub(super) fn show(seeds: u64, name: &str) -> ExitCode {
         let is_meant = |mutant: &Mutant| mutant.is_for_seeds() && format!("{mutant:?}").contains(name);
         let mutants: Vec<Mutant> = Mutant::ALL.iter().copied().filter(is_meant).collect();
@@ -148,7 +148,7 @@ mod mutants {
     }
 }
 
-/// What all seeds of a sweep amount to.
+/// Statistics aggregated over all seeds that were run.
 #[derive(Default)]
 struct Total {
     seeds: u64,
@@ -243,7 +243,7 @@ fn replay(seed: u64, log: Option<&str>, quiet: bool, history: Option<PathBuf>) -
     ExitCode::FAILURE
 }
 
-// The simulator's own files are real ones.
+// The history goes to the real file system, so `std::fs` is allowed here.
 #[allow(clippy::disallowed_methods)]
 fn write_history(report: &Report, path: &std::path::Path) -> std::io::Result<()> {
     report.history.write(std::io::BufWriter::new(std::fs::File::create(path)?))
@@ -257,7 +257,7 @@ fn show_violation(report: &Report) {
     say(format_args!("again: make sim SEED={}", report.seed));
 }
 
-/// How long a sweep took is real time.
+/// Returns the current real time, as opposed to simulated time.
 #[allow(clippy::disallowed_methods)]
 fn started() -> Instant {
     Instant::now()

@@ -1,4 +1,4 @@
-//! What clients ask, in the messages of the contract, and what they are told, in the words of the judges.
+//! Conversions between the history checker's types and the gRPC API's messages.
 
 use mokv_check::{
     Answer, Compare, Comparison, Condition, Delete, List, Op, Pair, Range, Seen, Set, Target, Txn, TxnDone, TxnOp,
@@ -43,7 +43,7 @@ pub(crate) fn delete_range(range: &Range, request_id: Option<RequestId>) -> api:
     api::DeleteRangeRequest { prefix, start, end, request_id, all: *range == Range::default() }
 }
 
-/// A list of the present, as fresh as the caller says.
+/// Builds a list request for the latest revision. The caller is responsible for setting the consistency options.
 pub(crate) fn list(list: &List) -> api::ListRequest {
     let Range { prefix, start, end } = list.range.clone();
     let List { limit, reverse, keys_only, .. } = *list;
@@ -88,7 +88,7 @@ fn compare(compare: &Compare) -> api::Compare {
         Target::Value(value) => To::Value(value.clone().into()),
         Target::Lease(lease) => To::LeaseId(*lease),
     };
-    // A NUL stands for no bound.
+    // The API encodes "no upper bound" as a NUL byte.
     let range_end = match compare.range_end.as_deref() {
         None => String::new(),
         Some("") => "\0".into(),
@@ -124,7 +124,7 @@ pub(crate) fn delete_answer(done: api::DeleteResponse) -> Answer {
     }
 }
 
-/// `None` if it was cut, or is none: then nothing can be said of what it did.
+/// Converts a transaction response for the checker. Returns `None` if the response is truncated or lacks a result.
 pub(crate) fn txn_answer(done: api::TxnResponse) -> Option<Answer> {
     let revision = done.revision;
     Some(Answer::Txn { revision, done: txn_done(done)? })
@@ -196,7 +196,7 @@ pub(crate) fn seen(response: api::WatchResponse) -> Seen {
     }
 }
 
-/// An operation in a line of the trace.
+/// Formats an operation compactly for the trace.
 pub(crate) fn brief(op: &Op) -> String {
     match op {
         Op::Set(set) => format!("set {} = {}", set.key, set.value.trim_end_matches('.')),

@@ -1,7 +1,7 @@
-//! What brings faults upon a cluster, and takes them away again.
+//! Injects random faults into the cluster and later heals them.
 //!
-//! It stays within what the cluster promises to survive: data is lost, or may be damaged, on a minority of the voters only,
-//! until those have been replaced. Killing and cutting the power may hit everybody at once.
+//! The faults stay within what the cluster must tolerate. Data is lost or corrupted on only a minority of voters at a
+//! time. Crashes and power failures may hit all nodes at once.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::cluster::{Cluster, Excuse};
 use crate::plan::Fault;
 use crate::seed;
 
-/// How long a fault that ends by itself lasts at most.
+/// Maximum duration of a temporary fault.
 const LASTING_MAX: Duration = Duration::from_secs(4);
 
-/// How long a node on an old disk may run.
+/// Maximum time that a node started from a stale disk may run before the cluster rejects it.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a replaced node may take to become a voter.
+/// Timeout for a replacement node to become a voter.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Brings faults upon one cluster.
+/// Injects random faults into a cluster.
 pub struct Nemesis {
     cluster: Cluster,
     rng: SmallRng,
-    /// A host whose data is gone or may be damaged, and its node, until a new one has taken its place; only then may
-    /// another host be damaged.
+    /// The host whose data is currently lost or corrupted. No other host may be damaged until this one has been
+    /// replaced.
     damaged: Option<Damaged>,
 }
 
@@ -41,13 +41,13 @@ struct Damaged {
 }
 
 impl Nemesis {
-    /// The one that a plan asks for.
+    /// Creates a fault injector that is seeded from the cluster's plan.
     pub fn new(cluster: &Cluster) -> Self {
         let rng = seed::generator(cluster.plan().seed, "nemesis");
         Self { cluster: cluster.clone(), rng, damaged: None }
     }
 
-    /// Brings fault after fault, until `stop` is true.
+    /// Injects faults at random intervals until `stop` becomes `true`.
     pub async fn run(&mut self, mut stop: watch::Receiver<bool>) {
         let faults = self.cluster.plan().faults.clone();
         let interval = self.cluster.plan().fault_interval;
@@ -73,7 +73,7 @@ impl Nemesis {
         }
     }
 
-    /// Takes all faults away, and starts what is down.
+    /// Clears all faults, restarts stopped nodes and replaces any damaged node.
     pub async fn relent(&mut self) {
         let cluster = self.cluster.clone();
         cluster.net().heal();
@@ -89,7 +89,7 @@ impl Nemesis {
         self.replace_damaged().await;
     }
 
-    /// One fault.
+    /// Injects `fault`, choosing the affected hosts at random.
     pub async fn bring(&mut self, fault: Fault) {
         let cluster = self.cluster.clone();
         let host = self.rng.random_range(0..cluster.len());
@@ -150,7 +150,7 @@ impl Nemesis {
         }
     }
 
-    /// Starts some of what is down.
+    /// Schedules a restart of each stopped, undamaged node after a random delay.
     fn start_some(&mut self) {
         for host in 0..self.cluster.len() {
             if self.damaged() == Some(host) || self.cluster.is_up(host) {
@@ -165,7 +165,7 @@ impl Nemesis {
         }
     }
 
-    /// Does something in a while.
+    /// Runs `end` after a random delay, to clear a temporary fault.
     fn later(&mut self, end: impl FnOnce(&Cluster) + Send + 'static) {
         let after = LASTING_MAX.mul_f64(self.rng.random());
         let cluster = self.cluster.clone();
@@ -214,11 +214,11 @@ impl Nemesis {
         self.later(|cluster| cluster.net().heal());
     }
 
-    /// A disk on which almost nothing is left.
+    /// Temporarily leaves a host's disk with little or no free space.
     fn fill(&mut self, host: usize) {
         let disk = self.cluster.disk(host);
         let left = *[0, 700, 5_000, 40_000].choose(&mut self.rng).expect("not empty");
-        // More may be under way at that moment than the log's reserve has room for.
+        // Allow the node to exit, because the writes already in flight may not fit into the log's reserved space.
         self.cluster.excuse(host, Excuse::FullDisk);
         disk.set_capacity(Some(disk.used() + left));
         self.later(move |cluster| cluster.disk(host).set_capacity(None));
@@ -228,7 +228,7 @@ impl Nemesis {
         self.damaged.is_none() && self.cluster.is_formed() && self.cluster.plan().nodes > 2
     }
 
-    /// Flips a bit in a file of a node, while it is down.
+    /// Kills a node, flips a random bit in one of its files, and restarts it.
     fn flip_bit(&mut self, host: usize) {
         let Some(node_id) = self.cluster.node_id(host).filter(|_| self.may_damage()) else { return };
         self.cluster.kill(host);
@@ -242,21 +242,23 @@ impl Nemesis {
                 *byte ^= 1 << bit;
             }
         });
-        self.cluster.trace().note(format_args!("a bit of {} flips", path.display()));
+        self.cluster.trace().note(format_args!("flipped a bit in {}", path.display()));
         self.cluster.excuse(host, Excuse::Damage);
         self.damaged = Some(Damaged { host, node_id });
         self.cluster.start(host);
     }
 
-    /// Loses a disk, and has a new node take the place of the old one.
+    /// Simulates the loss of a host's disk and replaces its node with a new one.
     async fn lose_disk(&mut self, host: usize) {
         let Some(node_id) = self.cluster.node_id(host).filter(|_| self.may_damage()) else { return };
         self.damaged = Some(Damaged { host, node_id });
         self.replace_damaged().await;
     }
 
-    /// Gives a node an older copy of its disk back, in a quiet moment: that it is refused is promised where somebody knows
-    /// better that it can reach.
+    /// Restarts a node from a stale copy of its disk and checks that the cluster rejects it.
+    ///
+    /// This first waits for the cluster to be healthy, because only a reachable, up-to-date peer can detect the stale
+    /// copy.
     async fn restore_old_disk(&mut self, host: usize) {
         let Some(node_id) = self.cluster.node_id(host).filter(|_| self.may_damage()) else { return };
         let cluster = self.cluster.clone();
@@ -279,11 +281,11 @@ impl Nemesis {
         if !cluster.wait(Instant::now() + REFUSAL_TIMEOUT, || cluster.ended(host).is_some()).await
             && self.are_others_well(host)
         {
-            cluster.trace().violate(format_args!("node {host} goes on with an old copy of its disk"));
+            cluster.trace().violate(format_args!("node {host} kept running on a stale copy of its disk"));
         }
     }
 
-    /// Lets the network and all nodes work as they should. False if they don't within a while.
+    /// Heals the network, starts or resumes all nodes, and waits until they are ready. Returns `false` on timeout.
     async fn is_quiet(&mut self) -> bool {
         let cluster = self.cluster.clone();
         cluster.net().heal();
@@ -295,12 +297,12 @@ impl Nemesis {
         cluster.wait(Instant::now() + LASTING_MAX, are_all_ready).await
     }
 
-    /// Whether all other nodes are up, and a leader among them.
+    /// Returns `true` if all nodes except the one on `host` are ready to serve requests.
     fn are_others_well(&self, host: usize) -> bool {
         (0..self.cluster.len()).filter(|other| *other != host).all(|other| self.cluster.is_ready(other))
     }
 
-    /// Removes the node that lost its data, and makes a new one on an empty disk a member.
+    /// Removes the damaged node from the cluster and adds a new node with an empty disk on the same host.
     async fn replace_damaged(&mut self) {
         let Some(Damaged { host, node_id }) = self.damaged else { return };
         let cluster = self.cluster.clone();
@@ -318,7 +320,7 @@ impl Nemesis {
         }
     }
 
-    /// The host whose data is not to be trusted, if there is one.
+    /// Returns the host whose data is lost or corrupted, if any.
     fn damaged(&self) -> Option<usize> {
         self.damaged.map(|damaged| damaged.host)
     }

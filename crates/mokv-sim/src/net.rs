@@ -1,10 +1,13 @@
-//! The network between simulated nodes: typed calls with delays, losses and cuts.
+//! The simulated network between nodes, with latency, packet loss and partitions. It models gRPC over TCP:
 //!
-//! It behaves as gRPC over TCP does. Calls of one pair of nodes and class share a connection. What is lost is sent again, so
-//! it comes late; the messages of one stream stay in order, different calls overtake each other. A direction that is cut
-//! holds everything back, until it is healed or the connection's keep-alive gives up and all that uses it fails. A node
-//! that dies resets its connections at once, one whose machine dies leaves them to the keep-alive. Beyond TCP, votes and
-//! appends are now and then delivered twice, the second time late: Raft has to stand it.
+//! - RPCs of the same class between two nodes share a connection.
+//! - Lost messages are retransmitted, so they arrive late. Each stream stays in order, but separate RPCs may be
+//!   reordered.
+//! - A cut link delays all messages until it is healed, or until the keepalive times out and the connection fails.
+//! - A process crash resets connections immediately. A machine failure is only detected by the keepalive.
+//!
+//! Unlike TCP, the network occasionally delivers a late duplicate of a vote or append request, which Raft must
+//! tolerate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,33 +47,33 @@ mod gossip;
 
 pub use gossip::gossip_addr;
 
-/// Messages of one stream under way in one direction.
+/// Maximum number of messages in flight per stream and direction.
 const WINDOW: usize = 64;
 
-/// As the connections of production have it.
+/// Timeout for establishing a connection. Matches the production setting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When a connection on which nothing comes through is given up: pings go out every 2 s and may take 3 s.
+/// Time it takes to detect a dead connection. Keepalive pings are sent every 2 s and time out after 3 s.
 const KEEP_ALIVE: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(5);
 
-/// When TCP sends again what was lost; each further loss doubles it.
+/// Initial TCP retransmission timeout. It doubles with each consecutive loss.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
-/// How a duplicate may lag behind.
+/// Maximum delay between a message and its duplicate.
 const DUPLICATE_LAG_MAX: Duration = Duration::from_millis(2000);
 
-/// What the network does to every message.
+/// Network conditions that apply to all messages: latency, loss, duplication and resets.
 #[derive(Debug, Clone)]
 pub struct Weather {
-    /// A message takes at least this long.
+    /// Minimum one-way latency.
     pub latency_min: Duration,
-    /// And, while nothing is lost, at most this long.
+    /// Maximum one-way latency, not counting retransmissions.
     pub latency_max: Duration,
-    /// How likely a message is lost, and sent again.
+    /// Probability that a message is lost and has to be retransmitted.
     pub loss: f64,
-    /// How likely a vote or an append comes twice.
+    /// Probability that a vote request, append request or gossip datagram is delivered twice.
     pub duplicate: f64,
-    /// How likely a message is the last of its connection.
+    /// Probability that the connection is reset when a message is sent.
     pub reset: f64,
 }
 
@@ -86,11 +89,11 @@ impl Default for Weather {
     }
 }
 
-/// The network of one run. Cheap to clone; clones are the same network.
+/// A handle to the simulated network. Cloning is cheap, and clones share the same state.
 #[derive(Clone)]
 pub struct Net {
     state: Arc<Mutex<State>>,
-    /// Changes whenever something was cut, healed or broken.
+    /// Wakes waiting tasks whenever a link is healed or a connection breaks.
     changed: Arc<watch::Sender<u64>>,
     trace: Trace,
     observer: Observer,
@@ -100,27 +103,27 @@ struct State {
     rng: SmallRng,
     weather: Weather,
     hosts: Vec<Host>,
-    /// (from, to): nothing gets through.
+    /// Links that currently block all traffic, as `(from, to)` pairs of hosts.
     cut: BTreeSet<(usize, usize)>,
-    /// Whether the names of hosts are known.
+    /// Whether hostnames can be resolved.
     has_names: bool,
-    /// (from, to): takes longer by this.
+    /// Additional latency for each slow `(from, to)` link.
     slow: BTreeMap<(usize, usize), Duration>,
     connections: BTreeMap<(usize, usize, ConnectionClass), Connection>,
-    /// By host, of the nodes that gossip.
+    /// Queues for incoming gossip traffic, by host.
     mailboxes: BTreeMap<usize, gossip::Mailbox>,
-    /// The next snapshot's connection breaks when so many chunks were sent.
+    /// If set, the next snapshot transfer is interrupted after this many chunks.
     snapshot_chunks_max: Option<u64>,
-    /// Bytes that a machine sends another one in a second; `None`: as many as there are.
+    /// Bandwidth of each link in bytes per second, or `None` if unlimited.
     bandwidth: Option<u64>,
-    /// (from, to): when what was sent so far is on its way.
+    /// For each `(from, to)` link, the time at which all queued data will have been transmitted.
     sent_at: BTreeMap<(usize, usize), Instant>,
 }
 
 struct Host {
     addr: String,
     service: Option<PeerService>,
-    /// Whether the machine is gone, so that nobody says that the port is closed.
+    /// Whether the whole machine is down, so that connection attempts time out instead of being refused.
     is_silent: bool,
 }
 
@@ -130,7 +133,7 @@ struct Connection {
 }
 
 impl Net {
-    /// A network without nodes.
+    /// Creates a network with no hosts.
     pub fn new(rng: SmallRng, trace: Trace, observer: Observer) -> Self {
         let state = State {
             rng,
@@ -148,28 +151,29 @@ impl Net {
         Self { state: Arc::new(Mutex::new(state)), changed: Arc::default(), trace, observer }
     }
 
-    /// Adds a host on which no node runs yet. Returns its number.
+    /// Adds a host with the given address and returns its index.
     pub fn add_host(&self, addr: String) -> usize {
         let mut state = self.state();
         state.hosts.push(Host { addr, service: None, is_silent: false });
         state.hosts.len() - 1
     }
 
-    /// The network as the node on this host sees it. What it sends is sent by `tasks`.
+    /// Returns the peer transport for the node on `host`. Outgoing streams run on the node's `tasks`.
     pub fn of_node(&self, host: usize, tasks: Tasks) -> Arc<dyn PeerNetwork> {
         Arc::new(NodeNetwork { net: self.clone(), host, tasks })
     }
 
-    /// From now on `service` answers on this host.
+    /// Marks `host` as up and routes its incoming requests to `service`.
     pub fn up(&self, host: usize, service: PeerService) {
         let mut state = self.state();
         state.hosts[host].service = Some(service);
         state.hosts[host].is_silent = false;
-        // Old connections meet a new process, which knows nothing of them.
+        // Reset the host's existing connections, because they belonged to the previous process.
         self.break_of(&mut state, host);
     }
 
-    /// The node on this host is gone. `silently`: and its machine with it.
+    /// Marks `host` as down. If `silently` is `true`, its connections are not reset, and peers only notice when their
+    /// keepalive times out.
     pub fn down(&self, host: usize, silently: bool) {
         let mut state = self.state();
         state.hosts[host].service = None;
@@ -187,17 +191,17 @@ impl Net {
         });
     }
 
-    /// From now on a machine sends another one at most so many bytes of log and snapshots in a second.
+    /// Limits the bandwidth of each link for log replication and snapshot transfers.
     pub fn set_bandwidth(&self, bytes_per_second: u64) {
         self.state().bandwidth = Some(bytes_per_second);
     }
 
-    /// Changes what happens to every message.
+    /// Sets the network-wide latency and failure rates.
     pub fn set_weather(&self, weather: Weather) {
         self.state().weather = weather;
     }
 
-    /// Cuts the way from one host to another. The way back is another one.
+    /// Blocks all traffic from one host to another. The reverse direction stays open.
     pub fn cut(&self, from: usize, to: usize) {
         let mut state = self.state();
         if !state.cut.insert((from, to)) {
@@ -217,12 +221,12 @@ impl Net {
         });
     }
 
-    /// From now on no host is reached by its name, as if the name server had old addresses.
+    /// Makes hosts unreachable by hostname, to simulate stale DNS records. IP addresses keep working.
     pub fn forget_names(&self) {
         self.state().has_names = false;
     }
 
-    /// Heals all cuts and slow ways.
+    /// Restores all cut and slow links, as well as name resolution.
     pub fn heal(&self) {
         let mut state = self.state();
         state.cut.clear();
@@ -232,24 +236,24 @@ impl Net {
         self.notify();
     }
 
-    /// Lets everything from one host to another take longer.
+    /// Adds latency to all traffic from one host to another.
     pub fn slow_down(&self, from: usize, to: usize, by: Duration) {
         self.state().slow.insert((from, to), by);
     }
 
-    /// Breaks all connections of a host, as a middlebox may do.
+    /// Resets all connections to and from `host`, as a firewall or NAT device might.
     pub fn reset(&self, host: usize) {
         let mut state = self.state();
         self.break_of(&mut state, host);
     }
 
-    /// Breaks the connection of every snapshot, each at one chunk more than the one before, beginning with the first chunk,
-    /// until one comes through whole.
+    /// Interrupts snapshot transfers until one completes. The first transfer fails at chunk 1, the second at chunk 2,
+    /// and so on.
     pub fn break_snapshots(&self) {
         self.state().snapshot_chunks_max = Some(1);
     }
 
-    /// After how many chunks the snapshot breaks that is sent now.
+    /// Returns the chunk at which to interrupt the current snapshot transfer, and increments it for the next transfer.
     fn take_snapshot_chunks_max(&self) -> Option<u64> {
         let mut state = self.state();
         let now = state.snapshot_chunks_max;
@@ -280,14 +284,14 @@ impl Net {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long a message takes now. `None`: its connection breaks.
+    /// Returns a random latency for one message, or `None` if the connection should be reset instead.
     fn travel_time(&self, from: usize, to: usize) -> Option<Duration> {
         let mut state = self.state();
         let State { rng, weather, slow, .. } = &mut *state;
         if weather.reset > 0.0 && rng.random_bool(weather.reset) {
             return None;
         }
-        // Mostly near the minimum, seldom near the maximum.
+        // Skew the distribution so that most latencies are close to the minimum.
         let mut time =
             weather.latency_min + (weather.latency_max - weather.latency_min).mul_f64(rng.random::<f64>().powi(4));
         let mut wait = RETRANSMISSION;
@@ -298,7 +302,8 @@ impl Net {
         Some(time + slow.get(&(from, to)).copied().unwrap_or_default())
     }
 
-    /// When so many bytes that are sent now have left the machine; `None`: at once.
+    /// Queues `bytes` on a link and returns the time at which they will have been transmitted. Returns `None` if
+    /// bandwidth is unlimited.
     fn transmit(&self, from: usize, to: usize, bytes: usize) -> Option<Instant> {
         let (now, mut state) = (Instant::now(), self.state());
         let bandwidth = state.bandwidth?;
@@ -330,13 +335,13 @@ fn random_duration(rng: &mut SmallRng, range: std::ops::Range<Duration>) -> Dura
     range.start + (range.end - range.start).mul_f64(rng.random())
 }
 
-/// A task of the simulator, not of a node.
+/// Spawns a task that belongs to the simulator, so that killing or pausing a node doesn't affect it.
 #[allow(clippy::disallowed_methods)]
 pub(crate) fn harness(task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
     tokio::spawn(task).abort_handle()
 }
 
-/// The network as one node sees it.
+/// One node's `PeerNetwork` implementation, backed by the simulated network.
 struct NodeNetwork {
     net: Net,
     host: usize,
@@ -356,7 +361,7 @@ impl PeerNetwork for NodeNetwork {
     }
 }
 
-/// One node as another one reaches it.
+/// An RPC client from one simulated node to another.
 struct SimPeer {
     net: Net,
     from: usize,
@@ -366,7 +371,7 @@ struct SimPeer {
     class: ConnectionClass,
 }
 
-/// One direction of a connection.
+/// One direction of a simulated connection.
 #[derive(Clone)]
 struct Way {
     net: Net,
@@ -388,10 +393,10 @@ impl Way {
         self.connection.broken.load(Ordering::Relaxed)
     }
 
-    /// Completes when the connection has broken.
+    /// Waits until the connection breaks.
     async fn broken(&self) {
         let mut changed = self.net.changed.subscribe();
-        // The sender lives in `self`.
+        // `wait_for` can't fail, because `self` keeps the sender alive.
         drop(changed.wait_for(|_| self.is_broken()).await);
     }
 
@@ -400,7 +405,7 @@ impl Way {
         self.net.notify();
     }
 
-    /// When a message that is sent now arrives at the earliest.
+    /// Returns the earliest arrival time of a message sent now, or `None` if sending it resets the connection.
     fn arrival(&self) -> Option<Instant> {
         let Some(time) = self.net.travel_time(self.from, self.to) else {
             self.break_now();
@@ -409,7 +414,7 @@ impl Way {
         Some(Instant::now() + time)
     }
 
-    /// Waits until `at`, and for as long as the way is cut. False if the connection broke meanwhile.
+    /// Waits until the time `at` has passed and the link is not cut. Returns `false` if the connection breaks first.
     async fn arrive(&self, at: Instant) -> bool {
         let mut changed = self.net.changed.subscribe();
         let arrived = async {
@@ -423,14 +428,16 @@ impl Way {
         }
     }
 
-    /// One message.
+    /// Waits for one message to cross the link. Fails if the connection breaks.
     async fn travel(&self) -> Result<(), Status> {
         let at = self.arrival().ok_or_else(broken)?;
         if self.arrive(at).await { Ok(()) } else { Err(broken()) }
     }
 
-    /// Takes the messages of `input` as they come, in a task of the sender, and hands them over when they have arrived.
-    /// The stream ends with its input, or when the connection breaks. `on_send` says how many bytes a message has.
+    /// Sends the messages from `input` over the link in order, and returns the receiving end of the stream. The stream
+    /// ends when `input` ends or the connection breaks.
+    ///
+    /// `on_send` is called for each message and returns its size in bytes.
     fn stream<T: Send + 'static>(
         &self,
         sender: &Tasks,
@@ -466,7 +473,7 @@ impl Way {
     }
 }
 
-/// What ends at the other side when a caller gives up: after the time that the news takes.
+/// Guard that cancels an RPC when dropped. The remote handler is aborted after one network delay.
 struct Cancellation {
     way: Way,
     at_caller: Option<AbortHandle>,
@@ -483,14 +490,14 @@ impl Drop for Cancellation {
         }
         let (way, callee) = (self.way.clone(), self.at_callee.clone());
         harness(async move {
-            // A broken connection tells as well.
+            // Ignore the result, because a broken connection also cancels the remote handler.
             drop(way.travel().await);
             callee.abort();
         });
     }
 }
 
-/// A stream of answers, whose caller may give up.
+/// A response stream that cancels its RPC when dropped.
 struct Answers<T> {
     stream: AnswerStream<T>,
     _cancellation: Cancellation,
@@ -505,7 +512,7 @@ impl<T> Stream for Answers<T> {
 }
 
 impl SimPeer {
-    /// Returns the connection of this class, which is opened if needed, and the number of the host at its other end.
+    /// Returns the connection to the target node for this traffic class, opening it if necessary.
     async fn connect(&self) -> Result<Way, Status> {
         let net = &self.net;
         let addr = &self.target.rpc_addr;
@@ -553,7 +560,7 @@ impl SimPeer {
         Ok(Way { connection, ..way })
     }
 
-    /// The number of the host that is called.
+    /// Resolves the target's address to a host index.
     fn host(&self) -> Option<usize> {
         let (state, addr) = (self.net.state(), &self.target.rpc_addr);
         if let Ok(addr) = addr.parse::<SocketAddr>() {
@@ -563,10 +570,10 @@ impl SimPeer {
     }
 
     fn to(&self) -> Result<NodeId, Status> {
-        self.target.node_id.ok_or_else(|| Status::internal("a call to a node without its identity"))
+        self.target.node_id.ok_or_else(|| Status::internal("the RPC target has no node ID"))
     }
 
-    /// Who answers at the other end, if the call is meant for it and lets it in.
+    /// Returns the remote node's service if the node accepts the caller. Join requests skip the identity check.
     fn service(&self, way: &Way, is_join: bool) -> Result<PeerService, Status> {
         let service = self.net.state().hosts[way.to].service.clone().ok_or_else(broken)?;
         if !is_join {
@@ -575,7 +582,8 @@ impl SimPeer {
         Ok(service)
     }
 
-    /// As [`SimPeer::service`], for a stream: what it says at its beginning is there at once.
+    /// Like [`SimPeer::service`], but for streaming RPCs. Also validates the remote node's incarnation immediately,
+    /// without simulating a network delay.
     fn streamed(&self, way: &Way) -> Result<PeerService, Status> {
         let service = self.service(way, false).inspect_err(|status| self.caller.note_refusal(status))?;
         self.caller.admit_answer(self.to()?, service.node().starts().own())?;
@@ -586,7 +594,7 @@ impl SimPeer {
         self.net.trace.note(format_args!("{}>{} {what}", way.from, way.to));
     }
 
-    /// One request and its answer. The handler runs as a task of the callee, and ends with the call.
+    /// Performs a unary RPC. The handler runs as a task on the remote node and is aborted if the call is cancelled.
     async fn unary<Q, A, F, R>(
         &self,
         name: &'static str,
@@ -616,7 +624,8 @@ impl SimPeer {
                     answered = handler => match answered {
                         Ok(answered) => answered,
                         Err(_) => {
-                            // The callee died: its machine may take the news with it.
+                            // The remote node died. Wait for the connection to break, because a caller can't detect a
+                            // machine failure until the keepalive times out.
                             way.broken().await;
                             Err(broken())
                         }
@@ -634,7 +643,7 @@ impl SimPeer {
         Ok((answer, way.to))
     }
 
-    /// A stream of requests and a stream of answers.
+    /// Performs a bidirectional streaming RPC.
     async fn streaming<Q, A, F, R>(
         &self,
         name: &'static str,
@@ -693,7 +702,7 @@ impl SimPeer {
         way.back().travel().await?;
         let sending = stream::unfold(answered, |mut answered| async move { Some((answered.recv().await?, answered)) });
         let (arrived, _) = way.back().stream(&callee, sending.boxed(), |_| 0);
-        // A callee that died has not ended the stream.
+        // If the remote node died before finishing the stream, end with a connection error rather than a clean EOF.
         let end = stream::once(async move {
             if is_complete.load(Ordering::Relaxed) && !way.is_broken() {
                 return None;
@@ -705,7 +714,7 @@ impl SimPeer {
         Ok(Answers { stream, _cancellation: cancellation }.boxed())
     }
 
-    /// Delivers a message a second time, later. What comes back goes nowhere.
+    /// Delivers a duplicate of a request after a random delay, and discards the response.
     fn duplicate<F, R>(&self, way: &Way, what: &'static str, deliver: F)
     where
         F: FnOnce(PeerService) -> R + Send + 'static,
@@ -760,7 +769,8 @@ impl Peer for SimPeer {
         let trace = self.net.trace.clone();
         let on_answer = move |way: &Way, answer: &AppendResponse| {
             trace.note(format_args!("{}>{} {}", way.from, way.to, describe::append_answer(answer)));
-            // Whoever answers here has answered there.
+            // Report the response to the observer as soon as the follower sends it, even if it never reaches the
+            // leader.
             if let Some(node_id) = node_id {
                 observer.append_answer(node_id, way.from, answer);
             }

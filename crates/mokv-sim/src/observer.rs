@@ -1,16 +1,14 @@
-//! The invariants that hold at every moment of a run, checked against what nodes say, apply, and have on their disks.
+//! Checks safety invariants throughout a run by inspecting the nodes' messages, applied entries and disks:
 //!
-//! - A term has one leader, and a voter votes once in it.
-//! - The same term and index is the same entry, whoever sends it (log matching).
-//! - What was applied at an index never changes, and is the same on every node.
-//! - The state after an index is the same on every node, live, replayed or from a snapshot: its hash is that of a
-//!   reference that applies the entries in their order.
-//! - What a node says to have, a granted vote or entries up to a position, would be there if its power failed now.
-//! - A node that starts again has the entries that it last said to have, unless a later leader may have had them dropped.
-//! - An acknowledged write, and an acknowledged change of the membership, would be there on a majority of the voters if
-//!   the power of all of them failed now.
+//! - Each term has at most one leader, and each voter votes at most once per term.
+//! - Entries with the same term and index are identical (log matching).
+//! - All nodes apply the same entry at each index.
+//! - A node's state hash at each index matches a reference store, including after log replay or a snapshot install.
+//! - Granted votes and acknowledged entries would survive an immediate power failure.
+//! - A restarted node still has the entries that it acknowledged, unless a later leader may have truncated them.
+//! - Acknowledged writes and membership changes are durable on a majority of the voters.
 //!
-//! The reference also yields the committed writes for the recorder, in the order of their revisions.
+//! The reference store also supplies the committed writes to the history recorder, in revision order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -43,11 +41,12 @@ use crate::net::harness;
 use crate::recorder::Recorder;
 use crate::trace::Trace;
 
-/// Of what nodes claim to have, one in so many is compared with their disks: each costs a recovery.
+/// Fraction of append acknowledgements that are verified against the follower's disk. They are sampled because each
+/// check runs a full log recovery.
 const CLAIMS_CHECKED: f64 = 1.0 / 48.0;
 const ACKNOWLEDGED_CHECKED: f64 = 1.0 / 24.0;
 
-/// Watches a run. Cheap to clone; clones are the same observer.
+/// Checks safety invariants during a run. Cloning is cheap, and clones share the same state.
 #[derive(Clone)]
 pub struct Observer {
     trace: Trace,
@@ -57,26 +56,26 @@ pub struct Observer {
 
 struct State {
     rng: SmallRng,
-    /// By term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// By term and voter.
+    /// The candidate that each voter voted for, keyed by term and voter.
     votes: BTreeMap<(u64, NodeId), NodeId>,
-    /// What was sent, by index and term.
+    /// Hash of every entry that a leader has sent, keyed by index and term.
     sent: BTreeMap<(u64, u64), u64>,
-    /// The memberships that were sent, by index and term.
+    /// Membership entries that a leader has sent, keyed by index and term.
     memberships_sent: BTreeMap<(u64, u64), Membership>,
-    /// The disks that count. One that was put in the place of such a disk, or is a copy of it, does not.
+    /// The authoritative disk of each node. Stale or cloned copies are not included.
     disks: BTreeMap<NodeId, Machine>,
-    /// By host: the disk of the node that started there last.
+    /// The disk of the most recently started node on each host.
     by_host: BTreeMap<usize, Machine>,
-    /// What each node said last to have on its disk.
+    /// The last log entry that each node has acknowledged as durable.
     claims: BTreeMap<NodeId, LogId>,
-    /// The latest term in which somebody sent entries.
+    /// The highest term seen in an append request.
     last_term: u64,
     reference: Reference,
 }
 
-/// Where a node keeps its data.
+/// A node's disk, along with the paths of its log and snapshots.
 #[derive(Clone)]
 struct Machine {
     disk: SimDisk,
@@ -84,12 +83,12 @@ struct Machine {
     snapshot_dir: PathBuf,
 }
 
-/// The committed log, applied once more, in one place.
+/// A reference state machine that applies the committed log. Each node's state is compared against it.
 struct Reference {
     store: Store,
-    /// By index.
+    /// The expected entry and resulting state at each log index.
     applied: BTreeMap<u64, Applied>,
-    /// The index at which each revision was taken.
+    /// Maps each revision to the index of the log entry that created it.
     revisions: BTreeMap<u64, u64>,
     membership: StoredMembership,
 }
@@ -102,11 +101,11 @@ struct Applied {
     revision: u64,
 }
 
-/// What a disk has, if the power fails now.
+/// The Raft state that would be recovered from a disk after a power failure.
 struct Survivor {
     vote: Option<Vote>,
     entries: BTreeMap<u64, u64>,
-    /// Entries up to here are in a snapshot.
+    /// The last entry covered by the latest snapshot.
     snapshot: Option<LogId>,
 }
 
@@ -118,10 +117,10 @@ impl Survivor {
 }
 
 impl Observer {
-    /// An observer that has seen nothing yet.
+    /// Creates an observer with an empty reference store.
     pub fn new(rng: SmallRng, trace: Trace, recorder: Recorder) -> Self {
         let reference = Reference {
-            // What is said of a command is taken from the changes that it made: none may be forgotten.
+            // Keep unlimited history, because the observer reads each command's changes from it.
             store: Store::with_history(u64::MAX),
             applied: BTreeMap::new(),
             revisions: BTreeMap::new(),
@@ -142,7 +141,8 @@ impl Observer {
         Self { trace, recorder, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// A node has started on this host's disk. `is_old`: which is not the newest that it had.
+    /// Registers a started node and checks that it still has the entries that it acknowledged. The check is skipped if
+    /// `is_old` marks the disk as a deliberately stale copy.
     pub fn started(&self, node: &Node, host: usize, disk: &SimDisk, is_old: bool) {
         let machine = Machine {
             disk: disk.clone(),
@@ -159,30 +159,31 @@ impl Observer {
         let last = node.log().last();
         if claim.leader_id.term == state.last_term && last < Some(*claim) {
             self.trace.violate(format_args!(
-                "node {} said that entry {claim} is on its disk, and starts again with {last:?}",
+                "node {} acknowledged entry {claim}, but its log ends at {last:?} after a restart",
                 node.node_id()
             ));
         }
     }
 
-    /// The newest revision that is known to be committed.
+    /// Returns the latest revision that is known to be committed.
     pub fn revision(&self) -> u64 {
         self.state().reference.store.stats().revision
     }
 
-    /// Whether all was seen that these nodes have applied. An entry is missed when the only node that applied it drops it
-    /// from its log before it was read here.
+    /// Returns `true` if the observer has seen every entry that `nodes` have applied. It can miss an entry that is
+    /// purged from the log before the observer reads it.
     pub fn has_seen_all(&self, nodes: &[Node]) -> bool {
         let next = self.state().reference.next();
         nodes.iter().all(|node| node.store().stats().applied.is_none_or(|applied| applied.index < next))
     }
 
-    /// The voters of each part of the membership that was applied last.
+    /// Returns the voter sets of the last applied membership. There are two sets during joint consensus, and one
+    /// otherwise.
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
         self.state().reference.membership.membership().get_joint_config().clone()
     }
 
-    /// A leader sends entries.
+    /// Checks an append request against the invariants of one leader per term and log matching.
     pub(crate) fn append(&self, from: usize, request: &AppendRequest) {
         let Some(vote) = &request.vote else { return };
         self.leads(vote.term, vote.node_id);
@@ -193,19 +194,20 @@ impl Observer {
             if let Some(internal::entry::Payload::Membership(membership)) = &entry.payload {
                 match membership_from_proto(membership.clone()) {
                     Ok(membership) => drop(state.memberships_sent.insert((id.index, id.term), membership)),
-                    Err(error) => self.trace.violate(format_args!("host {from} sends no membership: {error}")),
+                    Err(error) => self.trace.violate(format_args!("host {from} sent an invalid membership: {error}")),
                 }
             }
             let hash = entry_hash(entry);
             let first = *state.sent.entry((id.index, id.term)).or_insert(hash);
             if first != hash {
                 self.trace
-                    .violate(format_args!("host {from} sends another entry {}.{} than before", id.term, id.index));
+                    .violate(format_args!("host {from} sent conflicting contents for entry {}.{}", id.term, id.index));
             }
         }
     }
 
-    /// A follower says up to where its log is that of the leader, and on its disk.
+    /// Records a follower's append acknowledgement. For a random sample, verifies that the acknowledged entry is
+    /// durable.
     pub(crate) fn append_answer(&self, node_id: NodeId, host: usize, answer: &AppendResponse) {
         let Some(append_response::Result::Matched(matched)) = &answer.result else { return };
         let Some(claimed) = matched.log_id.as_ref().map(log_id_from_proto) else { return };
@@ -222,15 +224,18 @@ impl Observer {
             match image.recover().await {
                 Ok(survivor) if survivor.has(&claimed) => {}
                 Ok(survivor) => observer.trace.violate(format_args!(
-                    "node {node_id} says that entry {claimed} is on its disk, where entries end with {:?}",
+                    "node {node_id} acknowledged entry {claimed}, but its durable log ends at {:?}",
                     survivor.entries.last_key_value()
                 )),
-                Err(error) => observer.trace.violate(format_args!("node {node_id} would not start again: {error}")),
+                Err(error) => observer
+                    .trace
+                    .violate(format_args!("node {node_id} would not recover from a power failure: {error}")),
             }
         });
     }
 
-    /// A voter has decided. The answer is on its way only after this.
+    /// Checks that a granted vote is durable and is the voter's only vote in the term. Called before the response is
+    /// sent.
     pub(crate) async fn vote(&self, service: &PeerService, host: usize, request: &VoteRequest, answer: &VoteResponse) {
         let (Some(asked), true) = (&request.vote, answer.granted && !request.pre_vote) else { return };
         let voter = service.node().node_id();
@@ -239,7 +244,7 @@ impl Observer {
             let first = *state.votes.entry((asked.term, voter)).or_insert(asked.node_id);
             if first != asked.node_id {
                 self.trace.violate(format_args!(
-                    "node {voter} votes for {} and for {first} in term {}",
+                    "node {voter} voted for both {} and {first} in term {}",
                     asked.node_id, asked.term
                 ));
             }
@@ -247,7 +252,8 @@ impl Observer {
             machine.without_power()
         };
         let asked = vote_from_proto(asked);
-        // Between its vote and the answer a voter may have learned who leads in this term: then it votes for nobody else.
+        // Also accept a committed vote for the same term. The voter may have learned of the term's leader since it
+        // voted, which also prevents it from voting again.
         let is_bound = |vote: Vote| {
             let same_term = vote.leader_id.term == asked.leader_id.term;
             vote.leader_id >= asked.leader_id || same_term && vote.committed
@@ -255,14 +261,16 @@ impl Observer {
         match image.recover().await {
             Ok(survivor) if survivor.vote.is_some_and(is_bound) => {}
             Ok(survivor) => self.trace.violate(format_args!(
-                "node {voter} grants a vote in term {} which its disk does not have: {:?}",
+                "node {voter} granted a vote in term {} without persisting it; vote on disk: {:?}",
                 asked.leader_id.term, survivor.vote
             )),
-            Err(error) => self.trace.violate(format_args!("voter {voter} would not start again: {error}")),
+            Err(error) => {
+                self.trace.violate(format_args!("voter {voter} would not recover from a power failure: {error}"))
+            }
         }
     }
 
-    /// A client was told that its write took this revision.
+    /// For a random sample of acknowledged writes, verifies that the write is durable on a majority of the voters.
     pub(crate) async fn acknowledged(&self, revision: u64) {
         let (id, images) = {
             let mut state = self.state();
@@ -274,7 +282,8 @@ impl Observer {
             let Some(applied) = reference.applied.get(index) else { return };
             let settled = reference.membership.log_id().map_or(0, |id| id.index);
             let configs = reference.membership.membership().get_joint_config();
-            // While the membership changes, which majority counts depends on what the leader's log says.
+            // Skip the check around membership changes, because the observer can't tell which quorum applied to the
+            // write.
             let last_sent = state.memberships_sent.last_key_value().map_or(0, |((index, _), _)| *index);
             if configs.len() != 1 || last_sent > settled || settled > *index {
                 return;
@@ -287,12 +296,12 @@ impl Observer {
         self.trace.count("check.durable on a majority");
         if survivors <= voters / 2 {
             self.trace.violate(format_args!(
-                "revision {revision}, entry {id}, was acknowledged and is on {survivors} of {voters} disks"
+                "revision {revision} (entry {id}) was acknowledged but is on only {survivors} of {voters} disks"
             ));
         }
     }
 
-    /// An operator was told that this node is a voter now, or no member any more.
+    /// Verifies that an acknowledged addition or removal of a voter is durable on a majority of the voters.
     pub(crate) async fn membership_changed(&self, node_id: NodeId, is_voter: bool) {
         let says_so = |membership: &Membership| {
             let configs = membership.get_joint_config();
@@ -319,11 +328,11 @@ impl Observer {
             }
         }
         self.trace.violate(format_args!(
-            "a change of node {node_id} was said to be done, and no membership with it is on a majority of disks"
+            "the membership change for node {node_id} was acknowledged but is not on a majority of disks"
         ));
     }
 
-    /// A node has applied entries, `seen` being the last one that was looked at.
+    /// Checks the entries that a node has applied since index `seen`, then advances `seen`.
     pub(crate) async fn applied(&self, node: &Node, seen: &mut u64) {
         let leadership = node.raft().leadership().borrow().clone();
         if leadership.role == Role::Leader {
@@ -332,14 +341,14 @@ impl Observer {
         let Some(applied) = node.store().stats().applied else { return };
         let mut reader = node.log().clone().get_log_reader().await;
         let first = match *seen {
-            // A log begins with 0.
+            // Include index 0 on the first call, because log indexes start at 0.
             0 => 0,
             seen => seen + 1,
         };
-        // A node that is about to end may not answer any more.
+        // Ignore read errors, because the node may be shutting down.
         let entries = reader.try_get_log_entries(first..applied.index + 1).await.unwrap_or_default();
-        // After a snapshot was installed, the log may still have what the snapshot replaces. If it has the entry that was
-        // applied last, those before it are the ones that were applied.
+        // After a snapshot install, the log may still contain stale entries that were never applied. Only trust the
+        // entries if they end with the node's last applied entry.
         let is_of_log = entries.last().is_some_and(|last| last.log_id == log_id(applied.term, applied.index));
         for entry in entries.iter().filter(|_| is_of_log) {
             self.committed(node.node_id(), entry);
@@ -348,12 +357,13 @@ impl Observer {
         self.compare_state(node);
     }
 
-    /// Whether the node's state is what the committed entries make it.
+    /// Reports a violation if the node's state differs from the reference store.
     pub(crate) fn compare_state(&self, node: &Node) {
         self.compare_store(&format!("node {}", node.node_id()), node.store());
     }
 
-    /// Whether the cluster had exactly the pairs of `store` at this revision. `None` if the revision is compacted.
+    /// Returns whether `store` contains exactly the pairs that the cluster had at `revision`, or `None` if that
+    /// revision has been compacted.
     pub(crate) fn had_content(&self, revision: u64, store: &Store) -> Option<bool> {
         let pairs = |store: &Store, revision| {
             let view = store.view(revision).ok()?;
@@ -367,7 +377,8 @@ impl Observer {
         Some(content(expected) == pairs(store, 0).map(content)?)
     }
 
-    /// Compares a state with the reference, if that has come to the same entry.
+    /// Reports a violation if `store` differs from the reference at the same log index. Does nothing if the reference
+    /// hasn't reached that index yet.
     pub(crate) fn compare_store(&self, whose: &str, store: &Store) {
         let stats = store.stats();
         let state = self.state();
@@ -376,7 +387,7 @@ impl Observer {
         drop(state);
         if (expected.term, expected.state, expected.revision) != (position.term, stats.state_hash, stats.revision) {
             self.trace.violate(format_args!(
-                "{whose} has another state at entry {}.{}: {} at revision {} instead of {} at revision {}",
+                "{whose} diverged at entry {}.{}: state hash {} at revision {}, expected {} at revision {}",
                 position.term, position.index, stats.state_hash, stats.revision, expected.state, expected.revision
             ));
         }
@@ -390,7 +401,7 @@ impl Observer {
             node_id
         });
         if first != node_id {
-            self.trace.violate(format_args!("nodes {first} and {node_id} both lead in term {term}"));
+            self.trace.violate(format_args!("nodes {first} and {node_id} are both leaders in term {term}"));
         }
     }
 
@@ -400,7 +411,8 @@ impl Observer {
         let hash = entry_hash(&encoded);
         let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
         if state.sent.get(&(index, term)).is_some_and(|sent| *sent != hash) {
-            self.trace.violate(format_args!("node {node_id} applies another entry {term}.{index} than was sent"));
+            self.trace
+                .violate(format_args!("entry {term}.{index} on node {node_id} differs from what the leader sent"));
         }
         if let Some(known) = state.reference.applied.get(&index) {
             if (known.term, known.entry) != (term, hash) {
@@ -411,11 +423,11 @@ impl Observer {
             }
             return;
         }
-        // Entries that only another node has so far come first.
+        // The reference must apply entries in order, so skip this entry if earlier ones are still missing.
         if state.reference.next() != index {
             return;
         }
-        // What this decodes to is what was encoded, or entries would not survive a disk.
+        // Round-trip the entry through its encoding, as if it had been read back from disk.
         let Ok(entry) = entry_from_proto(encoded) else {
             return self.trace.violate(format_args!("entry {term}.{index} can't be decoded"));
         };
@@ -432,25 +444,28 @@ impl Observer {
     }
 }
 
-/// What a command changed.
+/// The changes made by one committed command.
 struct Write {
     revision: u64,
     changes: Vec<Change>,
-    /// The request id.
+    /// The client ID and sequence number of the request, if it has them.
     request: Option<(u64, u64)>,
-    /// What time brought about, and not a client: with the leases that ended.
+    /// IDs of the leases that expired. `Some` for expiry commands, and `None` for client writes.
     ended: Option<Vec<u64>>,
 }
 
 impl Reference {
-    /// What has changed since a revision, by revision, each key once.
+    /// Returns the changes after `revision`, grouped by revision. Only the last change to each key in a revision is
+    /// kept.
     fn changes_after(&self, revision: u64) -> BTreeMap<u64, Vec<Change>> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut changes: BTreeMap<u64, BTreeMap<String, Change>> = BTreeMap::new();
         let mut cursor = Cursor::after(revision);
         loop {
-            let found =
-                self.store.changes(cursor, &KeyRange::all(), ChunkLimit::default()).expect("nothing is forgotten");
+            let found = self
+                .store
+                .changes(cursor, &KeyRange::all(), ChunkLimit::default())
+                .expect("the reference store keeps its full history");
             for change in found.changes {
                 let key = text(&change.key);
                 let is_now = match change.new {
@@ -483,10 +498,10 @@ impl Reference {
                 self.membership = stored;
             }
             EntryPayload::Normal(batch) => {
-                let (cluster_time, commands) = batch.decode().expect("a batch that was applied");
+                let (cluster_time, commands) = batch.decode().expect("an applied batch should decode");
                 let before = self.store.revision();
                 let leases: BTreeSet<u64> = self.store.leases().iter().map(|lease| lease.id).collect();
-                let outcomes = self.store.apply(at, cluster_time, &commands).expect("commands that were applied");
+                let outcomes = self.store.apply(at, cluster_time, &commands).expect("committed commands should apply");
                 let mut changes = self.changes_after(before);
                 let mut last = before;
                 for (command, outcome) in commands.iter().zip(&outcomes) {
@@ -498,7 +513,7 @@ impl Reference {
                         }
                         _ => None,
                     };
-                    // A repeated outcome names an old revision.
+                    // Ignore outcomes with an old revision, such as the cached response to a retried request.
                     let revision = revision_of(outcome).filter(|revision| *revision > last);
                     let changes = revision.and_then(|revision| changes.remove(&revision));
                     let is_write = changes.is_some();
@@ -521,7 +536,7 @@ impl Reference {
     }
 }
 
-/// The revision that an outcome names.
+/// Returns the revision of a command's outcome, or `None` if the command doesn't modify keys.
 fn revision_of(outcome: &Outcome) -> Option<u64> {
     match outcome.result.as_ref()? {
         OutcomeResult::Set(done) => Some(done.revision),
@@ -547,7 +562,7 @@ fn entry_hash(entry: &internal::Entry) -> u64 {
     xxh3_64(&entry.encode_to_vec())
 }
 
-/// How many of these disks have an entry. One that can't be read has none.
+/// Counts the disk images that contain the entry `id` after recovery. Unreadable images are not counted.
 async fn survivors_with(id: &LogId, images: &[Option<Machine>]) -> usize {
     let mut survivors = 0;
     for image in images.iter().flatten() {
@@ -557,12 +572,12 @@ async fn survivors_with(id: &LogId, images: &[Option<Machine>]) -> usize {
 }
 
 impl Machine {
-    /// The machine after its power failed and nothing that was pending had reached the disk.
+    /// Returns a copy of the machine after a power failure that loses all unsynced writes.
     fn without_power(&self) -> Self {
         Self { disk: left_behind(self.disk.crash(|_| false)), ..self.clone() }
     }
 
-    /// Reads the disk as a starting node does.
+    /// Recovers the Raft state from the disk in the same way as a starting node.
     async fn recover(&self) -> Result<Survivor, String> {
         let tasks = Tasks::new(0, DiskTasks::Inline);
         let survivor = self.read(&tasks).await;

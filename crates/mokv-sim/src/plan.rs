@@ -1,7 +1,7 @@
-//! What a seed stands for: how large the cluster is, how it is tuned, which faults it meets, what its clients do.
+//! Derives a run's cluster size, configuration, faults and workload from its seed.
 //!
-//! Each run has a random *subset* of the faults (a swarm): with all of them at once, none would have the time to develop its
-//! consequences.
+//! Each run enables a random *subset* of the fault types (swarm testing). With all types enabled, faults would keep
+//! interrupting each other before their effects could show.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -20,56 +20,57 @@ use crate::disk;
 use crate::net::{Weather, gossip_addr};
 use crate::seed;
 
-/// Lives of keys and leases, in milliseconds: some end while an election goes on, some after it.
+/// Range of TTLs for keys and leases, in milliseconds. Chosen so that some expire during an election and others after
+/// it.
 const LIVES_MS: Range<u64> = 1000..6000;
 
-/// A kind of fault.
+/// A type of fault that the simulator can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A process is killed: what it wrote is still there.
+    /// A process is killed. Its unsynced writes survive.
     Kill,
-    /// Machines lose their power: of what was not synced, anything may be there.
+    /// A machine loses power. A random subset of its unsynced writes is lost.
     PowerLoss,
-    /// All processes or machines at once.
+    /// All nodes are killed or lose power at the same time.
     Blackout,
-    /// A process stands still for a while, as after SIGSTOP.
+    /// A process is paused temporarily, as with `SIGSTOP`.
     Pause,
-    /// A node is stopped and started as by an operator.
+    /// A node is shut down gracefully and restarted.
     Restart,
-    /// The cluster falls into two parts.
+    /// The network is split into two partitions.
     Partition,
-    /// One direction between two nodes is cut.
+    /// Traffic between two nodes is blocked in one direction.
     OneWay,
-    /// Two parts have one node in common.
+    /// The network is split into two partitions, but one node can still reach both sides.
     Bridge,
-    /// All connections of a node are reset.
+    /// All connections to and from one node are reset.
     Reset,
-    /// The way between two nodes becomes slow.
+    /// The link from one node to another temporarily has high latency.
     SlowLink,
-    /// A disk becomes slow.
+    /// Syncs on one disk are temporarily slow.
     SlowDisk,
-    /// A disk does not answer for a while.
+    /// A disk temporarily stops responding.
     HungDisk,
-    /// A disk is full for a while.
+    /// A disk temporarily runs out of space.
     FullDisk,
-    /// A sync fails.
+    /// The next sync on one disk fails.
     FailedSync,
-    /// A write fails.
+    /// The next write to one disk fails.
     FailedWrite,
-    /// A bit of a stopped node's files flips.
+    /// A random bit is flipped in one of a stopped node's files.
     BitFlip,
-    /// A disk is lost, and a new node takes the place of the old one.
+    /// A node loses its disk and is replaced by a new node.
     LostDisk,
-    /// A node gets an older copy of its disk back, after it has run on.
+    /// A node is restarted from a stale copy of its disk.
     OldDisk,
-    /// Leadership is handed over.
+    /// Leadership is transferred to another voter.
     Transfer,
-    /// A voter becomes a learner's successor: it is removed and joins again with its data gone.
+    /// A voter is removed from the cluster and rejoins with an empty disk.
     Reconfigure,
 }
 
 impl Fault {
-    /// All kinds.
+    /// All fault types.
     pub const ALL: [Self; 20] = [
         Self::Kill,
         Self::PowerLoss,
@@ -94,98 +95,98 @@ impl Fault {
     ];
 }
 
-/// How nodes find each other, and become one cluster.
+/// The mechanism by which nodes discover each other and form a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Discovery {
-    /// Not at all: an operator adds each of them.
+    /// Gossip is disabled, and each node is added through the admin API.
     Operator,
-    /// By gossip. The first one forms a cluster, which takes the others in.
+    /// The first node bootstraps the cluster, and the others join through gossip.
     Alone,
-    /// By gossip. They form one together.
+    /// The nodes discover each other through gossip and bootstrap the cluster together.
     Expect,
 }
 
-/// Everything that is decided before a run begins.
+/// The complete configuration of a simulation run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The run's seed.
+    /// The seed from which all randomness in the run is derived.
     pub seed: u64,
-    /// Nodes, all of them voters.
+    /// Number of nodes in the cluster. All of them are voters.
     pub nodes: usize,
-    /// How long faults and clients go on.
+    /// Duration of the safety phase, in which clients run while faults are injected.
     pub safety: Duration,
-    /// Whether there are faults and clients already while the cluster forms.
+    /// Whether faults and client traffic start before the cluster has finished forming.
     pub is_young: bool,
-    /// The faults.
+    /// The fault types enabled for this run.
     pub faults: Vec<Fault>,
-    /// Between two faults, on average.
+    /// Average interval between injected faults.
     pub fault_interval: Duration,
-    /// How nodes find each other.
+    /// The mechanism by which nodes discover each other.
     pub discovery: Discovery,
-    /// See [`Policy::failed_grace`](mokv_server::cluster::policy::Policy::failed_grace). Where whoever is down comes back, nobody is
-    /// removed for it.
+    /// Time after which a failed member is removed, or `None` to never remove failed members. See
+    /// [`Policy::failed_grace`](mokv_server::cluster::policy::Policy::failed_grace).
     pub failed_grace: Option<Duration>,
-    /// What the network does.
+    /// Latency and failure rates of the network.
     pub weather: Weather,
-    /// The base of every node's timeouts.
+    /// The Raft heartbeat interval. Election and append timeouts are multiples of it.
     pub heartbeat: Duration,
-    /// How much faster or slower a node's clock runs, by node: its timeouts are scaled by it.
+    /// A factor for each node that scales its timeouts, to simulate clock drift.
     pub clock_rates: Vec<f64>,
-    /// The log's segments.
+    /// Size of a log segment in bytes.
     pub segment_bytes: u64,
-    /// The log's cache.
+    /// Maximum size of the log's entry cache in bytes.
     pub cache_bytes: u64,
-    /// See [`NodeOptions::snapshot_log_bytes`].
+    /// Log growth in bytes that triggers a snapshot. See [`NodeOptions::snapshot_log_bytes`].
     pub snapshot_log_bytes: u64,
-    /// A disk that works as it should takes up to this long for a sync.
+    /// Maximum sync latency of a healthy disk.
     pub sync_max: Duration,
-    /// See [`NodeOptions::memory_quota`].
+    /// Memory limit of the store in bytes. See [`NodeOptions::memory_quota`].
     pub memory_quota: Option<u64>,
-    /// See [`Limits::request_timeout`].
+    /// Server-side timeout for client requests. See [`Limits::request_timeout`].
     pub request_timeout: Duration,
-    /// See [`NodeOptions::history_bytes`].
+    /// Maximum size of the store's change history in bytes. See [`NodeOptions::history_bytes`].
     pub history_bytes: u64,
-    /// See [`NodeOptions::begins_with_permissions`].
+    /// Whether the cluster starts with access control enabled. See [`NodeOptions::begins_with_permissions`].
     pub auth: bool,
-    /// Whether the nodes keep a backup.
+    /// Whether continuous backup is enabled.
     pub backup: bool,
-    /// What the clients do.
+    /// The client workload.
     pub load: Load,
 }
 
-/// What the clients do.
+/// Parameters of the client workload.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// Clients, each with one call at a time.
+    /// Number of concurrent clients. Each client makes one call at a time.
     pub clients: usize,
-    /// Clients that share one session.
+    /// Number of clients that share each session.
     pub per_session: usize,
-    /// Keys.
+    /// Number of distinct keys that the clients access.
     pub keys: usize,
-    /// A client waits up to this long between two calls.
+    /// Maximum delay between a client's calls.
     pub think_max: Duration,
-    /// How long a client waits for an answer.
+    /// Client-side timeout for each call.
     pub timeout: Duration,
-    /// Values are padded by up to this many bytes.
+    /// Maximum number of padding bytes added to each value.
     pub padding_max: usize,
-    /// Of 100 calls, those that write.
+    /// Percentage of calls that are writes.
     pub writes: u32,
-    /// Of 100 writes, those in a session.
+    /// Percentage of writes that use an exactly-once session.
     pub in_session: u32,
-    /// Of 100 reads, those that any state will do for.
+    /// Percentage of reads that use local consistency and may return stale data.
     pub local: u32,
-    /// Of 100 calls, those that keep a lease alive or ask for one, beside the few that there are anyway.
+    /// Percentage of calls that renew or query a lease, in addition to the few lease calls in the normal mix.
     pub lease_calls: u32,
-    /// How long keys and leases live, in milliseconds.
+    /// Range of TTLs for keys and leases, in milliseconds.
     pub lives_ms: Range<u64>,
-    /// Of 100 clients, those that ask one node only.
+    /// Percentage of clients that always use the same node.
     pub at_home: u32,
-    /// Whether they use the whole data model, and watch; otherwise they set, delete, get and list.
+    /// If `true`, clients use the full API, including watches. If `false`, they only set, delete, get and list.
     pub whole: bool,
 }
 
 impl Plan {
-    /// What `seed` stands for.
+    /// Generates a random plan from `seed`.
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = seed::generator(seed, "plan");
         let rng = &mut rng;
@@ -221,7 +222,8 @@ impl Plan {
             backup: false,
         };
         if plan.memory_quota.is_some() || plan.faults.contains(&Fault::FullDisk) {
-            // A refusal is delicate where an attempt before it may have had an effect.
+            // Force retries by using sessions and frequent kills. This tests the case where a retry is rejected for
+            // lack of space although an earlier attempt took effect.
             plan.load.in_session = 100;
             plan.fault_interval = plan.fault_interval.min(Duration::from_millis(700));
             plan.faults.push(Fault::Kill);
@@ -233,7 +235,8 @@ impl Plan {
         plan
     }
 
-    /// Leaders are cut off for longer than leases live, and go on talking to clients that keep leases alive.
+    /// Configures the plan to stress leases. Leaders are partitioned or paused for longer than the lease TTL, while
+    /// clients keep sending them renewals.
     fn keep_leases(&mut self) {
         self.faults = vec![Fault::Partition, Fault::Pause];
         self.fault_interval = Duration::from_secs(2);
@@ -241,7 +244,7 @@ impl Plan {
         (self.load.lease_calls, self.load.lives_ms, self.load.at_home) = (50, 1000..1500, 100);
     }
 
-    /// A plan for a named scenario: three nodes, ordinary tuning and load, and no faults but those that it brings itself.
+    /// Returns a plan with typical settings and no random faults, for scenarios that inject their own faults.
     pub fn quiet(seed: u64, nodes: usize) -> Self {
         Self {
             seed,
@@ -282,7 +285,8 @@ impl Plan {
         }
     }
 
-    /// How the node on this host, one of so many, takes part in gossip, if it does.
+    /// Returns the gossip options for the node on `host`, or `None` if gossip is disabled. `hosts` is the total number
+    /// of hosts.
     pub fn gossip_options(&self, host: usize, hosts: usize, rpc_addr: String) -> Option<GossipOptions> {
         let all = 0..hosts;
         (self.discovery != Discovery::Operator).then(|| GossipOptions {
@@ -295,7 +299,7 @@ impl Plan {
         })
     }
 
-    /// How the node on this host is started.
+    /// Returns the startup options for the node on `host`.
     pub fn node_options(&self, host: usize, rpc_addr: String) -> NodeOptions {
         let heartbeat_interval = self.heartbeat.mul_f64(self.clock_rates[host % self.clock_rates.len()]);
         NodeOptions {

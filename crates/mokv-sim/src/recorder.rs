@@ -1,4 +1,4 @@
-//! The history of a run, as the checkers take it.
+//! Records the history of a run in the format that the consistency checkers expect.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,7 +7,7 @@ use mokv_check::{Change, Event, History, Op, Outcome, Seen, Watch};
 
 use crate::trace::Trace;
 
-/// Records what clients call and what the nodes apply. Cheap to clone; clones are the same history.
+/// Records client calls and committed writes. Cloning is cheap, and clones share the same history.
 #[derive(Clone)]
 pub struct Recorder {
     trace: Trace,
@@ -18,23 +18,23 @@ pub struct Recorder {
 struct State {
     events: Vec<Event>,
     last_call: u64,
-    /// Which call a session's request belongs to.
+    /// Maps each request ID (client ID and sequence number) to the ID of its call.
     requests: BTreeMap<(u64, u64), u64>,
     keeps_nothing: bool,
 }
 
 impl Recorder {
-    /// An empty history.
+    /// Creates a recorder with an empty history.
     pub fn new(trace: Trace) -> Self {
         Self { trace, state: Arc::default() }
     }
 
-    /// Leaves the history empty, whatever happens.
+    /// Makes `history` return an empty history, which effectively disables the history checks.
     pub fn keep_nothing(&self) {
         self.state().keeps_nothing = true;
     }
 
-    /// A client is about to call. Returns the number of the call.
+    /// Records the start of a client call and returns the call's ID.
     pub fn call(&self, client: u64, op: Op) -> u64 {
         let at = self.trace.now();
         let mut state = self.state();
@@ -44,25 +44,25 @@ impl Recorder {
         id
     }
 
-    /// The write of this call has a request id: however often it is sent, it is one.
+    /// Associates a request ID with a call, so that all retries of the write count as one call.
     pub fn request(&self, client_id: u64, sequence: u64, call: u64) {
         self.state().requests.insert((client_id, sequence), call);
     }
 
-    /// The call has ended.
+    /// Records the result of the call with the given ID.
     pub fn answer(&self, id: u64, result: Outcome) {
         let at = self.trace.now();
         self.state().events.push(Event::Return { id, at, result });
     }
 
-    /// A write was applied. `request` is its request id, if it has one.
+    /// Records a committed write. `request` is the write's client ID and sequence number, if it has them.
     pub fn commit(&self, revision: u64, changes: Vec<Change>, request: Option<(u64, u64)>) {
         let mut state = self.state();
         let call = request.and_then(|request| state.requests.get(&request).copied());
         state.events.push(Event::Commit { node: 0, revision, changes, call });
     }
 
-    /// Time has brought an end to these keys, and to leases.
+    /// Records the expiry of keys and leases.
     pub fn expiry(&self, revision: u64, changes: Vec<Change>, leases: Vec<u64>) {
         let at = self.trace.now();
         let keys = changes.into_iter().map(|change| match change {
@@ -72,7 +72,7 @@ impl Recorder {
         self.state().events.push(Event::Expiry { node: 0, at, revision, keys, leases });
     }
 
-    /// A client is about to watch. Returns the number of the watch.
+    /// Records the start of a watch and returns the watch's ID.
     pub fn watch(&self, client: u64, watch: Watch) -> u64 {
         let at = self.trace.now();
         let mut state = self.state();
@@ -82,19 +82,19 @@ impl Recorder {
         id
     }
 
-    /// A watcher was told something.
+    /// Records a response received by the watch with the given ID.
     pub fn seen(&self, id: u64, seen: Seen) {
         let at = self.trace.now();
         self.state().events.push(Event::Seen { id, at, seen });
     }
 
-    /// A watch has ended.
+    /// Records that a watch has ended, and why.
     pub fn unwatch(&self, id: u64, reason: String) {
         let at = self.trace.now();
         self.state().events.push(Event::Unwatch { id, at, reason });
     }
 
-    /// All that was recorded.
+    /// Returns a copy of the history recorded so far.
     pub fn history(&self) -> History {
         let state = self.state();
         if state.keeps_nothing { History::default() } else { History { events: state.events.clone() } }

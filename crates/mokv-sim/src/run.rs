@@ -1,8 +1,8 @@
-//! One run: a cluster is formed, meets its faults while clients use it, and has to recover when they end.
+//! Drives a single simulation run.
 //!
-//! *Safety phase*: faults and clients. *Liveness phase*: the faults end, and within a bounded time the cluster has one
-//! leader, no unfinished change of its membership, answers through every node, and all nodes have the same state. Then
-//! the history is judged.
+//! In the *safety phase*, clients use the cluster while faults are injected. In the *liveness phase*, the faults stop
+//! and the cluster must recover within a time limit. It must have one leader and no pending membership change, and all
+//! nodes must serve requests and have the same state. Finally, the recorded history is checked for consistency.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -24,62 +24,63 @@ use crate::recorder::Recorder;
 use crate::seed;
 use crate::trace::Trace;
 
-/// How long a cluster whose faults have ended may take until it is well again.
+/// Maximum time for the cluster to recover after all faults have been cleared.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
-/// How long a call may take that is to show that a node serves.
+/// Timeout for the calls that verify that a node is serving requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Futile attempts to connect that a node may make in a second.
+/// Maximum rate of failed connection attempts per node and second. A higher rate indicates missing backoff.
 const ATTEMPTS_MAX: u64 = 100;
 
-/// How often it is looked whether the cluster is well.
+/// Polling interval while waiting for the cluster to recover.
 const POLL: Duration = Duration::from_millis(50);
 
-/// States that the checker of values looks at for one key. What it leaves undecided, the revisions decide.
+/// Maximum number of states that the value-based checker explores per key. If it gives up, the revision-based checker
+/// still covers the key.
 const VALUE_STEPS_MAX: u64 = 20_000;
 
-/// A simulated run that takes longer than this has lost its way.
+/// Maximum simulated duration of a run. A longer run is considered stuck.
 const RUN_MAX: Duration = Duration::from_secs(600);
 
-/// The parts of a run, for scenarios that direct it themselves.
+/// Gives a test scenario access to the components of a simulation run.
 #[derive(Clone)]
 pub struct World {
-    /// The nodes.
+    /// The simulated cluster.
     pub cluster: Cluster,
-    /// The history.
+    /// Records the history of client calls.
     pub recorder: Recorder,
-    /// The events.
+    /// The event trace, which also records invariant violations.
     pub trace: Trace,
 }
 
-/// What became of a run.
+/// The result of a simulation run.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// The run's seed.
+    /// The seed that reproduces this run.
     pub seed: u64,
-    /// The promise that was broken, if one was.
+    /// The first invariant violation, if any.
     pub violation: Option<String>,
-    /// The hash over all events.
+    /// A hash of all trace events, used to verify determinism.
     pub hash: u64,
-    /// The number of events.
+    /// Total number of trace events.
     pub events: u64,
-    /// Simulated time.
+    /// Duration of the run in simulated time.
     pub simulated: Duration,
-    /// What was counted.
+    /// Counters for faults, RPCs and errors, by name.
     pub counts: BTreeMap<String, u64>,
-    /// The last events.
+    /// The most recent trace events, oldest first.
     pub recent: Vec<String>,
-    /// What the clients saw.
+    /// The recorded history of client calls and commits.
     pub history: History,
 }
 
-/// Runs the plan of a seed.
+/// Generates a plan from `seed` and runs it. If `is_printed` is `true`, events are printed as they occur.
 pub fn run_seed(seed: u64, is_printed: bool) -> Report {
     run_plan(&Plan::from_seed(seed), is_printed)
 }
 
-/// Runs a plan.
+/// Runs a simulation with the given plan and returns its report.
 pub fn run_plan(plan: &Plan, is_printed: bool) -> Report {
     direct(plan, is_printed, |world| async move {
         if !world.cluster.plan().is_young {
@@ -91,7 +92,8 @@ pub fn run_plan(plan: &Plan, is_printed: bool) -> Report {
     })
 }
 
-/// Runs a scenario on the cluster of a plan, then judges it like any other run. The cluster is not formed yet.
+/// Runs a custom scenario, followed by the standard recovery and consistency checks. The scenario must form the cluster
+/// itself.
 pub fn direct<F, R>(plan: &Plan, is_printed: bool, scenario: F) -> Report
 where
     F: FnOnce(World) -> R,
@@ -102,7 +104,7 @@ where
         .start_paused(true)
         .rng_seed(RngSeed::from_bytes(&seed::derived(plan.seed, "tokio").to_le_bytes()))
         .build()
-        .expect("a runtime without I/O");
+        .expect("failed to build the tokio runtime");
     drop(cluster::take_panic());
     runtime.block_on(async {
         let trace = Trace::new(is_printed);
@@ -125,7 +127,7 @@ where
     })
 }
 
-/// Faults and clients together, then no more faults.
+/// Runs the safety phase, in which clients send requests while faults are injected. All faults are cleared at the end.
 async fn safety(world: &World) {
     let (stop, stopped) = watch::channel(false);
     if let Some(backup) = world.cluster.backup() {
@@ -147,25 +149,25 @@ async fn safety(world: &World) {
         nemesis.relent().await;
     };
     tokio::join!(forming, faults);
-    // Until the last of them has its answer.
+    // Wait for all clients to finish their last call.
     while clients.changed().await.is_ok() {}
 }
 
 impl World {
-    /// Starts the plan's clients. Returns what stops them.
+    /// Starts the plan's client workload and returns a handle for stopping it.
     pub fn load(&self) -> LoadHandle {
         let (stop, stopped) = watch::channel(false);
         let clients = client::start(&self.cluster, &self.recorder, &stopped);
         LoadHandle { stop, clients }
     }
 
-    /// The liveness phase, and the judgement.
+    /// Waits for the cluster to recover, then runs the final checks on the history and the backup.
     async fn settle_and_judge(&self) {
         if self.trace.violation().is_none() {
             self.settle().await;
         }
         if let Some(panic) = cluster::take_panic() {
-            self.trace.violate(format_args!("a panic: {panic}"));
+            self.trace.violate(format_args!("a task panicked: {panic}"));
         }
         if self.trace.violation().is_none() {
             self.judge().await;
@@ -182,27 +184,27 @@ impl World {
         let is_complete = self.cluster.wait(deadline, || self.cluster.observer().has_seen_all(&nodes)).await;
         let mut history = self.recorder.history();
         if !is_complete {
-            // The clients' part of the history is judged by itself.
+            // The observer missed some commits, so drop all commit events and check only what the clients saw.
             self.trace.count("judged without commits");
             history.events.retain(|event| !matches!(event, Event::Commit { .. }));
         }
         let verdict = mokv_check::check(&history, mokv_check::Limits { steps_max: VALUE_STEPS_MAX });
         if let Err(violation) = verdict.revisions {
-            self.trace.violate(format_args!("the history is illegal: {violation}"));
+            self.trace.violate(format_args!("the history failed the revision check: {violation}"));
         }
         match verdict.values {
             Ok(report) if report.gave_up.is_empty() => {}
             Ok(_) => self.trace.count("values not judged to the end"),
-            Err(violation) => self.trace.violate(format_args!("the history is illegal by its values: {violation}")),
+            Err(violation) => self.trace.violate(format_args!("the history failed the value check: {violation}")),
         }
     }
 
-    /// A node that can't reach another one has to wait between two attempts.
+    /// Reports a violation if nodes retried failed connections too quickly, which indicates missing backoff.
     fn look_for_storms(&self) {
         let attempts = self.trace.counts().get("net.not connected").copied().unwrap_or(0);
         let per_second = attempts / (1 + self.trace.now() / 1_000_000);
         if per_second > ATTEMPTS_MAX * self.cluster.len() as u64 {
-            self.trace.violate(format_args!("a storm: {per_second} futile attempts to connect each second"));
+            self.trace.violate(format_args!("reconnect storm: {per_second} failed connection attempts per second"));
         }
     }
 
@@ -217,12 +219,12 @@ impl World {
                 }
                 Err(why) => missing = why,
             }
-            // A supervisor starts again what ended by itself.
+            // Restart any node that has exited, as a process supervisor would.
             (0..self.cluster.len()).for_each(|host| self.cluster.start(host));
             sleep(POLL).await;
         }
         if !missing.is_empty() {
-            return self.trace.violate(format_args!("not well {RECOVERY_MAX:?} after the faults: {missing}"));
+            return self.trace.violate(format_args!("the cluster did not recover within {RECOVERY_MAX:?}: {missing}"));
         }
         for (host, _) in self.cluster.all_running() {
             self.use_node(host).await;
@@ -230,13 +232,13 @@ impl World {
         self.compare_states().await;
     }
 
-    /// Whether every node runs and is ready, one leads, and the membership is at rest.
+    /// Checks that all nodes are ready, there is exactly one leader, and no membership change is in progress.
     fn is_well(&self) -> Result<(), String> {
         let mut leaders = Vec::new();
         for host in (0..self.cluster.len()).filter(|host| !self.cluster.is_gone(*host)) {
             let Some(running) = self.cluster.running(host) else {
                 let why = self.cluster.ended(host).unwrap_or_else(|| "it is down".into());
-                return Err(format!("node {host} does not run: {why}"));
+                return Err(format!("node {host} is not running: {why}"));
             };
             if let Readiness::NotReady(why) | Readiness::NoLeader(why) = &*running.node.readiness().borrow() {
                 return Err(format!("node {host} is not ready: {why}"));
@@ -246,21 +248,21 @@ impl World {
             }
         }
         if leaders.len() != 1 {
-            return Err(format!("{} nodes lead", leaders.len()));
+            return Err(format!("expected one leader, found {}", leaders.len()));
         }
         match self.cluster.observer().voters().len() {
             1 => Ok(()),
-            configs => Err(format!("the membership has {configs} parts")),
+            configs => Err(format!("expected one voter set, found {configs}")),
         }
     }
 
-    /// A write and a read through a node have to succeed.
+    /// Verifies that the node on `host` can serve a write and a linearizable read.
     async fn use_node(&self, host: usize) {
         let number = 1000 + host as u64;
         let mut client = Client::alone(number, &self.cluster, &self.recorder).at(host).with_timeout(PROBE_TIMEOUT);
         let deadline = Instant::now() + RECOVERY_MAX;
         let key = format!("probe-{host}");
-        // Where the memory is used up, sessions and values are refused, deletions are not.
+        // With a memory quota, test with a delete instead of a set, because deletes succeed even if the store is full.
         let has_quota = self.cluster.plan().memory_quota.is_some();
         loop {
             let op = match has_quota {
@@ -272,14 +274,16 @@ impl World {
             match (written, found) {
                 (Outcome::Ok { .. }, Outcome::Ok { .. }) => return,
                 (written, found) if Instant::now() > deadline => {
-                    return self.trace.violate(format_args!("node {host} does not serve: {written:?}, {found:?}"));
+                    return self
+                        .trace
+                        .violate(format_args!("node {host} is not serving requests: {written:?}, {found:?}"));
                 }
                 _ => {}
             }
         }
     }
 
-    /// All nodes reach the same entry, and have the same state there.
+    /// Waits until all nodes have applied the same entry, then verifies that their states are identical.
     pub async fn compare_states(&self) {
         let deadline = Instant::now() + RECOVERY_MAX;
         let states = || {
@@ -288,7 +292,7 @@ impl World {
         };
         let is_equal = || states().windows(2).all(|two| two[0].applied == two[1].applied);
         if !self.cluster.wait(deadline, is_equal).await {
-            return self.trace.violate("the nodes don't reach the same entry");
+            return self.trace.violate("the nodes did not converge on the same applied index");
         }
         let states = states();
         if states.windows(2).any(|two| two[0].state_hash != two[1].state_hash) {
@@ -313,14 +317,14 @@ impl World {
     }
 }
 
-/// Clients at work.
+/// A handle to a running client workload.
 pub struct LoadHandle {
     stop: watch::Sender<bool>,
     clients: watch::Receiver<()>,
 }
 
 impl LoadHandle {
-    /// Lets them finish their calls. Returns when they have.
+    /// Stops the clients and waits for their in-flight calls to finish.
     pub async fn stop(mut self) {
         self.stop.send_replace(true);
         while self.clients.changed().await.is_ok() {}

@@ -1,7 +1,7 @@
-//! What happened in a run: every event enters one hash, and is printed where somebody wants to read it.
+//! The event trace of a simulation run. Every event is added to a running hash and can optionally be printed.
 //!
-//! Two runs of the same seed have the same hash, or the simulator is at fault: something in it, or in the server, does not
-//! follow from the seed.
+//! Two runs with the same seed must produce the same hash. A mismatch indicates nondeterminism in the simulator or the
+//! server.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3Default;
 
-/// Events that a report of a violation shows.
+/// Number of recent events to include in a failure report.
 const RECENT_MAX: usize = 60;
 
-/// The events of one run. Cheap to clone; clones are the same trace.
+/// The event trace of a run. Cloning is cheap, and clones share the same trace.
 #[derive(Clone)]
 pub struct Trace {
     begin: Instant,
@@ -31,18 +31,18 @@ struct State {
 }
 
 impl Trace {
-    /// An empty trace that begins now. If `is_printed`, each event goes to standard output as it happens.
+    /// Creates an empty trace. If `is_printed` is `true`, each event is printed to stdout as it occurs.
     pub fn new(is_printed: bool) -> Self {
         let state = State { is_printed, ..State::default() };
         Self { begin: Instant::now(), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Microseconds of simulated time since the run began.
+    /// Returns the simulated time since the start of the run, in microseconds.
     pub fn now(&self) -> u64 {
         self.begin.elapsed().as_micros().try_into().unwrap_or(u64::MAX)
     }
 
-    /// An event.
+    /// Records an event with the current simulated time.
     pub fn note(&self, event: impl fmt::Display) {
         let now = self.now();
         let mut state = self.state();
@@ -58,38 +58,38 @@ impl Trace {
         state.recent.push_back(line);
     }
 
-    /// Counts something for the report: faults, calls, errors.
+    /// Increments the named counter. Counters appear in the run's report.
     pub fn count(&self, what: impl Into<String>) {
         *self.state().counts.entry(what.into()).or_default() += 1;
     }
 
-    /// A promise that was broken. The first one stays: what follows may be its consequence.
+    /// Records an invariant violation. Only the first violation is reported, because later ones may be caused by it.
     pub fn violate(&self, what: impl fmt::Display) {
         self.note(format_args!("VIOLATION {what}"));
         self.state().violation.get_or_insert_with(|| what.to_string());
     }
 
-    /// The first broken promise.
+    /// Returns the first invariant violation, if any.
     pub fn violation(&self) -> Option<String> {
         self.state().violation.clone()
     }
 
-    /// The hash over all events so far.
+    /// Returns the hash of all events recorded so far.
     pub fn hash(&self) -> u64 {
         self.state().hash.digest()
     }
 
-    /// The number of events so far.
+    /// Returns the number of events recorded so far.
     pub fn events(&self) -> u64 {
         self.state().events
     }
 
-    /// What was counted.
+    /// Returns the current value of each counter.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         self.state().counts.clone()
     }
 
-    /// The last events.
+    /// Returns the most recent events, oldest first.
     pub fn recent(&self) -> Vec<String> {
         self.state().recent.iter().cloned().collect()
     }
@@ -99,7 +99,7 @@ impl Trace {
     }
 }
 
-/// Somebody asked to read along.
+/// Prints a trace event to stdout.
 #[allow(clippy::print_stdout)]
 fn print(line: &str) {
     println!("{line}");

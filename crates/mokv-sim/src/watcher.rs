@@ -1,5 +1,5 @@
-//! Watchers: one a node, with what it is told recorded. They move on to other nodes after a while, and go on there where
-//! they were.
+//! Simulated watch clients, which record every response they receive. Each watcher periodically switches to a random
+//! node and resumes from its last revision.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use crate::recorder::Recorder;
 use crate::seed;
 use crate::{etcd_watch, messages};
 
-/// A watcher stays with a node for up to this long.
+/// Maximum time that a watcher stays connected to one node.
 const STAY_MAX: Duration = Duration::from_secs(4);
 
-/// Before it asks another one.
+/// Delay before a watcher connects to the next node.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Answers that wait for a watcher.
+/// Maximum number of responses buffered for a watcher.
 const QUEUE_MAX: usize = 16;
 
-/// Starts a watcher that begins at a host, until `stop` is true.
+/// Spawns a watcher that first connects to `host` and runs until `stop` becomes `true`.
 pub(crate) fn start(
     cluster: &Cluster,
     recorder: &Recorder,
@@ -46,7 +46,7 @@ pub(crate) fn start(
     });
 }
 
-/// What a watcher is told by our own API, until an error ends it.
+/// Opens a watch through mökv's native API and returns its stream of responses.
 async fn watch(running: &Running, asked: &Watch) -> Result<BoxStream<'static, Result<Seen, Status>>, Status> {
     let answers = running.kv().watch(messages::watch(asked)).await?.into_inner();
     Ok(answers.map(|answer| answer.map(messages::seen)).boxed())
@@ -57,7 +57,7 @@ struct Watcher {
     recorder: Recorder,
     rng: SmallRng,
     number: u64,
-    /// The revision to go on with; 0: it has not begun.
+    /// The revision from which to resume the watch, or 0 to start a new watch.
     next: u64,
 }
 
@@ -83,11 +83,11 @@ impl Watcher {
         }
     }
 
-    /// Watches at one node until it fails, or for a while.
+    /// Runs a watch on `host` for a random duration, or until the watch fails.
     async fn watch_at(&mut self, host: usize, keys: &Watched, stop: &mut tokio_watch::Receiver<bool>) {
         let Some(running) = self.cluster.running(host) else { return };
         let begins = self.next == 0;
-        // A store without a write would be given one first.
+        // Avoid the etcd API while the store is at revision 0, because using it would trigger an initial write.
         let is_etcds = self.rng.random_bool(0.3) && running.node.store().revision() > 0;
         let asked = Watch {
             keys: keys.clone(),
@@ -102,7 +102,7 @@ impl Watcher {
         let id = self.recorder.watch(self.number, asked.clone());
         let until = Instant::now() + STAY_MAX.mul_f64(self.rng.random());
         let (sender, mut answers) = mpsc::channel::<Result<Seen, Status>>(QUEUE_MAX);
-        // Ends with the node, or with the watcher.
+        // Run the stream as one of the node's tasks, so that it ends if the node is killed.
         let tasks = running.node.tasks().clone();
         let watching = tasks.spawn(async move {
             let told = if is_etcds { etcd_watch::watch(&running, &asked).await } else { watch(&running, &asked).await };

@@ -1,5 +1,5 @@
-//! Gossip between simulated nodes: datagrams, which may be lost, doubled and overtaken, and connections, which hold
-//! everything back while a direction is cut, and break as those of the typed calls do.
+//! Simulated transport for gossip. Datagrams can be lost, duplicated and reordered. Stream connections stall while a
+//! link is cut, and can be reset.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,26 +13,26 @@ use tokio::time::{sleep, timeout};
 
 use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, harness};
 
-/// Datagrams that a node has not read yet. Further ones are lost, as from a socket's buffer.
+/// Capacity of a node's receive buffer, in datagrams. As with a UDP socket, any excess is dropped.
 const DATAGRAMS_MAX: usize = 256;
 
-/// Connections that a node has not accepted yet.
+/// Maximum number of incoming connections waiting to be accepted.
 const BACKLOG: usize = 64;
 
-/// What a connection carries at once.
+/// Maximum number of bytes that a connection transfers in one simulated packet.
 const CHUNK_BYTES: usize = 16 << 10;
 
 const PORT: u16 = 8401;
 
-/// Where the datagrams and connections of a node arrive.
+/// Queues for a node's incoming datagrams and connections.
 pub(super) struct Mailbox {
     datagrams: mpsc::Sender<(SocketAddr, Bytes)>,
     connections: mpsc::Sender<(BoxStream, SocketAddr)>,
 }
 
-/// Where gossip of the node on this host is.
+/// Returns the gossip address of the node on `host`.
 pub fn gossip_addr(host: usize) -> SocketAddr {
-    let number = u32::try_from(host).expect("few hosts") + 1;
+    let number = u32::try_from(host).expect("the host index should fit in a u32") + 1;
     SocketAddr::new(IpAddr::V4(Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + number)), PORT)
 }
 
@@ -43,7 +43,7 @@ fn host_at(addr: SocketAddr) -> Option<usize> {
 }
 
 impl Net {
-    /// The network of gossip as a node that starts on this host sees it.
+    /// Creates the gossip transport for a node that is starting on `host`.
     pub fn gossip_of(&self, host: usize) -> Arc<dyn Transport> {
         let (datagrams, datagrams_read) = mpsc::channel(DATAGRAMS_MAX);
         let (connections, connections_accepted) = mpsc::channel(BACKLOG);
@@ -62,7 +62,7 @@ impl Net {
         }
         let state = self.state();
         if let Some(mailbox) = state.mailboxes.get(&to) {
-            // What does not fit is lost.
+            // Drop the datagram if the receive buffer is full.
             drop(mailbox.datagrams.try_send((gossip_addr(from), datagram)));
         }
     }
@@ -141,12 +141,12 @@ impl Transport for NodeTransport {
     }
 }
 
-/// The host has another node now.
+/// Returns the error for a transport whose node has been stopped or replaced.
 fn gone() -> io::Error {
     io::ErrorKind::NotConnected.into()
 }
 
-/// Carries one direction of a connection, until its sender closes it or it breaks.
+/// Copies data in one direction of a connection until the sender closes it or the connection breaks.
 async fn carry(way: Way, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
     let carrying = async {
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -157,6 +157,6 @@ async fn carry(way: Way, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWri
             }
         }
     };
-    // Who has closed its end wants nothing more.
+    // Ignore write errors, which only mean that the receiver has closed the connection.
     drop(carrying.await);
 }

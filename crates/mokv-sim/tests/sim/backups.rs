@@ -1,4 +1,4 @@
-//! A new cluster that begins with the backup of one whose disks are all lost.
+//! Tests restoring a new cluster from the backup of a cluster that lost all of its disks.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::scenario::{all_ready, client_at, each_seed, ensure, from_nothing, gen
 
 const KEYS: usize = 60;
 
-/// Long enough for the last change to be stored.
+/// Time to wait for the last write to reach the backup.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The values of the keys that the first cluster had, on a node.
+/// Returns the values of all `kept-` keys in the store on `host`.
 fn kept(world: &World, host: usize) -> Vec<String> {
     let Some(running) = world.cluster.running(host) else { return Vec::new() };
     let limit = ChunkLimit { entries_max: usize::MAX, bytes_max: usize::MAX };
@@ -26,7 +26,7 @@ fn kept(world: &World, host: usize) -> Vec<String> {
 }
 
 #[test]
-fn s70_a_new_cluster_has_the_data_of_its_backup_whoever_is_killed() {
+fn s70_restore_from_backup_survives_leader_crashes() {
     for seed in 0..20 {
         let backup = Arc::new(Mutex::new(None));
         let lost = |seed| Plan { backup: true, ..Plan::quiet(seed, 1) };
@@ -45,7 +45,7 @@ fn s70_a_new_cluster_has_the_data_of_its_backup_whoever_is_killed() {
         });
         let (disk, values) = backup.lock().expect("alive").take().expect("the first cluster has ended");
         assert_eq!(values.len(), KEYS);
-        // Another seed: the new cluster has an id of its own.
+        // Use a different seed, so that the new cluster gets a different cluster ID.
         from_nothing(
             seed..seed + 1,
             |seed| three(1000 + seed),
@@ -53,7 +53,8 @@ fn s70_a_new_cluster_has_the_data_of_its_backup_whoever_is_killed() {
                 let (disk, values) = (disk.clone(), values.clone());
                 async move {
                     world.cluster.begin_with(disk);
-                    // The checkers of histories expect a cluster that begins empty. All other invariants are checked.
+                    // Disable the history checks, which assume that the cluster starts empty. All other invariants are
+                    // still checked.
                     world.recorder.keep_nothing();
                     let mut rng = generator(&world);
                     let killing = async {

@@ -1,4 +1,4 @@
-//! Calls that a scenario makes itself, as often and to whom it likes, where a client would decide that.
+//! Low-level RPC helpers for scenarios that need to control retries and the target node.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use tonic_types::StatusExt;
 
 use mokv_sim::cluster::Running;
 
-/// How long a call may take, if the scenario has nothing else in mind.
+/// Default timeout for the calls that a scenario makes.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A write in a session. However often it is sent, it is one call of the history.
+/// A write with a fixed request ID. It is recorded as one call in the history, no matter how often it is sent.
 pub(crate) struct SessionWrite {
     call: u64,
     id: RequestId,
@@ -24,18 +24,18 @@ pub(crate) struct SessionWrite {
 }
 
 impl SessionWrite {
-    /// The write with this number in a session. It is not sent yet.
+    /// Prepares a write with the given session and sequence number, without sending it.
     pub(crate) fn new(world: &World, client_id: u64, sequence: u64, key: &str) -> Self {
         let id = RequestId { client_id, sequence, first_unanswered: 1 };
         let value = format!("session {client_id} write {sequence}");
         let op = Op::set(key, value.clone());
-        // Nobody else has this number.
+        // Record the call under a client number that no other simulated client uses.
         let call = world.recorder.call(10_000 + 10 * client_id + sequence, op);
         world.recorder.request(client_id, sequence, call);
         Self { call, id, key: key.into(), value }
     }
 
-    /// Sends it to a node, once.
+    /// Sends the write to `host` once, without retrying.
     pub(crate) async fn send(&self, world: &World, host: usize, timeout: Duration) -> Result<SetResponse, Status> {
         let message = SetRequest {
             key: self.key.clone(),
@@ -46,7 +46,7 @@ impl SessionWrite {
         call(world, host, message, timeout, |running, request| async move { running.kv().set(request).await }).await
     }
 
-    /// The answer that counts.
+    /// Records `answer` in the history as the write's final result.
     pub(crate) fn answered(&self, world: &World, answer: &SetResponse) {
         let SetResponse { revision, create_revision, version, .. } = *answer;
         world.recorder.answer(
@@ -55,31 +55,31 @@ impl SessionWrite {
         );
     }
 
-    /// It had no effect, and will have none.
+    /// Records in the history that the write definitely failed.
     pub(crate) fn failed(&self, world: &World, status: &Status) {
         world.recorder.answer(self.call, Outcome::Failed { reason: reason(status) });
     }
 }
 
-/// Opens a session through a node.
+/// Opens a session through the node on `host` and returns the client ID.
 pub(crate) async fn open_session(world: &World, host: usize) -> Result<u64, Status> {
     let open = |running: Running, request| async move { running.kv().open_session(request).await };
     Ok(call(world, host, OpenSessionRequest {}, CALL_TIMEOUT, open).await?.client_id)
 }
 
-/// Asks a node to have leadership handed to this one.
+/// Sends a request to the node on `host` to transfer leadership to the node `to`.
 pub(crate) async fn transfer(world: &World, host: usize, to: NodeId, timeout: Duration) -> Result<(), Status> {
     let message = TransferLeaderRequest { member: to.to_string() };
     let transfer = |running: Running, request| async move { running.operator().transfer_leader(request).await };
     call(world, host, message, timeout, transfer).await.map(drop)
 }
 
-/// The reason in an error.
+/// Returns the reason from the status's `ErrorInfo`, falling back to the gRPC code.
 pub(crate) fn reason(status: &Status) -> String {
     status.get_details_error_info().map_or_else(|| format!("{:?}", status.code()), |info| info.reason)
 }
 
-/// One call to a node, which is told how long it may take. Nothing but the node ends it.
+/// Sends one request to the node on `host`. The timeout is enforced only by the node, not by the caller.
 async fn call<Q, A, R>(
     world: &World,
     host: usize,

@@ -1,4 +1,4 @@
-//! Nodes that find each other by gossip, and a membership that follows.
+//! Tests node discovery through gossip and automatic membership changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::scenario::{
     until,
 };
 
-/// A member that has failed for so long is removed.
+/// Time after which a failed member is removed from the cluster.
 const GRACE: Duration = Duration::from_secs(8);
 
 fn gossiping(nodes: usize) -> impl Fn(u64) -> Plan {
     move |seed| Plan { discovery: Discovery::Alone, ..Plan::quiet(seed, nodes) }
 }
 
-/// The clusters that the running nodes are in.
+/// Returns the distinct cluster IDs of all running nodes.
 fn clusters(world: &World) -> BTreeSet<String> {
     let running = world.cluster.all_running().into_iter();
     running.filter_map(|(_, running)| running.node.data_dir().identity().cluster_id).collect()
@@ -39,7 +39,7 @@ async fn until_voters(world: &World, count: usize) -> Expected {
 }
 
 #[test]
-fn s27_nodes_that_start_one_by_one_and_apart_form_one_cluster() {
+fn s27_staggered_and_partitioned_nodes_form_one_cluster() {
     let plan = |seed| Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, if seed % 3 == 0 { 5 } else { 3 }) };
     from_nothing(SEEDS, plan, |world| async move {
         let cluster = &world.cluster;
@@ -62,7 +62,8 @@ fn s27_nodes_that_start_one_by_one_and_apart_form_one_cluster() {
         let first = clusters(&world);
         ensure(first.len() == 1, format_args!("{first:?}"))?;
         serves(&world, 0).await?;
-        // A node that lost its disk is told to form a cluster as the others were.
+        // A node that restarts with an empty disk and the same bootstrap settings must rejoin rather than form a second
+        // cluster.
         let lost = rng.random_range(0..cluster.len());
         let before = node_id(&world, lost)?;
         cluster.kill(lost);
@@ -79,7 +80,7 @@ fn s27_nodes_that_start_one_by_one_and_apart_form_one_cluster() {
 }
 
 #[test]
-fn s29_two_of_five_that_fail_are_removed_and_one_that_flaps_stays() {
+fn s29_failed_nodes_are_removed_but_a_flapping_node_stays() {
     let plan = |seed| Plan { failed_grace: Some(GRACE), ..gossiping(5)(seed) };
     each_seed(0..6, plan, |world| async move {
         let cluster = &world.cluster;
@@ -106,7 +107,7 @@ fn s29_two_of_five_that_fail_are_removed_and_one_that_flaps_stays() {
 }
 
 #[test]
-fn s30_a_change_whose_leader_dies_half_way_is_finished_by_the_next() {
+fn s30_new_leader_completes_an_interrupted_membership_change() {
     let plan = |seed| Plan { sync_max: Duration::from_millis(120), ..gossiping(3)(seed) };
     each_seed(SEEDS, plan, |world| async move {
         let cluster = &world.cluster;
@@ -118,7 +119,7 @@ fn s30_a_change_whose_leader_dies_half_way_is_finished_by_the_next() {
         let is_joint = || cluster.observer().voters().len() == 2;
         until(&world, "a joint membership", || is_joint() || voters(&world) == 5).await?;
         if !is_joint() {
-            // It took less than a look.
+            // The membership change completed between two polls, so there is nothing left to interrupt.
             load.stop().await;
             return Ok(());
         }
@@ -142,15 +143,15 @@ fn s31_while_nodes_join_leave_and_die_the_quorum_is_kept() {
         for _ in 0..4 {
             let new = [cluster.add_host(), cluster.add_host()];
             new.iter().for_each(|host| cluster.start(*host));
-            let victim = *members(&world).choose(&mut rng).ok_or("somebody is there")?;
+            let victim = *members(&world).choose(&mut rng).ok_or("no members are left")?;
             cluster.kill(victim);
             sleep(Duration::from_millis(rng.random_range(0..2000))).await;
             cluster.start(victim);
             until_voters(&world, 5).await?;
             progress(&world, 10).await?;
             for _ in 0..2 {
-                let leaving = *members(&world).choose(&mut rng).ok_or("somebody is there")?;
-                until(&world, "who leaves is ready", || is_ready(&world, leaving)).await?;
+                let leaving = *members(&world).choose(&mut rng).ok_or("no members are left")?;
+                until(&world, "the leaving node is ready", || is_ready(&world, leaving)).await?;
                 while let Err(status) = cluster.leave(leaving).await {
                     world.trace.note(format_args!("{leaving} can't leave: {status}"));
                     ensure(status.code() != tonic::Code::Internal, status)?;
@@ -159,7 +160,7 @@ fn s31_while_nodes_join_leave_and_die_the_quorum_is_kept() {
                     }
                     sleep(Duration::from_millis(200)).await;
                 }
-                until(&world, "its process ends", || cluster.is_gone(leaving)).await?;
+                until(&world, "the node exits", || cluster.is_gone(leaving)).await?;
             }
             until_voters(&world, 3).await?;
             progress(&world, 10).await?;
@@ -169,7 +170,7 @@ fn s31_while_nodes_join_leave_and_die_the_quorum_is_kept() {
     });
 }
 
-/// The hosts that are not gone.
+/// Returns the hosts that haven't been permanently shut down.
 fn members(world: &World) -> Vec<usize> {
     (0..world.cluster.len()).filter(|host| !world.cluster.is_gone(*host)).collect()
 }
@@ -178,13 +179,13 @@ fn members(world: &World) -> Vec<usize> {
 fn s31_a_node_that_has_left_does_not_come_back() {
     each_seed(0..4, gossiping(3), |world| async move {
         let cluster = &world.cluster;
-        // The fourth one copies the data, and has no vote.
+        // Add a fourth node, which joins as a non-voting learner.
         let (leaving, learner, spare) = (2, cluster.add_host(), cluster.add_host());
         cluster.start(learner);
         until(&world, "all are ready", || (0..4).all(|host| is_ready(&world, host))).await?;
         until_voters(&world, 3).await?;
         cluster.leave(leaving).await.map_err(|status| status.to_string())?;
-        until(&world, "its process ends", || cluster.is_gone(leaving)).await?;
+        until(&world, "the node exits", || cluster.is_gone(leaving)).await?;
         until_voters(&world, 3).await?;
         let why = refused(&world, spare, cluster.disk(leaving).copy()).await?;
         ensure(why.contains("has left its cluster"), why)?;
@@ -193,7 +194,7 @@ fn s31_a_node_that_has_left_does_not_come_back() {
     });
 }
 
-/// The name server still has the addresses of yesterday.
+/// If DNS records are stale, nodes must reach each other at the IP addresses learned through gossip.
 #[test]
 fn s32_nodes_whose_names_are_out_of_date_are_found_by_gossip() {
     each_seed(SEEDS, gossiping(3), |world| async move {
@@ -226,7 +227,10 @@ fn s32_nodes_that_swap_their_addresses_are_found_again() {
         cluster.start(1);
         cluster.start(2);
         until(&world, "all are ready", || (0..3).all(|host| is_ready(&world, host))).await?;
-        ensure(cluster.node_id(1) == Some(other) && cluster.node_id(2) == Some(one), "they have swapped")?;
+        ensure(
+            cluster.node_id(1) == Some(other) && cluster.node_id(2) == Some(one),
+            "the nodes should have swapped hosts",
+        )?;
         for host in 0..3 {
             serves(&world, host).await?;
         }

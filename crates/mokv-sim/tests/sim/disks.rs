@@ -1,4 +1,4 @@
-//! Disks that fail, lie, tear, hang and are read-only.
+//! Tests disk faults: I/O errors, corruption, torn writes, hangs and read-only file systems.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,13 +23,14 @@ use crate::scenario::{
     set, three, until,
 };
 
-/// A sync on a disk that is in trouble.
+/// Sync latency of a degraded disk.
 const SLOW_SYNC: Duration = Duration::from_secs(2);
 
-/// Many times the longest election timeout.
+/// Duration of the slow-disk test. Much longer than the maximum election timeout.
 const LONG: Duration = Duration::from_secs(12);
 
-/// What a node does between writing a snapshot and having dropped what it replaces, by the call that comes next.
+/// The disk operations that a node performs between writing a snapshot and purging the old log. Each is used as a crash
+/// point.
 const SNAPSHOT_STEPS: [Step; 7] = [
     Step { call: Call::Create, path_end: ".tmp" },
     Step { call: Call::Rename, path_end: ".snap" },
@@ -40,19 +41,19 @@ const SNAPSHOT_STEPS: [Step; 7] = [
     Step { call: Call::Rename, path_end: ".seg" },
 ];
 
-/// Small segments and a few of them behind each snapshot.
+/// Returns a plan with small log segments and a snapshot every few segments.
 fn small_files(seed: u64) -> Plan {
     Plan { segment_bytes: 4 << 10, snapshot_log_bytes: 12 << 10, ..three(seed) }
 }
 
-/// Waits until the disk has snapshots, and segments that others follow.
+/// Waits until the host's disk has at least two snapshots and three log segments.
 async fn until_many_files(world: &World, host: usize) -> Expected {
     let disk = || world.cluster.disk(host);
     let has_many = || files::segments(&disk()).len() > 2 && files::ending(&disk(), ".snap").len() > 1;
     until(world, "snapshots and segments", has_many).await
 }
 
-/// Opens the log on a copy of the disk, as a starting node does. Returns its last entry.
+/// Opens the log on a copy of `disk`, like a starting node, and returns the ID of the last entry.
 async fn open_log(disk: &SimDisk) -> Result<Option<LogId>, LogError> {
     let tasks = Tasks::new(0, DiskTasks::Inline);
     let options = LogOptions { segment_bytes: 0, cache_bytes_max: 0 };
@@ -62,7 +63,7 @@ async fn open_log(disk: &SimDisk) -> Result<Option<LogId>, LogError> {
 }
 
 #[test]
-fn s16_a_failed_sync_ends_the_process_and_nothing_of_it_is_acknowledged() {
+fn s16_failed_sync_stops_the_node_without_acknowledging() {
     let plan = |seed| Plan::quiet(seed, if seed % 4 == 0 { 1 } else { 3 });
     each_seed(SEEDS, plan, |world| async move {
         let cluster = &world.cluster;
@@ -78,18 +79,19 @@ fn s16_a_failed_sync_ends_the_process_and_nothing_of_it_is_acknowledged() {
         let mut client = client_at(&world, leading, 80);
         let (key, value) = ("unsynced".to_owned(), client.token());
         let written = client.write(Op::set(key, value), false).await;
-        // With the others' disks in order, they may have committed it.
+        // The write may still succeed if a majority of the nodes have working disks.
         let may_succeed = hit.len() <= cluster.len() / 2;
         ensure(may_succeed || !matches!(written, Outcome::Ok { .. }), format_args!("acknowledged: {written:?}"))?;
         until(&world, "the leader's process ends", || cluster.ended(leading).is_some()).await?;
-        let why = cluster.ended(leading).ok_or("it has ended")?;
-        ensure(why.contains("could not sync"), format_args!("it says why: {why}"))?;
+        let why = cluster.ended(leading).ok_or("the node should have exited")?;
+        ensure(why.contains("could not sync"), format_args!("unexpected error message: {why}"))?;
         if !may_succeed {
-            until(&world, "nobody leads", || cluster.leader().is_none()).await?;
+            until(&world, "there is no leader", || cluster.leader().is_none()).await?;
         }
         for host in hit {
             cluster.disk_control(host).set(|behaviour| *behaviour = Behaviour::default());
-            // What the sync did not bring to the disk may still be in memory, and look as if it were there.
+            // Sometimes cut the power as well. After a failed sync, data may be readable from the page cache even
+            // though it never reached the disk.
             if rng.random_bool(0.5) {
                 cluster.cut_power(host);
             }
@@ -100,16 +102,16 @@ fn s16_a_failed_sync_ends_the_process_and_nothing_of_it_is_acknowledged() {
     });
 }
 
-/// What of a segment is on the disk for certain, and what else is in it.
+/// A log segment with unsynced data, along with disk images with and without that data.
 struct Tail {
     segment: PathBuf,
     durable: SimDisk,
     written: SimDisk,
-    /// Where the two differ.
+    /// The byte range in which the synced and unsynced versions of the segment differ.
     differs: std::ops::Range<usize>,
 }
 
-/// The tail of a log whose last group is being synced. `None` if nothing is, or more than one file.
+/// Captures the unsynced tail of the log. Returns `None` unless exactly one segment has unsynced data.
 fn tail(disk: &SimDisk) -> Option<Tail> {
     let (durable, written) = (disk.crash(|_| false), disk.crash(|_| true));
     if durable.paths() != written.paths() {
@@ -129,7 +131,7 @@ fn tail(disk: &SimDisk) -> Option<Tail> {
 }
 
 impl Tail {
-    /// The disk with this many bytes of the segment written.
+    /// Returns a disk image in which the unsynced write was torn at byte offset `at`.
     fn torn_at(&self, at: usize) -> SimDisk {
         let disk = self.written.copy();
         let before = self.durable.content(&self.segment);
@@ -139,7 +141,7 @@ impl Tail {
 }
 
 #[test]
-fn s18_a_tail_torn_at_any_byte_is_dropped_and_nothing_before_it() {
+fn s18_recovery_drops_only_the_torn_tail() {
     each_seed(0..6, three, |world| async move {
         let cluster = &world.cluster;
         let mut rng = generator(&world);
@@ -158,9 +160,9 @@ fn s18_a_tail_torn_at_any_byte_is_dropped_and_nothing_before_it() {
             ensure(found >= before, format_args!("torn at {at}: the log ends with {found:?}, not {before:?}"))?;
             before = found;
         }
-        ensure(before <= last, "nothing is there that was not written")?;
+        ensure(before <= last, "the log recovered entries that were never written")?;
         ensure(first < last && tail.differs.len() > 50, "records were torn")?;
-        // And one of them as the disk of a node.
+        // Finally, check that a real node can start from one of the torn images.
         cluster.disk_control(host).set(|behaviour| *behaviour = Behaviour::default());
         cluster.set_disk(host, tail.torn_at(rng.random_range(tail.differs.clone())));
         all_ready(&world).await?;
@@ -189,7 +191,8 @@ fn s19_a_flipped_bit_is_refused_with_its_place_while_others_serve() {
                 let path = files::ending(&disk, ".snap").pop().ok_or("a snapshot")?;
                 (path.clone(), 0..disk.content(&path).len())
             }
-            // A vote is a record like any other. The last segment may end with what was never durable.
+            // Corrupt a record in the second-to-last segment. Damage at the end of the last segment could be mistaken
+            // for a torn write.
             _ => {
                 let path = segments[segments.len() - 2].clone();
                 (path.clone(), 512..files::records_end(&disk.content(&path)))
@@ -201,10 +204,13 @@ fn s19_a_flipped_bit_is_refused_with_its_place_while_others_serve() {
         let image = disk.copy();
         let why = refused(&world, host, disk).await?;
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        ensure(why.contains(&name), format_args!("it names {name}: {why}"))?;
-        ensure(name == "identity" || why.contains("offset"), format_args!("it says where: {why}"))?;
+        ensure(why.contains(&name), format_args!("the error should mention {name}: {why}"))?;
+        ensure(
+            name == "identity" || why.contains("offset"),
+            format_args!("the error should include the offset: {why}"),
+        )?;
         let left = cluster.disk(host);
-        ensure(left.content(&path) == image.content(&path), "what is damaged is left for whoever looks into it")?;
+        ensure(left.content(&path) == image.content(&path), "the corrupted file should be left untouched")?;
         serves(&world, (host + 1) % 3).await?;
         serves(&world, (host + 2) % 3).await?;
         replace(&world, host).await?;
@@ -214,7 +220,7 @@ fn s19_a_flipped_bit_is_refused_with_its_place_while_others_serve() {
 }
 
 #[test]
-fn s20_a_log_cut_below_what_was_synced_is_refused() {
+fn s20_log_truncated_below_the_durable_mark_is_rejected() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         let mut rng = generator(&world);
@@ -229,7 +235,7 @@ fn s20_a_log_cut_below_what_was_synced_is_refused() {
         until(&world, "records in the last segment", || synced(&cluster.disk(host)).is_some()).await?;
         cluster.kill(host);
         let disk = cluster.disk(host).copy();
-        let (path, below, above) = synced(&disk).ok_or("they were there")?;
+        let (path, below, above) = synced(&disk).ok_or("the synced records have disappeared")?;
         let is_shorter = rng.random_bool(0.5);
         let cut_at = |at: usize| {
             let cut = disk.copy();
@@ -244,13 +250,13 @@ fn s20_a_log_cut_below_what_was_synced_is_refused() {
                 other => return Err(format!("without {record:?}: {other:?}")),
             }
         }
-        // Nobody was told of those.
+        // Losing records beyond the log's durable mark is allowed, so the log must still open.
         for record in above {
             ensure(open_log(&cut_at(record.begin)).await.is_ok(), format_args!("without {record:?}"))?;
         }
         let cut = below.choose(&mut rng).ok_or("records")?;
         let why = refused(&world, host, cut_at(cut.begin)).await?;
-        ensure(why.contains("went back in time"), format_args!("it says why: {why}"))?;
+        ensure(why.contains("went back in time"), format_args!("unexpected error message: {why}"))?;
         serves(&world, (host + 1) % 3).await?;
         replace(&world, host).await?;
         load.stop().await;
@@ -258,9 +264,10 @@ fn s20_a_log_cut_below_what_was_synced_is_refused() {
     });
 }
 
-/// A backup of everything would be believed: that takes somebody who remembers that the node was further.
+/// A node must refuse to start if only some of its files were restored from an old backup. Restoring all of its files
+/// can only be detected by its peers.
 #[test]
-fn s22_older_files_among_newer_ones_are_refused() {
+fn s22_partially_restored_data_directory_is_rejected() {
     each_seed(SEEDS, small_files, |world| async move {
         let cluster = &world.cluster;
         let load = world.load();
@@ -268,7 +275,7 @@ fn s22_older_files_among_newer_ones_are_refused() {
         until_many_files(&world, host).await?;
         let backup = cluster.disk(host).crash(|_| true);
         let newest = files::ending(&backup, ".snap").pop().ok_or("a snapshot")?;
-        // Until the log has dropped what only a newer snapshot has.
+        // Wait until the backup's newest snapshot has been deleted, so that it no longer lines up with the log.
         until(&world, "newer snapshots", || {
             let snapshots = files::ending(&cluster.disk(host), ".snap");
             !snapshots.is_empty() && !snapshots.contains(&newest)
@@ -282,7 +289,7 @@ fn s22_older_files_among_newer_ones_are_refused() {
         };
         files::restore(&disk, &backup, end).await.map_err(|error| error.to_string())?;
         let why = refused(&world, host, disk).await?;
-        ensure(expected.iter().any(|part| why.contains(part)), format_args!("it says why: {why}"))?;
+        ensure(expected.iter().any(|part| why.contains(part)), format_args!("unexpected error message: {why}"))?;
         replace(&world, host).await?;
         load.stop().await;
         Ok(())
@@ -291,8 +298,8 @@ fn s22_older_files_among_newer_ones_are_refused() {
 
 #[test]
 fn s24_slow_syncs_cause_no_election_and_writes_go_on() {
-    // What a follower lets in during one sync is bounded by the log's reserve, a part of a segment: small ones would hold
-    // up the clients of a slow one.
+    // Use large segments. The log's reserve is a fraction of a segment and limits how much a follower accepts per sync,
+    // so small segments would stall a slow follower's clients.
     let plan = |seed| Plan { segment_bytes: 1 << 20, ..three(seed) };
     each_seed(0..9, plan, |world| async move {
         let cluster = &world.cluster;
@@ -314,9 +321,9 @@ fn s24_slow_syncs_cause_no_election_and_writes_go_on() {
         sleep(LONG).await;
         let writes = cluster.observer().revision() - revision;
         ensure(term() == before, format_args!("the term went from {before:?} to {:?}", term()))?;
-        ensure(cluster.leader() == Some(leading), "it still leads")?;
-        // Two that are fast are a majority; otherwise each sync takes all that came during the one before, so that a write
-        // may wait for two.
+        ensure(cluster.leader() == Some(leading), "the leader should not change")?;
+        // With one slow disk, the other two nodes form a quorum and writes stay fast. With all disks slow, a write may
+        // wait for two syncs: the one in progress and its own.
         let expected = if slow.len() == 1 { 20 * LONG.as_secs() } else { LONG.as_secs() / (2 * SLOW_SYNC.as_secs()) };
         ensure(writes >= expected, format_args!("{writes} writes in {LONG:?} with slow {slow:?}"))?;
         for host in slow {
@@ -328,7 +335,7 @@ fn s24_slow_syncs_cause_no_election_and_writes_go_on() {
 }
 
 #[test]
-fn s25_a_disk_that_takes_nothing_ends_the_process_and_nothing_is_acknowledged() {
+fn s25_unwritable_disk_stops_the_node_without_acknowledging() {
     each_seed(0..18, small_files, |world| async move {
         let cluster = &world.cluster;
         let mut rng = generator(&world);
@@ -336,7 +343,8 @@ fn s25_a_disk_that_takes_nothing_ends_the_process_and_nothing_is_acknowledged() 
         let refusal = [Refusal::ReadOnly, Refusal::Deleted, Refusal::NoDescriptors][(seed % 3) as usize];
         let load = world.load();
         progress(&world, 20).await?;
-        // All of them, or one, of which the cluster takes no notice for long. Data that is deleted everywhere is gone.
+        // Inject the fault on either one node or all nodes. Never delete the data on all nodes, because the cluster
+        // couldn't recover.
         let hit_all = rng.random_bool(0.5) && refusal != Refusal::Deleted;
         let hit: Vec<usize> = if hit_all { (0..3).collect() } else { vec![rng.random_range(0..3)] };
         for host in &hit {
@@ -370,7 +378,7 @@ fn s25_a_disk_that_takes_nothing_ends_the_process_and_nothing_is_acknowledged() 
 }
 
 #[test]
-fn s26_a_crash_at_any_step_from_a_snapshot_to_the_purge_leaves_enough() {
+fn s26_node_recovers_from_a_crash_between_snapshot_and_purge() {
     each_seed(0..14, small_files, |world| async move {
         let cluster = &world.cluster;
         let mut rng = generator(&world);

@@ -1,4 +1,4 @@
-//! How soon a leader is replaced.
+//! Tests how quickly a failed leader is replaced.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::scenario::{Expected, SEEDS, all_ready, each_seed, ensure, generator, leader, set, three, until};
 
-/// Far less than the shortest time for which a follower believes in a silent leader.
+/// Time limit for a fast failover. It is well below the time that followers wait for an unresponsive leader.
 const AT_ONCE: Duration = Duration::from_millis(300);
 
-/// Waits until the cluster may replace a leader without waiting, and returns who leads.
+/// Waits until all nodes have enabled fast failover, and returns the leader's host.
 async fn settled(world: &World) -> Expected<usize> {
     all_ready(world).await?;
     let is_new = |host| world.cluster.running(host).is_some_and(|it| it.node.store().feature_level() >= NO_LEASES);
@@ -28,7 +28,7 @@ async fn replaced(world: &World, old: usize) -> Expected<Duration> {
 }
 
 #[test]
-fn s36_a_leader_whose_process_ended_is_replaced_at_once() {
+fn s36_crashed_leader_is_replaced_immediately() {
     each_seed(SEEDS, three, |world| async move {
         let old = settled(&world).await?;
         world.cluster.kill(old);
@@ -38,9 +38,9 @@ fn s36_a_leader_whose_process_ended_is_replaced_at_once() {
     });
 }
 
-/// Also by one that has just been replaced itself.
+/// Fast failover must work repeatedly, even if the new leader was itself killed and restarted shortly before.
 #[test]
-fn s36_each_leader_of_many_is_replaced_at_once() {
+fn s36_fast_failover_works_repeatedly() {
     each_seed(SEEDS, three, |world| async move {
         let mut random = generator(&world);
         for _ in 0..8 {
@@ -56,9 +56,9 @@ fn s36_each_leader_of_many_is_replaced_at_once() {
     });
 }
 
-/// A supervisor may start it again before any follower has looked.
+/// Failover must be fast even if a supervisor restarts the leader before any follower notices the crash.
 #[test]
-fn s36_a_leader_that_was_started_again_is_replaced_at_once() {
+fn s36_restarted_leader_is_replaced_immediately() {
     each_seed(SEEDS, three, |world| async move {
         let old = settled(&world).await?;
         let term = world.cluster.running(old).map_or(0, |leading| leading.node.raft().term());
@@ -75,7 +75,7 @@ fn s36_a_leader_that_was_started_again_is_replaced_at_once() {
 }
 
 #[test]
-fn s36_a_leader_that_is_only_silent_keeps_its_time() {
+fn s36_unresponsive_leader_is_replaced_only_after_a_timeout() {
     let patience = RaftOptions::default().election_timeout_max;
     each_seed(SEEDS, three, |world| async move {
         let old = settled(&world).await?;
@@ -86,7 +86,8 @@ fn s36_a_leader_that_is_only_silent_keeps_its_time() {
         let took = replaced(&world, old).await?;
         world.cluster.resume(old);
         world.cluster.net().heal();
-        // Its last heartbeat was a little earlier, and clocks differ.
+        // Require only half of the election timeout, to allow for clock drift and for the time since the last
+        // heartbeat.
         ensure(took > patience / 2, format_args!("it was given up after {took:?}"))
     });
 }

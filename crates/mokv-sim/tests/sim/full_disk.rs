@@ -1,5 +1,5 @@
-//! Disks that fill up while clients are at work: writes are refused, reads go on, no process ends, and service comes back by
-//! itself when there is room.
+//! Tests disks that fill up under load. Writes must be rejected, reads must keep working, and no node may exit. Writes
+//! must resume automatically once space is available.
 
 use std::time::Duration;
 
@@ -13,17 +13,18 @@ use crate::lives::{TTL, grant, keep_alive};
 
 const SEEDS: u64 = 3;
 
-/// Within this time of a change, the cluster does what it can do then: an election, or two ticks of the nodes' duties and a
-/// message that waits to be sent again.
+/// Time for the cluster to react to a change in disk space. It covers an election, or two maintenance ticks plus a
+/// message retry.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// For a disk to be found full, somebody has to fill the file that the log has begun.
+/// Timeout for a node to detect a full disk. The node only notices once the workload has filled the current log
+/// segment.
 const FILLING_MAX: Duration = Duration::from_secs(60);
 
-/// How long disks stay full: several times what a hand-over is given.
+/// Time for which the disks stay full. Several times longer than the leadership transfer timeout.
 const PLATEAU: Duration = Duration::from_secs(25);
 
-/// What a node has to do with a write.
+/// The expected outcome of writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Writes {
     Succeed,
@@ -45,7 +46,7 @@ where
     }
 }
 
-/// The disks of these hosts have no room but what their files take now: what a node frees is taken too.
+/// Shrinks each host's disk to its current usage. Call this repeatedly to take away any space that a node frees.
 fn squeeze(world: &World, hosts: &[usize]) {
     for host in hosts {
         let disk = world.cluster.disk(*host);
@@ -64,7 +65,7 @@ async fn until_found_full(world: &World, full: &[usize]) {
     }
 }
 
-/// Whether the node has no room and lacks entries that another one has applied.
+/// Returns `true` if the node's disk is full and it lags behind another node.
 fn is_behind(world: &World, host: usize) -> bool {
     let statuses = world.cluster.all_running().into_iter().map(|(host, running)| (host, running.node.status()));
     let statuses: Vec<_> = statuses.collect();
@@ -72,7 +73,7 @@ fn is_behind(world: &World, host: usize) -> bool {
     statuses.iter().any(|(of, status)| *of == host && status.disk_full && Some(status.applied_index) < applied_max)
 }
 
-/// The node on `host` serves reads, and does with writes what it has to.
+/// Verifies that the node on `host` serves reads and that writes have the expected outcome.
 async fn probe(world: &World, host: usize, writes: Writes, full: &[usize]) {
     let number = 100 + host as u64;
     let mut client = Client::alone(number, &world.cluster, &world.recorder).at(host).with_timeout(PATIENCE);
@@ -82,7 +83,7 @@ async fn probe(world: &World, host: usize, writes: Writes, full: &[usize]) {
         let found = client.get("key-0", Read::linearizable()).await;
         match found {
             Outcome::Ok { .. } => break,
-            // It can't take what the others write, and says so.
+            // A lagging node with a full disk can't catch up, so it is allowed to reject the read.
             Outcome::Failed { reason } if reason.contains("UNAVAILABLE") && is_behind(world, host) => break,
             found if Instant::now() > deadline => {
                 return world.trace.violate(format_args!("no read through {host} with {full:?} full: {found:?}"));
@@ -115,7 +116,7 @@ async fn probe_all(world: &World, writes: Writes, full: &[usize]) {
     tokio::join!(a, b, c);
 }
 
-/// For a while everything is as it has to be, and nobody stands for election.
+/// Keeps probing all nodes while the disks stay full, and verifies that no election takes place.
 async fn stay(world: &World, writes: Writes, full: &[usize]) {
     let term = || world.cluster.all_running().iter().map(|(_, running)| running.node.status().term).max();
     let (begin, until) = (term(), Instant::now() + PLATEAU);
@@ -137,7 +138,7 @@ async fn relieve(world: &World) {
     probe_all(world, Writes::Succeed, &[]).await;
 }
 
-/// The leader's first, so that leadership has to go from one to the next.
+/// Fills the current leader's disk in each round, which forces leadership to move.
 #[test]
 fn disks_that_fill_one_after_the_other() {
     for_each_seed(|world| async move {
@@ -172,7 +173,8 @@ fn disks_that_fill_together() {
     });
 }
 
-/// Two are enough: nobody can write then, so the third may never find that out.
+/// Waits until two of the three nodes report a full disk. Writes stop at that point, so the third node may never
+/// notice.
 async fn until_some_are_full(world: &World) {
     let deadline = Instant::now() + FILLING_MAX;
     let is_found = || {
@@ -184,7 +186,7 @@ async fn until_some_are_full(world: &World) {
     }
 }
 
-/// Keeps a lease alive until it is gone.
+/// Renews a lease forever. Reports a violation if the lease ends.
 async fn keep(world: &World, client: &mut Client, lease: u64) {
     loop {
         match keep_alive(client, lease).await {
@@ -194,7 +196,7 @@ async fn keep(world: &World, client: &mut Client, lease: u64) {
     }
 }
 
-/// A renewal is an entry, and there is no room for one.
+/// A lease must stay alive even though full disks prevent its renewals from being written to the log.
 #[test]
 fn a_lease_outlives_full_disks_and_a_leader_that_dies_meanwhile() {
     for_each_seed(|world| async move {
@@ -215,7 +217,8 @@ fn a_lease_outlives_full_disks_and_a_leader_that_dies_meanwhile() {
             }
             relieve_all(&world);
             leader.into_iter().for_each(|leader| world.cluster.start(leader));
-            // Whoever leads now has to know, or it ends the lease.
+            // Wait for longer than the TTL. If the new leader didn't account for the renewals, it would expire the
+            // lease.
             sleep(2 * TTL).await;
         };
         tokio::select! {
@@ -226,7 +229,7 @@ fn a_lease_outlives_full_disks_and_a_leader_that_dies_meanwhile() {
     });
 }
 
-/// An election needs an entry, for which the nodes have to have kept room.
+/// A new leader has to append an entry, so nodes must keep enough disk space in reserve for an election.
 #[test]
 fn a_leader_that_dies_while_all_disks_are_full_is_replaced() {
     for_each_seed(|world| async move {
@@ -234,16 +237,17 @@ fn a_leader_that_dies_while_all_disks_are_full_is_replaced() {
         sleep(Duration::from_secs(1)).await;
         until_some_are_full(&world).await;
         probe_all(&world, Writes::AreRefused, &[0, 1, 2]).await;
-        let Some(leader) = world.cluster.leader() else { return world.trace.violate("nobody leads") };
+        let Some(leader) = world.cluster.leader() else { return world.trace.violate("there is no leader") };
         let others: Vec<usize> = (0..3).filter(|host| *host != leader).collect();
         if others.iter().any(|host| is_behind(&world, *host)) {
-            // It can't take what it lacks: without the leader there would be no majority that has everything.
+            // Skip this seed. A lagging follower with a full disk can't catch up, so there would be no working quorum
+            // without the leader.
             relieve_all(&world);
             load.stop().await;
             return;
         }
         world.cluster.kill(leader);
-        // The lease of the dead one, and an election.
+        // Wait for the followers to time out and elect a new leader.
         sleep(PATIENCE).await;
         for host in &others {
             probe(&world, *host, Writes::AreRefused, &[0, 1, 2]).await;

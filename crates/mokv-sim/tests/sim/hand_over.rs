@@ -1,4 +1,4 @@
-//! A leader that is stopped hands over, on a network that loses messages.
+//! Tests leadership transfer during a graceful shutdown on a lossy network.
 
 use std::time::Duration;
 
@@ -9,11 +9,13 @@ use tokio::time::{Instant, sleep};
 
 const SEEDS: u64 = 30;
 
-/// A hand-over that has to wait for an election takes longer.
+/// Time limit for 90% of leadership transfers. A transfer that falls back to a regular election takes longer.
 const USUAL_MAX: Duration = Duration::from_secs(1);
 
-/// Where the election that was asked for loses messages, too, a node stands when the lease and its election timeout are
-/// over, 700 ms each at the most here, and every lost vote (one in three) costs one timeout more. It has to be seldom.
+/// Time limit for the slowest 10% of leadership transfers.
+///
+/// If the transfer's messages are lost, a follower waits for the leader lease and the election timeout, up to 700 ms
+/// each. Each lost vote (about one in three) adds another timeout.
 const SELDOM_MAX: Duration = Duration::from_millis(4 * 700);
 
 #[test]
@@ -28,7 +30,7 @@ fn a_hand_over_survives_lost_messages() {
             cluster.form().await;
             let load = world.load();
             sleep(Duration::from_secs(2)).await;
-            let Some(leader) = cluster.leader() else { return world.trace.violate("nobody leads") };
+            let Some(leader) = cluster.leader() else { return world.trace.violate("there is no leader") };
             let begin = Instant::now();
             let taken = async {
                 let deadline = begin + Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Data directories that went back in time, or of which there are two.
+//! Tests that the cluster rejects stale or cloned data directories.
 
 use mokv_server::environment::disk::sim::SimDisk;
 use mokv_sim::cluster::Excuse;
@@ -11,22 +11,22 @@ use crate::scenario::{
     serves, three, until,
 };
 
-/// How often an old copy is started before it meets anybody: it counts further than the original did.
+/// Number of times that a stale copy is started in isolation, so that its incarnation number overtakes the original's.
 const LONELY_STARTS: usize = 3;
 
-/// How a backup comes to be, and back.
+/// The ways in which the test takes and restores a copy of a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Backup {
-    /// It is made while the node is stopped.
+    /// The copy is taken while the node is stopped.
     OfStopped,
-    /// And it is started several times before it meets anybody.
+    /// The copy is taken while the node is stopped, then started several times in isolation before it reconnects.
     StartedAlone,
-    /// It is made while the node runs, which goes on for long: by what is written in it, the next start is in order.
+    /// The copy is taken while the node is running, so its incarnation number still looks current when it is restored.
     OfRunning,
 }
 
 #[test]
-fn s22_an_old_backup_is_refused_by_those_who_know_better() {
+fn s22_peers_reject_a_stale_data_directory() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         let load = world.load();
@@ -40,7 +40,7 @@ fn s22_an_old_backup_is_refused_by_those_who_know_better() {
                 cluster.disk(host).copy()
             }
         };
-        // It votes in later terms, without the backup.
+        // Run two more elections, so that the node has terms and votes that the backup lacks.
         all_ready(&world).await?;
         for _ in 0..2 {
             change_leader(&world).await?;
@@ -61,15 +61,19 @@ fn s22_an_old_backup_is_refused_by_those_who_know_better() {
             cluster.net().heal();
         }
         until(&world, format_args!("a backup ({kind:?}) is refused"), || cluster.ended(host).is_some()).await?;
-        let why = cluster.ended(host).ok_or("it has ended")?;
-        // What ran on may have been started again since.
+        let why = cluster.ended(host).ok_or("the node should have exited")?;
+        // A copy of a running node can be rejected with either error, depending on whether the node was restarted after
+        // the copy was taken.
         let is_expected = why.contains("old copy") || kind == Backup::OfRunning && why.contains("went back in time");
-        ensure(is_expected && why.contains("move the data directory away"), format_args!("it says why: {why}"))?;
-        ensure(node_id(&world, host)? == id, "it passed for the node that it was")?;
+        ensure(
+            is_expected && why.contains("move the data directory away"),
+            format_args!("unexpected error message: {why}"),
+        )?;
+        ensure(node_id(&world, host)? == id, "the restored node should keep its ID")?;
 
-        // Whoever is started again and again is not asked again.
+        // The rejection is persisted, so the node must refuse to start again without contacting its peers.
         let why = refused(&world, host, cluster.disk(host)).await?;
-        ensure(why.contains("was refused before"), format_args!("it says why: {why}"))?;
+        ensure(why.contains("was refused before"), format_args!("unexpected error message: {why}"))?;
         serves(&world, (host + 1) % 3).await?;
         replace(&world, host).await?;
         load.stop().await;
@@ -77,8 +81,8 @@ fn s22_an_old_backup_is_refused_by_those_who_know_better() {
     });
 }
 
-/// With the leader of the old term on one side and that of the new one on the other, a node that forgot on which side it was
-/// would make majorities of both.
+/// A node restored from a backup has lost its latest vote. It must not form a quorum with the old leader after it has
+/// helped elect a new one.
 #[test]
 fn s22_an_old_backup_joins_no_second_majority() {
     each_seed(SEEDS, three, |world| async move {
@@ -88,7 +92,7 @@ fn s22_an_old_backup_joins_no_second_majority() {
         let old = leader(&world).await?;
         let others = [(old + 1) % 3, (old + 2) % 3];
         let backups = others.map(|host| cluster.disk(host).crash(|_| true));
-        // One of those that are cut off from the leader elects the other.
+        // Isolate the leader, so that the two followers elect a new one.
         cluster.isolate(old);
         until(&world, "a new leader", || cluster.leader().is_some_and(|leader| leader != old)).await?;
         progress(&world, 10).await?;
@@ -100,7 +104,7 @@ fn s22_an_old_backup_joins_no_second_majority() {
         cluster.net().cut(old, elected);
         cluster.net().cut(elected, old);
         start_old(&world, victim, backup).await?;
-        // It may be refused, or follow who leads; what it must not do the observer sees.
+        // The restored node may either be rejected or follow the new leader. The observer reports any safety violation.
         cluster.wait(Instant::now() + PATIENCE / 10, || cluster.ended(victim).is_some()).await;
         cluster.net().heal();
         cluster.kill(victim);
@@ -110,7 +114,7 @@ fn s22_an_old_backup_joins_no_second_majority() {
     });
 }
 
-/// Seeds rarely meet it.
+/// Checks that a targeted scenario detects the `FirstVoteUnasked` mutant, which random seeds rarely trigger.
 #[cfg(mokv_mutants)]
 #[test]
 #[should_panic(expected = "again: MOKV_SIM_SEED")]
@@ -121,7 +125,7 @@ fn planted_first_vote_unasked() {
 }
 
 #[test]
-fn s23_of_a_cloned_directory_and_its_original_one_is_refused() {
+fn s23_either_a_clone_or_its_original_is_rejected() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         let mut rng = generator(&world);
@@ -142,8 +146,8 @@ fn s23_of_a_cloned_directory_and_its_original_one_is_refused() {
         let second = cluster.add_host();
         start_old(&world, second, clone).await?;
         let has_ended = |host| cluster.ended(host).is_some();
-        until(&world, "one of both is refused", || has_ended(first) || has_ended(second)).await?;
-        // A majority is left whichever it was.
+        until(&world, "one of the two copies is rejected", || has_ended(first) || has_ended(second)).await?;
+        // The other two nodes form a quorum and must keep serving, whichever copy was rejected.
         for other in (0..3).filter(|host| *host != first) {
             serves(&world, other).await?;
         }
@@ -160,7 +164,7 @@ fn s23_of_a_cloned_directory_and_its_original_one_is_refused() {
     });
 }
 
-/// Starts a node on an old copy of its disk, or of another one's.
+/// Starts a node on a stale or cloned disk, and waits until it is running or has exited.
 async fn start_old(world: &World, host: usize, disk: SimDisk) -> Expected {
     world.cluster.set_disk(host, disk.copy());
     world.cluster.excuse(host, Excuse::OldDisk);
@@ -169,7 +173,7 @@ async fn start_old(world: &World, host: usize, disk: SimDisk) -> Expected {
         .await
 }
 
-/// Ends the leader's process, waits for another leader, and starts it again.
+/// Kills the leader, waits for a new leader to be elected, and restarts the killed node.
 async fn change_leader(world: &World) -> Expected {
     let cluster = &world.cluster;
     let old = leader(world).await?;

@@ -1,4 +1,4 @@
-//! Who leads while the network is cut, while processes stand still, and while leadership is handed over.
+//! Tests leadership during network partitions, process pauses and leadership transfers.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use crate::scenario::{
     Expected, SEEDS, all_ready, client_at, each_seed, ensure, leader, node_id, progress, serves, set, three, until,
 };
 
-/// Some node serves again within this time of a cut.
+/// Time within which a majority of the nodes must serve requests again after a link is cut.
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a bridge lasts: many election timeouts.
+/// Duration of the partial network partition. It spans many election timeouts.
 const BRIDGE: Duration = Duration::from_secs(10);
 
-/// How long a node may take to find that leadership was not taken over, with the election that may follow.
+/// Time within which the cluster must recover from a failed leadership transfer, including any election.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long an operator waits for a transfer.
+/// Timeout for a leadership transfer request.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Writes and reads that wait in a node that stands still.
+/// Number of writes, and of reads, to send to the paused leader.
 const QUEUED: u64 = 6;
 
 fn term(world: &World, host: usize) -> u64 {
@@ -40,7 +40,7 @@ fn others(world: &World, host: usize) -> Vec<usize> {
     (0..world.cluster.len()).filter(|other| *other != host).collect()
 }
 
-/// The revision of a successful call.
+/// Returns the revision of a successful set or get.
 fn revision(outcome: &Outcome) -> Option<u64> {
     match outcome {
         Outcome::Ok { answer: Answer::Set { revision, .. } | Answer::Get { revision, .. } } => Some(*revision),
@@ -49,7 +49,7 @@ fn revision(outcome: &Outcome) -> Option<u64> {
 }
 
 #[test]
-fn s02_a_leader_that_stood_still_acknowledges_nothing_old() {
+fn s02_paused_leader_returns_no_stale_results() {
     each_seed(SEEDS, three, |world| async move {
         let load = world.load();
         let old = leader(&world).await?;
@@ -72,12 +72,12 @@ fn s02_a_leader_that_stood_still_acknowledges_nothing_old() {
             async move { client.get("queued", Read::linearizable()).await }
         }));
         let resuming = async {
-            // Three election timeouts, and until the calls are there.
+            // Keep the old leader paused for three election timeouts, and at least until the requests have reached it.
             let pause = 3 * world.cluster.plan().node_options(old, String::new()).raft.election_timeout_max;
             sleep((paused + pause).saturating_duration_since(Instant::now()).max(Duration::from_millis(50))).await;
             let still = is_leading(&world, old) && term(&world, old) == old_term;
             world.cluster.resume(old);
-            ensure(still, "the node that stood still does not believe that it leads")
+            ensure(still, "the paused node should still consider itself the leader")
         };
         let (written, read, resumed) = tokio::join!(writing, reading, resuming);
         resumed?;
@@ -103,7 +103,7 @@ impl Cut {
     const ALL: [Self; 5] =
         [Self::LeaderToOne, Self::OneToLeader, Self::LeaderToAll, Self::AllToLeader, Self::BetweenFollowers];
 
-    /// From and to.
+    /// Returns the links to cut, as `(from, to)` pairs of hosts.
     fn ways(self, leader: usize, followers: &[usize]) -> Vec<(usize, usize)> {
         match self {
             Self::LeaderToOne => vec![(leader, followers[0])],
@@ -114,13 +114,13 @@ impl Cut {
         }
     }
 
-    /// Whether the leader is of no use any more.
+    /// Returns `true` if this cut separates the leader from its quorum.
     fn needs_another_leader(self) -> bool {
         matches!(self, Self::LeaderToAll | Self::AllToLeader)
     }
 }
 
-/// Whether a write and a read through the node succeed before the deadline.
+/// Returns `true` if a write and a read through `host` both succeed before the deadline.
 async fn serves_by(world: &World, host: usize, round: usize, deadline: Instant) -> bool {
     let mut client = client_at(world, host, (830 + 10 * round + host) as u64).with_timeout(Duration::from_secs(1));
     while Instant::now() < deadline {
@@ -157,7 +157,8 @@ fn s03_a_cut_in_one_direction_does_not_stop_the_service() {
     });
 }
 
-/// Two parts that can't reach each other have one host in common. The leader is in the middle, or at an end.
+/// Splits the cluster into two sides that can both reach one middle node, and verifies that the leader and term don't
+/// change. The leader is either the middle node or on one side.
 async fn is_calm_on_a_bridge(world: &World, is_leader_middle: bool) -> Expected {
     let begin = leader(world).await?;
     let rest = others(world, begin);
@@ -189,11 +190,11 @@ async fn is_calm_on_a_bridge(world: &World, is_leader_middle: bool) -> Expected 
 }
 
 #[test]
-fn s04_a_bridge_brings_neither_new_terms_nor_new_leaders() {
+fn s04_partial_partition_causes_no_election() {
     for nodes in [3, 5] {
         let plan = |seed| {
             let mut plan = Plan::quiet(seed, nodes);
-            // Nobody shall wait long for the host that can't reach the leader.
+            // Use a short timeout, so that clients don't get stuck on a node that can't reach the leader.
             plan.load.timeout = Duration::from_millis(300);
             plan
         };
@@ -210,11 +211,11 @@ fn s04_a_bridge_brings_neither_new_terms_nor_new_leaders() {
 
 #[derive(Debug, Clone, Copy)]
 enum Unfit {
-    /// It stands still.
+    /// The node's process is paused.
     Paused,
-    /// It lacks entries, and the leader can't reach it.
+    /// The node is partitioned from the leader and falls behind.
     CutOff,
-    /// Its disk does not answer: it can't take part in an election.
+    /// The node's disk hangs, so it can't take part in an election.
     Hung,
 }
 
@@ -239,7 +240,7 @@ impl Unfit {
 }
 
 #[test]
-fn s10_a_transfer_to_a_node_that_can_not_lead_is_given_up() {
+fn s10_transfer_to_an_unhealthy_node_is_aborted() {
     each_seed(SEEDS, three, |world| async move {
         let load = world.load();
         for (round, unfit) in Unfit::ALL.into_iter().enumerate() {
@@ -272,7 +273,7 @@ fn s10_a_transfer_to_a_node_that_was_removed_is_refused() {
         ensure(world.cluster.remove(removed, Instant::now() + CALL_TIMEOUT).await, "it can't be removed")?;
         for host in [old, third] {
             match transfer(&world, host, removed, TRANSFER_TIMEOUT).await {
-                Ok(()) => return Err(format!("host {host} takes it for possible")),
+                Ok(()) => return Err(format!("host {host} accepted a transfer to a removed node")),
                 Err(status) => ensure(reason(&status) == "NOT_FOUND", format_args!("host {host}: {status:?}"))?,
             }
             serves(&world, host).await?;

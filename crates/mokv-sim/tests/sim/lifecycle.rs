@@ -1,4 +1,4 @@
-//! Processes, machines and nodes that come, go, stop and are replaced.
+//! Tests crashing, stopping, restarting and replacing nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::scenario::{
     node_id, progress, refused, serves, set, three, until,
 };
 
-/// What a client may be told while nodes are restarted: it can send the same again, or does not know.
+/// Errors that clients may see during a rolling restart. Each is either retryable or reports an unknown outcome.
 const RETRYABLE: [&str; 8] = [
     "NO_LEADER",
     "UNAVAILABLE",
@@ -25,17 +25,17 @@ const RETRYABLE: [&str; 8] = [
     "OUTCOME_UNKNOWN",
     "connection refused",
     "the node died",
-    "the answer was lost",
+    "the response was lost",
 ];
 
-/// Nobody waits longer than this for a write while one node is stopped in an orderly way.
+/// Maximum gap between acknowledged writes while a node shuts down gracefully.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
-/// Several elections.
+/// Enough time for several leader elections.
 const SEVERAL_ELECTIONS: Duration = Duration::from_secs(10);
 
 #[test]
-fn s15_what_was_acknowledged_survives_the_end_of_all_nodes_at_once() {
+fn s15_acknowledged_writes_survive_a_full_cluster_crash() {
     let plan = |seed| Plan::quiet(seed, if seed % 4 == 0 { 1 } else { 3 });
     each_seed(SEEDS, plan, |world| async move {
         let cluster = &world.cluster;
@@ -47,7 +47,7 @@ fn s15_what_was_acknowledged_survives_the_end_of_all_nodes_at_once() {
             progress(&world, 20).await?;
             let key = format!("mark-{round}");
             let value = set(&mut client, &key).await?;
-            // At the moment of the answer.
+            // Crash all nodes immediately after the write is acknowledged.
             let by_power = rng.random_bool(0.7);
             (0..cluster.len()).for_each(|host| if by_power { cluster.cut_power(host) } else { cluster.kill(host) });
             ensure(cluster.all_running().is_empty(), "all nodes are down")?;
@@ -64,39 +64,39 @@ fn s15_what_was_acknowledged_survives_the_end_of_all_nodes_at_once() {
 }
 
 #[test]
-fn s21_a_node_with_an_empty_disk_is_a_new_one_and_the_old_one_never_votes() {
+fn s21_wiped_node_gets_a_new_id_and_cannot_vote() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         let load = world.load();
         progress(&world, 20).await?;
         let leading = leader(&world).await?;
         let (lost, witness) = ((leading + 1) % 3, (leading + 2) % 3);
-        let old = cluster.running(lost).ok_or("it runs")?.node.status();
+        let old = cluster.running(lost).ok_or("the node is running")?.node.status();
         cluster.kill(lost);
         cluster.replace_disk(lost);
         cluster.start(lost);
         until(&world, "the node on the empty disk runs", || cluster.running(lost).is_some()).await?;
-        let new = cluster.running(lost).ok_or("it runs")?.node.status();
-        ensure(new.name == old.name, "it has the name of the old one")?;
-        ensure(new.node_id != old.node_id, "it has an id of its own")?;
-        ensure(new.cluster_id.is_none() && !is_ready(&world, lost), "it is in no cluster")?;
+        let new = cluster.running(lost).ok_or("the node is running")?.node.status();
+        ensure(new.name == old.name, "the new node should keep the old name")?;
+        ensure(new.node_id != old.node_id, "the new node should have a new ID")?;
+        ensure(new.cluster_id.is_none() && !is_ready(&world, lost), "the new node should not be in a cluster")?;
 
-        // Two of three are left by their number. One of them is at the address of a voter, but has nothing of what that
-        // one promised.
+        // Killing the leader leaves two running nodes, but they must not form a quorum. The wiped node has a voter's
+        // address, but none of that voter's state.
         nobody_is_elected(&world, leading, witness).await?;
-        let own = cluster.running(lost).ok_or("it runs")?.node.status();
-        ensure(own.cluster_id.is_none() && own.term == 0, "it has taken no part")?;
+        let own = cluster.running(lost).ok_or("the node is running")?.node.status();
+        ensure(own.cluster_id.is_none() && own.term == 0, "the new node should not have voted")?;
 
-        // Nor can it become a voter beside the one whose place it takes.
+        // The wiped node must not be able to join until the old member with the same name is removed.
         cluster.start(leading);
         until(&world, "the others are ready", || is_ready(&world, leading) && is_ready(&world, witness)).await?;
-        ensure(!cluster.join(lost, Instant::now() + GAP_MAX).await, "a second member of one name")?;
+        ensure(!cluster.join(lost, Instant::now() + GAP_MAX).await, "a member with a duplicate name joined")?;
         let is_told = world.trace.recent().iter().any(|event| event.contains("remove it first"));
-        ensure(is_told, "the operator is told what to do first")?;
+        ensure(is_told, "the error should advise removing the old member")?;
         join_instead_of(&world, lost, old.node_id).await?;
         serves(&world, lost).await?;
         load.stop().await;
-        ensure(node_id(&world, lost)? == new.node_id, "the new node stays who it is")
+        ensure(node_id(&world, lost)? == new.node_id, "the new node should keep its ID")
     });
 }
 
@@ -107,13 +107,13 @@ fn s23_a_second_process_on_a_data_directory_is_refused() {
         let load = world.load();
         progress(&world, 20).await?;
         let first = generator(&world).random_range(0..3);
-        // The same machine: another address, the same directory.
+        // Simulate a second process on the same machine, with a different address but the same data directory.
         let second = cluster.add_host();
         let before = cluster.disk(first).list("/data".as_ref()).await.map_err(|error| error.to_string())?;
         let why = refused(&world, second, cluster.disk(first).clone()).await?;
-        ensure(why.contains("in use by another process"), format_args!("it says why: {why}"))?;
+        ensure(why.contains("in use by another process"), format_args!("unexpected error message: {why}"))?;
         let after = cluster.disk(first).list("/data".as_ref()).await.map_err(|error| error.to_string())?;
-        ensure(before == after, "it leaves the directory alone")?;
+        ensure(before == after, "the data directory should be unchanged")?;
         serves(&world, first).await?;
 
         cluster.replace_disk(second);
@@ -123,21 +123,22 @@ fn s23_a_second_process_on_a_data_directory_is_refused() {
     });
 }
 
-/// Without the host that leads, the others elect nobody, and the term does not grow.
+/// Kills the leader and verifies that no new leader is elected and the term doesn't increase.
 async fn nobody_is_elected(world: &World, leading: usize, witness: usize) -> Expected {
     let cluster = &world.cluster;
     cluster.kill(leading);
     let term = || cluster.running(witness).map(|running| running.node.status().term);
     let before = term();
     let is_elected = cluster.wait(Instant::now() + SEVERAL_ELECTIONS, || cluster.leader().is_some()).await;
-    ensure(!is_elected, "a vote of the lost node elects somebody")?;
+    ensure(!is_elected, "a leader was elected with the wiped node's vote")?;
     ensure(term() == before, format_args!("the term stays at {before:?}, it is {:?}", term()))?;
     Ok(())
 }
 
-/// With one version: what two of them have to add to this is that they read each other's messages and files.
+/// Tests a rolling restart with a single server version. Wire and file compatibility between versions is not covered
+/// here.
 #[test]
-fn s40_while_nodes_are_restarted_one_by_one_errors_are_retryable() {
+fn s40_rolling_restart_causes_only_retryable_errors() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         let load = world.load();
@@ -161,14 +162,14 @@ fn s40_while_nodes_are_restarted_one_by_one_errors_are_retryable() {
                 continue;
             };
             let is_retryable = RETRYABLE.iter().any(|known| reason.contains(known));
-            ensure(is_retryable, format_args!("a client is told {reason}"))?;
+            ensure(is_retryable, format_args!("a client received a non-retryable error: {reason}"))?;
         }
         Ok(())
     });
 }
 
 #[test]
-fn s41_a_leader_that_is_stopped_hands_over_and_writes_go_on_within_a_second() {
+fn s41_graceful_leader_shutdown_pauses_writes_for_under_a_second() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         let load = world.load();
@@ -188,7 +189,7 @@ fn s41_a_leader_that_is_stopped_hands_over_and_writes_go_on_within_a_second() {
     });
 }
 
-/// The longest time from then to now in which no write was acknowledged.
+/// Returns the longest period without an acknowledged write since the time `begin`.
 fn longest_gap(world: &World, begin: u64) -> Duration {
     let history = world.recorder.history();
     let is_write = |event: &Event| match event {

@@ -1,6 +1,6 @@
-//! Keys with a time to live, and leases, while leaders fall, stand still and come back.
+//! Tests the expiry of keys and leases while leaders crash, pause and recover.
 //!
-//! Whether something ended early is judged in every run. What the judge can't see is whether it ended soon enough.
+//! The history checker detects early expiry in every run. These tests also verify that expiry isn't too late.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,20 +19,20 @@ const SEEDS: Range<u64> = 0..2;
 
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
-/// How much later than due something may end while there is a leader.
+/// Maximum delay of an expiry while the cluster has a stable leader.
 const LATE_MAX: Duration = Duration::from_millis(300);
 
-/// What a change of leader may add to a life, beside the time without one.
+/// Maximum expiry delay caused by each leader change, in addition to the time without a leader.
 const PER_CHANGE_MAX: Duration = Duration::from_secs(2);
 
-/// When a write took effect: not before the one, and not after the other.
+/// The time window in which a write took effect, from sending the request to receiving the response.
 #[derive(Clone, Copy)]
 pub(crate) struct Written {
     from: Instant,
     by: Instant,
 }
 
-/// Writes, again and again until it is acknowledged. Each attempt has another value.
+/// Retries a write until it is acknowledged, using a new value for each attempt.
 async fn write(client: &mut Client, op: impl Fn(String) -> Op) -> Expected<(Answer, Written)> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -50,7 +50,7 @@ async fn set_with_ttl(client: &mut Client, key: &str, ttl: Duration) -> Expected
     Ok(write(client, set).await?.1)
 }
 
-/// Grants a lease of [`TTL`] with one key.
+/// Grants a lease that lasts for [`TTL`] and attaches `key` to it.
 pub(crate) async fn grant(client: &mut Client, key: &str) -> Expected<(u64, Written)> {
     let ttl_ms = u64::try_from(TTL.as_millis()).map_err(|error| error.to_string())?;
     let (answer, granted) = write(client, |_| Op::GrantLease { ttl_ms, lease: 0 }).await?;
@@ -59,7 +59,7 @@ pub(crate) async fn grant(client: &mut Client, key: &str) -> Expected<(u64, Writ
     Ok((lease, granted))
 }
 
-/// Keeps a lease alive, as soon as that is answered. Whether there is one.
+/// Renews a lease, retrying until a node responds. Returns `false` if the lease doesn't exist.
 pub(crate) async fn keep_alive(client: &mut Client, lease: u64) -> Expected<bool> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -71,32 +71,37 @@ pub(crate) async fn keep_alive(client: &mut Client, lease: u64) -> Expected<bool
     }
 }
 
-/// For each node that runs: the revision at which it does not have the key; `None`: it has it.
+/// Looks up `key` on each running node. An element is `None` if the node has the key, and the node's revision if it
+/// doesn't.
 fn gone(world: &World, key: &str) -> Vec<Option<u64>> {
     let found = world.cluster.all_running().into_iter().map(|(_, running)| running.node.store().get(key.as_bytes()));
     found.map(|found| found.record.is_none().then_some(found.revision)).collect()
 }
 
-/// The key is there for all its time, and ends soon after that: on all nodes that run, at one revision.
+/// Verifies that `key` exists for its full TTL, then expires within `late_max` at the same revision on all running
+/// nodes.
 async fn ends(world: &World, key: &str, written: Written, ttl: Duration, late_max: Duration) -> Expected {
     sleep_until(written.from + ttl - Duration::from_millis(1)).await;
     let still = gone(world, key);
-    ensure(still.iter().all(Option::is_none), format_args!("{key} went early: {still:?}"))?;
+    ensure(still.iter().all(Option::is_none), format_args!("{key} expired early: {still:?}"))?;
     until(world, format_args!("{key} ends"), || gone(world, key).iter().all(Option::is_some)).await?;
     let took = written.by.elapsed();
-    ensure(took < ttl + late_max, format_args!("{key} went after {took:?}, with a ttl of {ttl:?}"))?;
+    ensure(took < ttl + late_max, format_args!("{key} expired after {took:?}, but its TTL is {ttl:?}"))?;
     let revisions = gone(world, key);
-    ensure(revisions.windows(2).all(|two| two[0] == two[1]), format_args!("{key} went at {revisions:?}"))
+    ensure(
+        revisions.windows(2).all(|two| two[0] == two[1]),
+        format_args!("{key} expired at different revisions: {revisions:?}"),
+    )
 }
 
-/// Waits until another node leads.
+/// Waits for a node other than `old` to become the leader, and returns its host.
 async fn successor(world: &World, old: usize) -> Expected<usize> {
     until(world, "another node leads", || world.cluster.leader().is_some_and(|now| now != old)).await?;
     leader(world).await
 }
 
 #[test]
-fn s35_a_key_ends_when_its_time_is_over_and_at_the_same_revision_everywhere() {
+fn s35_key_expires_on_time_at_the_same_revision_on_all_nodes() {
     each_seed(SEEDS, three, |world| async move {
         let mut written = Vec::new();
         for (host, key, seconds) in [(0, "a", 2), (1, "b", 4), (2, "c", 4), (0, "d", 6)] {
@@ -112,15 +117,15 @@ fn s35_a_key_ends_when_its_time_is_over_and_at_the_same_revision_everywhere() {
     });
 }
 
-/// Cluster time stands still while there is no leader, and then goes on.
+/// The clock used for expiry pauses while there is no leader, and the new leader resumes it from the same point.
 #[test]
-fn s35_a_new_leader_neither_shortens_a_time_to_live_nor_begins_it_again() {
+fn s35_leader_change_neither_shortens_nor_resets_a_ttl() {
     each_seed(SEEDS, three, |world| async move {
         let old = leader(&world).await?;
         let mut client = client_at(&world, (old + 1) % 3, 100);
         let written = set_with_ttl(&mut client, "key", TTL).await?;
         sleep(TTL / 2).await;
-        // What the leader's clock says is known from entries alone.
+        // Write another key to replicate the current cluster time, which followers only learn from log entries.
         set(&mut client, "other").await?;
         let killed = Instant::now();
         world.cluster.kill(old);
@@ -129,9 +134,9 @@ fn s35_a_new_leader_neither_shortens_a_time_to_live_nor_begins_it_again() {
     });
 }
 
-/// Nothing else is written, nobody keeps anything alive, and no leader leads for as long as a life takes.
+/// Keys and leases must expire on an idle cluster, even if no leader stays in office for a full TTL.
 #[test]
-fn s35_what_lives_for_a_while_ends_though_leaders_change_all_the_time() {
+fn s35_keys_and_leases_expire_despite_frequent_leader_changes() {
     each_seed(SEEDS, three, |world| async move {
         let mut client = client_at(&world, 0, 100);
         let (_, granted) = grant(&mut client, "of a lease").await?;
@@ -149,7 +154,7 @@ fn s35_what_lives_for_a_while_ends_though_leaders_change_all_the_time() {
                 let (most, took) = (TTL + leaderless + changes * PER_CHANGE_MAX, written.by.elapsed());
                 ensure(is_gone(key) || took < most, format_args!("{key} is there after {took:?}, {changes} changes"))?;
                 let is_early = written.from.elapsed() < TTL && gone(&world, key).iter().any(Option::is_some);
-                ensure(!is_early, format_args!("{key} went early"))?;
+                ensure(!is_early, format_args!("{key} expired early"))?;
             }
             all_ready(&world).await?;
         }
@@ -163,11 +168,11 @@ fn s35_what_lives_for_a_while_ends_though_leaders_change_all_the_time() {
 fn planted_time_untold() {
     use mokv_server::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::TimeUntold));
-    s35_what_lives_for_a_while_ends_though_leaders_change_all_the_time();
+    s35_keys_and_leases_expire_despite_frequent_leader_changes();
 }
 
 #[test]
-fn s35_every_node_can_tell_about_how_long_a_key_has_still_to_live() {
+fn s35_every_node_reports_the_remaining_ttl() {
     each_seed(SEEDS, three, |world| async move {
         let written = set_with_ttl(&mut client_at(&world, 0, 100), "key", TTL).await?;
         sleep(TTL / 2).await;
@@ -175,7 +180,7 @@ fn s35_every_node_can_tell_about_how_long_a_key_has_still_to_live() {
             let record = running.node.store().get(b"key").record;
             let deadline = record.and_then(|record| record.deadline).ok_or("no deadline")?;
             let (remaining, about) = (running.node.remaining(deadline), TTL - written.from.elapsed());
-            // Others hear of an entry a heartbeat or two later.
+            // Allow some tolerance, because followers apply an entry up to two heartbeats after the leader.
             let is_near = remaining.abs_diff(about) < Duration::from_millis(500);
             ensure(is_near, format_args!("node {host}: {remaining:?} instead of {about:?}"))?;
         }
@@ -184,7 +189,7 @@ fn s35_every_node_can_tell_about_how_long_a_key_has_still_to_live() {
 }
 
 #[test]
-fn s35_a_key_lives_whatever_becomes_of_a_leader_that_stood_still() {
+fn s35_paused_leader_does_not_expire_keys_early() {
     each_seed(SEEDS, three, |world| async move {
         let (old, ttl) = (leader(&world).await?, Duration::from_secs(3));
         let mut client = client_at(&world, (old + 1) % 3, 100);
@@ -199,7 +204,7 @@ fn s35_a_key_lives_whatever_becomes_of_a_leader_that_stood_still() {
 }
 
 #[test]
-fn s35_a_lease_that_nobody_keeps_goes_with_its_keys() {
+fn s35_unrenewed_lease_expires_with_its_keys() {
     each_seed(SEEDS, three, |world| async move {
         let mut client = client_at(&world, 0, 100);
         let (lease, granted) = grant(&mut client, "a").await?;
@@ -211,8 +216,8 @@ fn s35_a_lease_that_nobody_keeps_goes_with_its_keys() {
 }
 
 #[test]
-fn s35_a_lease_lives_as_long_as_it_is_kept_alive_through_any_node() {
-    // Of a few hundred answers one is lost, and asked for again.
+fn s35_lease_can_be_renewed_through_any_node() {
+    // Renew this long before expiry, which leaves time to retry if a response is lost.
     const EARLY: Duration = Duration::from_millis(500);
     each_seed(SEEDS, three, |world| async move {
         let mut clients: Vec<Client> = (0..3).map(|host| client_at(&world, host, 100 + host as u64)).collect();
@@ -221,14 +226,14 @@ fn s35_a_lease_lives_as_long_as_it_is_kept_alive_through_any_node() {
         for round in 0..6 {
             sleep(TTL - EARLY).await;
             kept.from = Instant::now();
-            ensure(keep_alive(&mut clients[round % 3], lease).await?, "the lease went early")?;
+            ensure(keep_alive(&mut clients[round % 3], lease).await?, "the lease expired early")?;
             kept.by = Instant::now();
             match clients[(round + 1) % 3].ask_for_lease(lease, false).await {
                 Outcome::Ok { answer: Answer::GetLease { ttl_ms, remaining_ms, .. } } => {
                     let is_whole = ttl_ms == 10_000 && (9_500..=10_000).contains(&remaining_ms);
                     ensure(is_whole, format_args!("{remaining_ms} of {ttl_ms} ms are left"))?;
                 }
-                // A lost answer.
+                // Ignore unknown outcomes, because the simulator occasionally drops a response.
                 Outcome::Unknown { .. } => {}
                 outcome => return Err(format!("{outcome:?}")),
             }
@@ -238,11 +243,11 @@ fn s35_a_lease_lives_as_long_as_it_is_kept_alive_through_any_node() {
 }
 
 #[test]
-fn s35_what_is_revoked_or_never_was_can_not_be_kept_alive() {
+fn s35_revoked_or_unknown_lease_cannot_be_renewed() {
     each_seed(SEEDS, three, |world| async move {
         let mut client = client_at(&world, 0, 100);
         let (lease, _) = grant(&mut client, "key").await?;
-        ensure(keep_alive(&mut client, lease).await?, "it is there")?;
+        ensure(keep_alive(&mut client, lease).await?, "the lease should exist")?;
         write(&mut client, |_| Op::RevokeLease { lease }).await?;
         for host in 0..3 {
             let mut client = client_at(&world, host, 200 + host as u64);
@@ -256,15 +261,15 @@ fn s35_what_is_revoked_or_never_was_can_not_be_kept_alive() {
 }
 
 #[test]
-fn s35_a_new_leader_knows_what_was_kept_alive() {
+fn s35_renewals_survive_a_leader_change() {
     each_seed(SEEDS, three, |world| async move {
         let old = leader(&world).await?;
         let mut client = client_at(&world, (old + 1) % 3, 100);
         let (lease, _) = grant(&mut client, "key").await?;
         sleep(TTL - Duration::from_millis(500)).await;
         let from = Instant::now();
-        ensure(keep_alive(&mut client, lease).await?, "the lease went early")?;
-        // So that cluster time is as late as can be.
+        ensure(keep_alive(&mut client, lease).await?, "the lease expired early")?;
+        // Write another key to replicate the latest cluster time before the leader is killed.
         set(&mut client, "other").await?;
         world.cluster.kill(old);
         successor(&world, old).await?;
@@ -273,7 +278,7 @@ fn s35_a_new_leader_knows_what_was_kept_alive() {
 }
 
 #[test]
-fn s35_a_leader_that_stood_still_for_ten_times_to_live_revokes_nothing() {
+fn s35_paused_leader_does_not_revoke_renewed_leases() {
     each_seed(SEEDS, three, |world| async move {
         let old = leader(&world).await?;
         let mut client = client_at(&world, (old + 1) % 3, 100);
@@ -282,43 +287,43 @@ fn s35_a_leader_that_stood_still_for_ten_times_to_live_revokes_nothing() {
         successor(&world, old).await?;
         let began = Instant::now();
         while began.elapsed() < 10 * TTL {
-            ensure(keep_alive(&mut client, lease).await?, "the lease went early")?;
+            ensure(keep_alive(&mut client, lease).await?, "the lease expired early")?;
             sleep(TTL / 2).await;
         }
-        // What it finds due at once, it can't have committed.
+        // After resuming, the old leader considers the lease expired, but it must not be able to commit a revocation.
         world.cluster.resume(old);
         sleep(TTL / 4).await;
         for host in [(old + 1) % 3, old] {
             let mut client = client_at(&world, host, 200 + host as u64);
-            ensure(get(&mut client, "key").await?.is_some(), "the key went")?;
-            ensure(keep_alive(&mut client, lease).await?, "the lease went")?;
+            ensure(get(&mut client, "key").await?.is_some(), "the key expired")?;
+            ensure(keep_alive(&mut client, lease).await?, "the lease expired")?;
         }
         Ok(())
     });
 }
 
-/// It may have been deposed, and the next leader may revoke the lease.
+/// An isolated leader must not acknowledge renewals, because a new leader may expire the lease.
 #[test]
-fn s35_a_leader_that_is_cut_off_promises_nothing() {
+fn s35_isolated_leader_acknowledges_no_renewals() {
     each_seed(SEEDS, three, |world| async move {
         let old = leader(&world).await?;
         let mut client = client_at(&world, old, 100).with_timeout(Duration::from_secs(2));
         let (lease, _) = grant(&mut client, "key").await?;
         world.cluster.isolate(old);
         let is_answered = |outcome: Outcome| matches!(outcome, Outcome::Ok { .. });
-        ensure(!is_answered(client.ask_for_lease(lease, true).await), "a majority has to confirm it")?;
+        ensure(!is_answered(client.ask_for_lease(lease, true).await), "an isolated leader acknowledged a renewal")?;
         let next = successor(&world, old).await?;
         let has_key = || world.cluster.running(next).is_some_and(|at| at.node.store().get(b"key").record.is_some());
-        ensure(has_key(), "the key went early")?;
+        ensure(has_key(), "the key expired early")?;
         until(&world, "the key ends", || !has_key()).await?;
-        ensure(!is_answered(client.ask_for_lease(lease, true).await), "a majority has to confirm it")?;
+        ensure(!is_answered(client.ask_for_lease(lease, true).await), "an isolated leader acknowledged a renewal")?;
         world.cluster.net().heal();
         ensure(!keep_alive(&mut client, lease).await?, "the lease is gone")
     });
 }
 
 #[test]
-fn s35_leases_that_come_after_a_leader_began_are_kept_as_well() {
+fn s35_lease_granted_after_a_leader_change_expires_on_time() {
     each_seed(SEEDS, three, |world| async move {
         let old = leader(&world).await?;
         world.cluster.kill(old);

@@ -1,9 +1,8 @@
-//! The simulator's own promise (a seed is a run), a range of seeds, and named scenarios: a fault, what is expected then, and
-//! several seeds of it.
+//! Simulation tests: a determinism check, a range of random seeds, and scenarios for specific faults.
 //!
-//! Whatever a scenario asserts itself, each of its runs ends as every run does: the cluster recovers, the invariants held
-//! all the time, and the history is legal. A seed that failed runs again, with all its events printed, by
-//! `MOKV_SIM_SEED=7 cargo test -p mokv-sim --test sim s19`.
+//! In addition to a scenario's own assertions, every run checks the invariants, the cluster's recovery and the
+//! consistency of the history. To replay a failing seed and print its events, run `MOKV_SIM_SEED=7 cargo test -p
+//! mokv-sim --test sim s19`.
 
 mod backups;
 mod calls;

@@ -1,4 +1,5 @@
-//! A new cluster with `auth: true` refuses unknown callers while permissions are switched on and nodes fail.
+//! Tests that a new cluster with `auth: true` never serves unauthenticated clients, even if nodes fail during its
+//! setup.
 
 use std::time::Duration;
 
@@ -15,14 +16,15 @@ use tonic::{Code, Request};
 
 use crate::scenario::{Expected, PATIENCE, SEEDS, ensure, from_nothing, generator, until};
 
-/// Timeout of each call.
+/// Timeout for each request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn with_auth(seed: u64) -> Plan {
     Plan { auth: true, discovery: Discovery::Expect, ..Plan::quiet(seed, 3) }
 }
 
-/// Calls the node on a host again and again, without a certificate. An answer is a violation, even "no such key".
+/// Repeatedly sends unauthenticated requests to `host`. Reports a violation if any request is served, even with "key
+/// not found".
 async fn stranger(world: World, host: usize, mut stop: watch::Receiver<bool>) {
     let is_refusal =
         |code| matches!(code, Code::Unavailable | Code::Unauthenticated | Code::DeadlineExceeded | Code::Cancelled);
@@ -44,7 +46,7 @@ async fn stranger(world: World, host: usize, mut stop: watch::Receiver<bool>) {
             set.set_timeout(CALL_TIMEOUT);
             kv.set(set).await.map(drop)
         });
-        // The call fails to join if the node was killed.
+        // Ignore join errors, which mean that the node was killed during the call.
         let Ok(answer) = call.await else { continue };
         if !answer.as_ref().is_err_and(|status| is_refusal(status.code())) {
             return world.trace.violate(format_args!("node {host} answered a stranger: {answer:?}"));
@@ -52,7 +54,7 @@ async fn stranger(world: World, host: usize, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Changes the rules as a caller with a node's certificate. Repeats the call at random nodes until one succeeds.
+/// Changes the access rules with node privileges, retrying on random nodes until the change succeeds.
 async fn change(world: &World, edit: fn(&mut Rules) -> Result<(), RulesError>) -> Expected {
     let deadline = Instant::now() + PATIENCE;
     let mut rng = generator(world);
@@ -70,7 +72,7 @@ async fn change(world: &World, edit: fn(&mut Rules) -> Result<(), RulesError>) -
     Err("the rules can't be changed".into())
 }
 
-/// Adds a user, unless an earlier attempt whose answer got lost has added it.
+/// Adds a user with the `root` role. An existing user is not an error, because an earlier attempt may have succeeded.
 fn add_root(rules: &mut Rules) -> Result<(), RulesError> {
     match rules.add_user("alice", None, &[ROOT.into()]) {
         Err(RulesError::Exists { .. }) => Ok(()),
@@ -78,7 +80,7 @@ fn add_root(rules: &mut Rules) -> Result<(), RulesError> {
     }
 }
 
-/// Stops, kills, pauses and isolates nodes, one at a time.
+/// Randomly stops, kills, pauses or isolates nodes, one at a time.
 async fn disturb(world: &World) {
     let mut rng = generator(world);
     for _ in 0..12 {
@@ -96,7 +98,7 @@ async fn disturb(world: &World) {
     }
 }
 
-/// Forms a cluster and adds its first user while nodes fail. Returns when every node has permissions on.
+/// Forms a cluster and adds its first user while injecting faults. Returns once access control is enabled on all nodes.
 async fn begin(world: &World) -> Expected {
     let (_, (), added) = tokio::join!(world.cluster.form(), disturb(world), change(world, add_root));
     added?;
@@ -110,7 +112,7 @@ async fn begin(world: &World) -> Expected {
 }
 
 #[test]
-fn s43_a_new_cluster_with_auth_answers_no_stranger_while_its_first_user_is_added() {
+fn s43_new_cluster_with_auth_never_serves_unauthenticated_clients() {
     from_nothing(SEEDS, with_auth, |world| async move {
         let (stop, stopped) = watch::channel(false);
         let strangers = join_all((0..3).map(|host| stranger(world.clone(), host, stopped.clone())));
@@ -121,7 +123,7 @@ fn s43_a_new_cluster_with_auth_answers_no_stranger_while_its_first_user_is_added
         };
         tokio::join!(strangers, beginning).1?;
         ensure(world.cluster.observer().revision() <= 1, "a write took effect")?;
-        // The final checks write without a certificate, so permissions have to be off.
+        // Disable access control, because the end-of-run checks use an unauthenticated client.
         let open = |rules: &mut Rules| {
             rules.set_mode(Mode::Off);
             Ok(())
@@ -136,5 +138,5 @@ fn s43_a_new_cluster_with_auth_answers_no_stranger_while_its_first_user_is_added
 fn planted_user_opens_new_cluster() {
     use mokv_server::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::UserOpensNewCluster));
-    s43_a_new_cluster_with_auth_answers_no_stranger_while_its_first_user_is_added();
+    s43_new_cluster_with_auth_never_serves_unauthenticated_clients();
 }

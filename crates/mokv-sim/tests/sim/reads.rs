@@ -1,4 +1,4 @@
-//! Reads that must not show an old state, and calls that are under way while leadership moves.
+//! Tests read consistency, and requests that are in flight during leader changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,19 +17,19 @@ use crate::scenario::{
     until,
 };
 
-/// How long a deposed leader is asked for reads.
+/// Time for which the test keeps sending reads to a deposed leader.
 const DEPOSED: Duration = Duration::from_secs(5);
 
-/// A moment in which a new leader has been elected, and has not committed anything.
+/// Polling interval. It is short enough to catch a new leader before it commits its first entry.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
-/// How long a process stands still: longer than any election timeout, by whatever clock.
+/// Duration of a process pause. It exceeds the election timeout even on the slowest clock.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// How often leadership moves in one run.
+/// Number of leadership transfers per run.
 const TRANSFERS: usize = 10;
 
-/// How long a call may take whose deadline is looked at.
+/// Request timeout for the tests that check that deadlines are honored.
 const SHORT: Duration = Duration::from_millis(500);
 
 #[test]
@@ -73,7 +73,7 @@ fn s01_a_deposed_leader_answers_no_linearizable_read() {
     });
 }
 
-/// The term in which this node leads and has not applied an entry yet.
+/// Returns the node's term if it is the leader and hasn't applied an entry from that term yet.
 fn new_in_term(world: &World, host: usize) -> Option<u64> {
     let running = world.cluster.running(host)?;
     let status = running.node.status();
@@ -86,7 +86,7 @@ fn s08_a_new_leader_answers_no_read_before_it_has_committed_an_entry() {
     each_seed(SEEDS, three, |world| async move {
         let old = leader(&world).await?;
         let [a, b] = (0..3).filter(|host| *host != old).collect::<Vec<_>>()[..] else { return Err("not three".into()) };
-        // What one of the others has to commit takes a while, and so does everything between them.
+        // Slow down the link between the followers, so that the next leader takes a while to commit its first entry.
         world.cluster.net().slow_down(a, b, Duration::from_millis(100));
         world.cluster.net().slow_down(b, a, Duration::from_millis(100));
         let mut writer = client_at(&world, old, 800);
@@ -94,7 +94,7 @@ fn s08_a_new_leader_answers_no_read_before_it_has_committed_an_entry() {
         for _ in 0..5 {
             last = set(&mut writer, "read").await?;
         }
-        // The others have the last write in their logs, and don't know that it is committed.
+        // Kill the leader before the followers learn that the last write is committed.
         world.cluster.kill(old);
         let deadline = Instant::now() + PATIENCE;
         let (new, term) = loop {
@@ -105,7 +105,7 @@ fn s08_a_new_leader_answers_no_read_before_it_has_committed_an_entry() {
             sleep(LOOK_EVERY).await;
         };
         let found = client_at(&world, new, 801).get("read", Read::linearizable()).await;
-        // It may be deposed and lead once more before an answer comes.
+        // Compare terms, because the node may have been deposed and re-elected while the read was pending.
         let is_still_new = new_in_term(&world, new) == Some(term);
         ensure(!is_still_new, format_args!("the new leader answered before its first entry: {found:?}"))?;
         match found {
@@ -121,7 +121,8 @@ fn s08_a_new_leader_answers_no_read_before_it_has_committed_an_entry() {
     });
 }
 
-/// Writes and reads through one host until told to stop. Returns how many of them succeeded, and which did not.
+/// Sends writes and reads through `host` until `stop` is set. Returns the number of successful calls and the outcomes
+/// of the failed ones.
 async fn calls(world: &World, host: usize, number: u64, stop: &watch::Receiver<bool>) -> (usize, Vec<Outcome>) {
     let mut client = client_at(world, host, number);
     let (mut succeeded, mut failed) = (0, Vec::new());
@@ -172,8 +173,8 @@ fn s09_calls_during_transfers_take_one_hop() {
         moved?;
         for (succeeded, failed) in [one, other] {
             ensure(succeeded > TRANSFERS, format_args!("only {succeeded} calls succeeded: {failed:?}"))?;
-            // Now and then the network loses an answer.
-            let is_lost = |outcome: &Outcome| format!("{outcome:?}").contains("the answer was lost");
+            // The only acceptable failure is a response that the simulator dropped on purpose.
+            let is_lost = |outcome: &Outcome| format!("{outcome:?}").contains("the response was lost");
             ensure(failed.iter().all(is_lost), format_args!("calls that failed: {failed:?}"))?;
         }
         ensure(forwarded(&world, home) > 0, "nothing was forwarded")?;
@@ -215,7 +216,7 @@ fn s09_calls_keep_their_deadline_when_the_leader_is_out_of_reach() {
                 }
             }
             ensure(write_took <= SHORT, format_args!("the write took {write_took:?} of {SHORT:?}"))?;
-            let is_said = matches!(&found, Outcome::Failed { reason } if !reason.contains("no answer in time"));
+            let is_said = matches!(&found, Outcome::Failed { reason } if !reason.contains("the client timed out"));
             ensure(is_said, format_args!("the read ended with {found:?}"))?;
             ensure(read_took <= SHORT + SHORT / 10, format_args!("the read took {read_took:?} of {SHORT:?}"))?;
             world.cluster.net().heal();
@@ -227,9 +228,9 @@ fn s09_calls_keep_their_deadline_when_the_leader_is_out_of_reach() {
     });
 }
 
-/// Reads ask a majority, so that no clock can make them old.
+/// Clock drift must not cause stale reads, because linearizable reads are confirmed by a quorum rather than by a timer.
 #[test]
-fn s14_clocks_that_run_differently_make_no_read_old() {
+fn s14_clock_drift_causes_no_stale_reads() {
     let plan = |seed| {
         let mut plan = Plan { clock_rates: vec![0.67, 1.0, 1.5, 1.0, 1.0], ..three(seed) };
         plan.clock_rates.rotate_left(seed as usize % 3);
@@ -276,7 +277,7 @@ fn an_answer_says_how_fresh_it_is() {
 }
 
 #[test]
-fn a_local_read_with_a_bound_is_no_older() {
+fn local_read_respects_max_staleness() {
     each_seed(0..6, three, |world| async move {
         let old = leader(&world).await?;
         let follower = (old + 1) % 3;
@@ -284,7 +285,7 @@ fn a_local_read_with_a_bound_is_no_older() {
         set(&mut client_at(&world, old, 800), "read").await?;
         sleep(DEPOSED).await;
         let served = barrier(&world, follower, within(Duration::from_secs(1))).await?;
-        ensure(served == Consistency::Local, "a follower asks now and then")?;
+        ensure(served == Consistency::Local, "a connected follower should serve the read locally")?;
         let served = barrier(&world, follower, within(Duration::ZERO)).await?;
         ensure(served == Consistency::Linearizable, "no state is that fresh")?;
 
@@ -310,10 +311,10 @@ fn a_local_read_with_a_bound_is_no_older() {
     });
 }
 
-/// No leader relies on an earlier acknowledgement any more, so a node that was started again need not wait before it votes.
+/// A restarted node can vote immediately, because leaders don't rely on time-based leases for reads.
 #[test]
-fn a_voter_that_was_started_again_helps_the_next_leader_at_once() {
-    // Long, so that there is time to be elected within it.
+fn restarted_voter_can_vote_immediately() {
+    // Use a long heartbeat interval, so that an election can finish within one leader lease.
     let heartbeat = Duration::from_millis(430);
     let lease = 7 * heartbeat;
     let elected_soon = Arc::new(AtomicU64::new(0));
@@ -331,7 +332,8 @@ fn a_voter_that_was_started_again_helps_the_next_leader_at_once() {
                     world.cluster.net().cut(a, b);
                     world.cluster.net().cut(b, a);
                 };
-                // The other one wants to lead, and has a complete log. It only lacks the vote.
+                // Cut `other` off from the leader, so that it campaigns. Its log is complete, so it only needs the
+                // restarted node's vote.
                 cut(old, other);
                 sleep(lease + Duration::from_millis(150 * world.cluster.plan().seed)).await;
                 world.cluster.kill(restarted);

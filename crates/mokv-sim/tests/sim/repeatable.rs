@@ -1,4 +1,4 @@
-//! A seed is a run: the same events in the same order, in every process and after whatever ran before.
+//! Tests determinism. A seed must produce the same events in every process, regardless of which seeds ran before it.
 
 use std::process::Command;
 

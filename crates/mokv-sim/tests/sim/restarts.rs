@@ -1,4 +1,4 @@
-//! Nodes that have just started, and that no leader has reached yet.
+//! Tests reads on restarted nodes that the leader hasn't contacted yet.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::scenario::{Expected, SEEDS, client_at, each_seed, ensure, set, three, until};
 
-/// A node answers or refuses within this time if it waits for nothing.
+/// Time limit for a request that should succeed or fail without blocking.
 const AT_ONCE: Duration = Duration::from_millis(100);
 
-/// The leader looks for it at its old address.
+/// The node restarts at a new address where the leader can't find it. It must reject reads quickly instead of blocking.
 #[test]
 fn s45_a_restarted_node_refuses_reads_until_a_leader_has_reached_it() {
     each_seed(SEEDS, three, |world| async move {
@@ -23,14 +23,14 @@ fn s45_a_restarted_node_refuses_reads_until_a_leader_has_reached_it() {
         let moved = cluster.add_host();
         cluster.set_disk(moved, cluster.disk(moving));
         cluster.start(moved);
-        until(&world, "it runs", || cluster.running(moved).is_some()).await?;
+        until(&world, "the node is running", || cluster.running(moved).is_some()).await?;
         let mut client = client_at(&world, moved, 101);
         for _ in 0..20 {
             let began = Instant::now();
             let read = client.get("key", Read::linearizable()).await;
             let took = began.elapsed();
             ensure(matches!(read, Outcome::Failed { .. }), format_args!("it answers {read:?}"))?;
-            ensure(took < AT_ONCE, format_args!("it takes {took:?} to say {read:?}"))?;
+            ensure(took < AT_ONCE, format_args!("the read took {took:?} to return {read:?}"))?;
             sleep(AT_ONCE).await;
         }
         cluster.abandon(moved);
@@ -40,7 +40,7 @@ fn s45_a_restarted_node_refuses_reads_until_a_leader_has_reached_it() {
     });
 }
 
-/// Writes that the node on a host does not get.
+/// Performs a few writes while the node on the host `missing` is down.
 async fn write_without(world: &World, missing: usize) -> Expected {
     let host = (0..3).find(|host| *host != missing).ok_or("another host")?;
     let mut client = client_at(world, host, 102);
@@ -50,9 +50,9 @@ async fn write_without(world: &World, missing: usize) -> Expected {
     Ok(())
 }
 
-/// The leader waits a while before it tries again to send it entries.
+/// Reads on a restarted follower must not block while the leader's replication to it is still backing off.
 #[test]
-fn s45_a_restarted_node_holds_no_read_until_it_has_caught_up() {
+fn s45_reads_do_not_block_while_a_restarted_node_catches_up() {
     each_seed(SEEDS, three, |world| async move {
         let cluster = &world.cluster;
         set(&mut client_at(&world, 0, 100), "key").await?;
@@ -60,12 +60,12 @@ fn s45_a_restarted_node_holds_no_read_until_it_has_caught_up() {
         cluster.kill(restarted);
         write_without(&world, restarted).await?;
         cluster.start(restarted);
-        until(&world, "it runs", || cluster.running(restarted).is_some()).await?;
+        until(&world, "the node is running", || cluster.running(restarted).is_some()).await?;
         let mut client = client_at(&world, restarted, 101);
         for _ in 0..100 {
             let began = Instant::now();
             let read = client.get("key", Read::linearizable()).await;
-            ensure(began.elapsed() < AT_ONCE, format_args!("it takes {:?} to say {read:?}", began.elapsed()))?;
+            ensure(began.elapsed() < AT_ONCE, format_args!("the read took {:?} to return {read:?}", began.elapsed()))?;
             sleep(AT_ONCE / 10).await;
         }
         let read = client.get("key", Read::linearizable()).await;

@@ -1,4 +1,4 @@
-//! What the scenarios have in common: their seeds, what they expect, and how they wait for it.
+//! Shared helpers for running scenarios, making assertions and waiting for conditions.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -17,16 +17,16 @@ use mokv_sim::seed;
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
-/// Seeds of most scenarios.
+/// The default range of seeds for a scenario.
 pub(crate) const SEEDS: Range<u64> = 0..6;
 
-/// Whatever has to happen happens within this time: as long as a cluster may take to recover.
+/// Default timeout when waiting for a condition. Equal to the time that a cluster is given to recover.
 pub(crate) const PATIENCE: Duration = run::RECOVERY_MAX;
 
-/// What did not come as expected.
+/// The result of a scenario step. The error describes the expectation that failed.
 pub(crate) type Expected<T = ()> = Result<T, String>;
 
-/// Directs the scenario on a formed cluster of each seed's plan, and has it judged.
+/// For each seed, forms a cluster and runs the scenario on it. Panics if any check fails.
 pub(crate) fn each_seed<F, R>(seeds: Range<u64>, plan: impl Fn(u64) -> Plan, scenario: F)
 where
     F: Fn(World) -> R,
@@ -38,7 +38,7 @@ where
     });
 }
 
-/// Directs the scenario on each seed's plan, of which nothing runs yet, and has it judged.
+/// For each seed, runs the scenario without starting any nodes first. Panics if any check fails.
 pub(crate) fn from_nothing<F, R>(seeds: Range<u64>, plan: impl Fn(u64) -> Plan, scenario: F)
 where
     F: Fn(World) -> R,
@@ -61,56 +61,56 @@ where
     }
 }
 
-/// Three nodes, ordinary tuning and load.
+/// Returns a plan for three nodes with typical settings and no random faults.
 pub(crate) fn three(seed: u64) -> Plan {
     Plan::quiet(seed, 3)
 }
 
-/// The random numbers of a scenario.
+/// Returns a random number generator for the scenario, derived from the run's seed.
 pub(crate) fn generator(world: &World) -> SmallRng {
     seed::generator(world.cluster.plan().seed, "scenario")
 }
 
-/// It holds, or the scenario ends here.
+/// Returns an error with the message `what` if the condition is false.
 pub(crate) fn ensure(holds: bool, what: impl Display) -> Expected {
     if holds { Ok(()) } else { Err(what.to_string()) }
 }
 
-/// Waits until it holds.
+/// Waits until the condition is true. On timeout, returns an error that includes `what`.
 pub(crate) async fn until(world: &World, what: impl Display, holds: impl Fn() -> bool) -> Expected {
     let is_reached = world.cluster.wait(Instant::now() + PATIENCE, holds).await;
-    ensure(is_reached, format_args!("not within {PATIENCE:?}: {what}"))
+    ensure(is_reached, format_args!("timed out after {PATIENCE:?} waiting for: {what}"))
 }
 
-/// The host that leads, as soon as one does.
+/// Waits until there is a leader and returns its host.
 pub(crate) async fn leader(world: &World) -> Expected<usize> {
     until(world, "a leader", || world.cluster.leader().is_some()).await?;
     world.cluster.leader().ok_or_else(|| "the leader is gone".into())
 }
 
-/// Waits until so many more writes are committed.
+/// Waits until the given number of additional writes have been committed.
 pub(crate) async fn progress(world: &World, writes: u64) -> Expected {
     let goal = world.cluster.observer().revision() + writes;
     until(world, "writes go on", || world.cluster.observer().revision() >= goal).await
 }
 
-/// Whether the node on a host runs and is fit to serve.
+/// Returns `true` if the node on `host` is running and ready to serve requests.
 pub(crate) fn is_ready(world: &World, host: usize) -> bool {
     world.cluster.is_ready(host)
 }
 
-/// Starts what is down and waits until all nodes are fit to serve.
+/// Starts any stopped nodes and waits until all nodes are ready.
 pub(crate) async fn all_ready(world: &World) -> Expected {
     (0..world.cluster.len()).for_each(|host| world.cluster.start(host));
     until(world, "all nodes are ready", || (0..world.cluster.len()).all(|host| is_ready(world, host))).await
 }
 
-/// A client of one node, with a number of its own.
+/// Creates a client that sends all requests to `host`. `number` identifies the client in the history.
 pub(crate) fn client_at(world: &World, host: usize, number: u64) -> Client {
     Client::alone(number, &world.cluster, &world.recorder).at(host).with_timeout(Duration::from_secs(5))
 }
 
-/// Sets a key to a value that nobody else writes, until that is acknowledged. Returns the value.
+/// Sets `key` to a unique value, retrying until the write is acknowledged. Returns the value.
 pub(crate) async fn set(client: &mut Client, key: &str) -> Expected<String> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -122,7 +122,7 @@ pub(crate) async fn set(client: &mut Client, key: &str) -> Expected<String> {
     }
 }
 
-/// What a linearizable read finds, as soon as one is answered.
+/// Performs a linearizable read of `key`, retrying until it succeeds.
 pub(crate) async fn get(client: &mut Client, key: &str) -> Expected<Option<Pair>> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -133,7 +133,7 @@ pub(crate) async fn get(client: &mut Client, key: &str) -> Expected<Option<Pair>
     }
 }
 
-/// Writes and linearizable reads through the node on this host succeed.
+/// Verifies that the node on `host` can write a key and read it back.
 pub(crate) async fn serves(world: &World, host: usize) -> Expected {
     let mut client = client_at(world, host, 700 + host as u64);
     let key = format!("served-{host}");
@@ -142,31 +142,31 @@ pub(crate) async fn serves(world: &World, host: usize) -> Expected {
     ensure(found.is_some_and(|pair| pair.value == value), format_args!("host {host} does not read what it wrote"))
 }
 
-/// The id of the node on a host.
+/// Returns the ID of the node on `host`.
 pub(crate) fn node_id(world: &World, host: usize) -> Expected<NodeId> {
     world.cluster.node_id(host).ok_or_else(|| format!("host {host} has no node"))
 }
 
-/// Starts the node on this disk, which has to refuse it. Returns why it does.
+/// Starts a node on `disk`, expects startup to fail, and returns the error message.
 pub(crate) async fn refused(world: &World, host: usize, disk: SimDisk) -> Expected<String> {
     world.cluster.set_disk(host, disk);
     world.cluster.excuse(host, Excuse::Damage);
     world.cluster.start(host);
-    until(world, format_args!("host {host} decides"), || {
+    until(world, format_args!("host {host} starts or exits"), || {
         world.cluster.ended(host).is_some() || world.cluster.running(host).is_some()
     })
     .await?;
-    world.cluster.ended(host).ok_or_else(|| format!("host {host} starts with what it should refuse"))
+    world.cluster.ended(host).ok_or_else(|| format!("host {host} started on a disk that it should have rejected"))
 }
 
-/// Removes the node whose data is lost, and makes a new one on an empty disk of the same host a member.
+/// Wipes the host's disk, removes its old node from the cluster, and adds a new node in its place.
 pub(crate) async fn replace(world: &World, host: usize) -> Expected {
     let lost = node_id(world, host)?;
     world.cluster.replace_disk(host);
     join_instead_of(world, host, lost).await
 }
 
-/// Removes this node, and makes the one that runs on the host a member.
+/// Removes the member `lost` and adds the node on `host` in its place.
 pub(crate) async fn join_instead_of(world: &World, host: usize, lost: NodeId) -> Expected {
     let deadline = Instant::now() + PATIENCE;
     ensure(world.cluster.remove(lost, deadline).await, "the lost node can't be removed")?;

@@ -1,4 +1,4 @@
-//! Writes whose clients don't know what became of them.
+//! Tests exactly-once sessions by retrying writes whose outcome is unknown.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::scenario::{
     Expected, SEEDS, all_ready, client_at, each_seed, ensure, get, leader, replace, set, three, until,
 };
 
-/// Writes that are under way when a leader is cut off: no more than are replicated at once, so that all are in its log.
+/// Number of writes sent to the isolated leader. It is within the limit on in-flight entries, so all of them reach the
+/// leader's log.
 const UNDER_WAY: u64 = 3;
 
-/// Sessions that are opened at once.
+/// Number of sessions to open concurrently.
 const OPENED_AT_ONCE: usize = 500;
 
 fn text(status: &Status) -> String {
@@ -30,7 +31,7 @@ fn log_end(world: &World, host: usize) -> Option<LogId> {
     world.cluster.running(host)?.node.log().last()
 }
 
-/// The write has the same answer as before, through every node.
+/// Resends a write through every node and verifies that each returns the original response.
 async fn is_answered_alike(world: &World, write: &SessionWrite, first: &SetResponse) -> Expected {
     for host in 0..world.cluster.len() {
         let again = write.send(world, host, CALL_TIMEOUT).await.map_err(|status| text(&status))?;
@@ -40,7 +41,7 @@ async fn is_answered_alike(world: &World, write: &SessionWrite, first: &SetRespo
 }
 
 #[test]
-fn s05_a_tail_that_is_truncated_is_unknown_and_its_retry_counts_once() {
+fn s05_truncated_write_is_unknown_and_its_retry_applies_once() {
     let plan = |seed| Plan { request_timeout: Duration::from_secs(20), ..three(seed) };
     each_seed(SEEDS, plan, |world| async move {
         let old = leader(&world).await?;
@@ -90,7 +91,7 @@ fn s06_a_retry_has_one_effect_and_the_same_answer() {
         let first = write.send(&world, 0, CALL_TIMEOUT).await.map_err(|status| text(&status))?;
         is_answered_alike(&world, &write, &first).await?;
 
-        // A second effect would have another answer.
+        // Overwrite the key, so that applying the write a second time would produce a different response.
         set(&mut client_at(&world, 1, 800), "kept").await?;
         let load = world.load();
         let at = log_end(&world, 0).ok_or("node 0 is down")?.index;
@@ -103,7 +104,7 @@ fn s06_a_retry_has_one_effect_and_the_same_answer() {
         all_ready(&world).await?;
         is_answered_alike(&world, &write, &first).await?;
 
-        // A node that has the state from another one.
+        // Deduplication must also work on a new node that received its state through a snapshot.
         let lost = (leader(&world).await? + 1) % 3;
         world.cluster.kill(lost);
         replace(&world, lost).await?;
@@ -117,7 +118,7 @@ fn s06_a_retry_has_one_effect_and_the_same_answer() {
     });
 }
 
-/// Through every node: the session is gone, and says so.
+/// Verifies that every node rejects the write with `SESSION_EXPIRED`.
 async fn is_expired(world: &World, write: &SessionWrite) -> Expected<Status> {
     let mut last = None;
     for host in 0..world.cluster.len() {
@@ -152,13 +153,13 @@ fn s07_a_retry_in_an_evicted_session_is_refused() {
                 session.map_err(|status| text(&status))?;
             }
             opened += count;
-            // So it is not the least recently used one.
+            // Keep using the second session, so that it isn't evicted as the least recently used one.
             is_answered_alike(&world, &kept, &first).await?;
         }
         let is_full = |host| {
             world.cluster.running(host).is_some_and(|up| up.node.store().stats().sessions == SESSIONS_MAX as u64)
         };
-        until(&world, "there are as many sessions as there may be", || (0..3).all(is_full)).await?;
+        until(&world, "the session table is full", || (0..3).all(is_full)).await?;
 
         is_expired(&world, &old).await?;
         let new = SessionWrite::new(&world, evicted, 2, "new");

@@ -1,4 +1,4 @@
-//! Snapshots that are sent while the cluster changes, and to nodes that are slow.
+//! Tests snapshot transfers to slow nodes and during membership changes.
 
 use std::time::Duration;
 
@@ -12,18 +12,19 @@ use crate::scenario::{
     Expected, PATIENCE, all_ready, client_at, each_seed, ensure, leader, node_id, progress, replace, three, until,
 };
 
-/// Values that make a snapshot of several chunks, of 1 MiB each.
+/// Number of large values to write, so that a snapshot spans several 1 MiB chunks.
 const LARGE_VALUES: u64 = 36;
 const LARGE_BYTES: usize = 100_000;
 
-/// Chunks that such a snapshot has at least, its header among them.
+/// Minimum number of chunks in the test's snapshot, including the header.
 const CHUNKS_MIN: u64 = 5;
 
-/// How long a slow follower is watched, and how often.
+/// Interval between checks that the slow follower is keeping up.
 const WINDOW: Duration = Duration::from_secs(5);
 const WINDOWS: u64 = 4;
 
-/// A follower that lacks what the log has dropped needs one snapshot, and few more if the log is dropped meanwhile.
+/// Maximum number of snapshots that the slow follower may need. It needs one to catch up, and a few more if the log is
+/// purged again in the meantime.
 const SNAPSHOTS_MAX: u64 = 5;
 
 fn count(world: &World, what: &str) -> u64 {
@@ -39,7 +40,7 @@ fn purged(world: &World, host: usize) -> u64 {
     world.cluster.running(host).map_or(0, |running| running.node.raft().progress().purged)
 }
 
-/// Puts a state into the cluster that takes several chunks to send.
+/// Writes enough data for a snapshot to span several chunks.
 async fn fill(world: &World) -> Expected {
     let writes = (0..LARGE_VALUES).map(|number| {
         let mut client = client_at(world, number as usize % 3, 800 + number);
@@ -123,7 +124,8 @@ fn s12_a_slow_follower_catches_up_while_the_log_is_short() {
     });
 }
 
-/// A snapshot has everything, so it must not be taken each time that the same few bytes were written.
+/// Checks write amplification. A snapshot contains the whole store, so snapshots must become less frequent as the store
+/// grows.
 #[test]
 fn a_large_store_costs_no_more_per_write_than_a_small_one() {
     const KEYS: usize = 300;
@@ -152,8 +154,8 @@ fn a_large_store_costs_no_more_per_write_than_a_small_one() {
     });
 }
 
-/// A replaced node over a network that needs longer for a snapshot than the log is usually kept: what it needs next has to be there when
-/// the snapshot has arrived, or it gets another one, for ever.
+/// The leader must retain the log entries that follow a snapshot while a slow transfer is in progress. Otherwise the
+/// new node would need one snapshot after another and never catch up.
 #[test]
 fn a_wiped_node_catches_up_over_a_slow_network_while_others_write() {
     const KEYS: usize = 300;
@@ -173,7 +175,8 @@ fn a_wiped_node_catches_up_over_a_slow_network_while_others_write() {
         }
         let wiped = 2;
         world.cluster.kill(wiped);
-        // A snapshot takes about 3 s; in that time a third as much is written as there is.
+        // At this bandwidth, a snapshot transfer takes about 3 s, during which about a third of the store is
+        // overwritten.
         world.cluster.net().set_bandwidth(100_000);
         let begin = count(&world, "peer.Snapshot");
         let writing = async {

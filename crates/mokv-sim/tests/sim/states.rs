@@ -1,5 +1,5 @@
-//! What the state is: the same after replaying, from a snapshot and on every node, bounded where a bound was asked for, and
-//! no larger after a long time than after a short one.
+//! Tests that the store's state is identical after log replay or snapshot recovery, respects the memory quota, and
+//! doesn't grow under a steady load.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,19 +15,20 @@ use crate::scenario::{
     Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, get, progress, serves, set, until,
 };
 
-/// What the store may hold. The load's keys and values alone are more.
+/// Memory quota in bytes. It is smaller than the workload's data set, so the store fills up.
 const QUOTA: u64 = 12_000;
 
-/// What may be under way when the quota is reached: a write of each client, and its session.
+/// Maximum number of bytes by which the store may exceed its quota. This allows for one in-flight write and one session
+/// per client.
 const OVER_QUOTA_MAX: u64 = 12_000;
 
-/// How long the small soak lasts, and how often it is looked at.
+/// Duration of the soak test, in simulated time.
 const SOAK: Duration = Duration::from_secs(240);
 const SOAK_TICK: Duration = Duration::from_secs(2);
 
 #[test]
 fn s38_replaying_the_log_and_loading_a_snapshot_make_the_same_state() {
-    // Half of the runs replay everything, half of them have a snapshot every few entries.
+    // Even seeds take a snapshot every few entries. Odd seeds take none and replay the whole log.
     let plan =
         |seed| Plan { snapshot_log_bytes: if seed % 2 == 0 { 2 << 10 } else { 1 << 30 }, ..Plan::quiet(seed, 3) };
     each_seed(SEEDS, plan, |world| async move {
@@ -53,13 +54,13 @@ fn s38_replaying_the_log_and_loading_a_snapshot_make_the_same_state() {
         until(&world, "everything is replayed", is_replayed).await?;
         world.compare_states().await;
         let after = states();
-        // Nobody wrote: there are only the entries that new leaders begin with.
+        // The data must be unchanged, because no client has written since the restart.
         let is_same = before.iter().zip(&after).all(|(before, after)| {
             (before.revision, before.keys, before.sessions) == (after.revision, after.keys, after.sessions)
         });
         ensure(is_same, format_args!("{before:?} became {after:?}"))?;
 
-        // A node that begins with what a leader sends.
+        // A new node that receives its state from the leader must reach the same state too.
         let new = cluster.add_host();
         ensure(cluster.join(new, Instant::now() + PATIENCE).await, "the new node joins")?;
         world.compare_states().await;
@@ -69,7 +70,7 @@ fn s38_replaying_the_log_and_loading_a_snapshot_make_the_same_state() {
 }
 
 #[test]
-fn s39_a_full_memory_refuses_growth_and_takes_deletes() {
+fn s39_full_store_rejects_sets_but_accepts_deletes() {
     let plan = |seed| {
         let mut plan = Plan { memory_quota: Some(QUOTA), ..Plan::quiet(seed, 3) };
         (plan.load.keys, plan.load.padding_max, plan.load.writes) = (40, 1_000, 90);
@@ -85,14 +86,14 @@ fn s39_a_full_memory_refuses_growth_and_takes_deletes() {
         let memory = || -> Vec<u64> {
             cluster.all_running().into_iter().map(|(_, running)| running.node.store().stats().memory_bytes).collect()
         };
-        // Up to the brim: the clients' deletes may have made room again.
+        // Fill the store up to its quota again, because the workload's deletes may have freed some memory.
         let mut kept = Vec::new();
         loop {
-            ensure(kept.len() < 100, "the quota is a bound")?;
+            ensure(kept.len() < 100, "the quota was never enforced")?;
             let (key, value) = (format!("fill-{}", kept.len()), format!("{}-{}", kept.len(), "x".repeat(500)));
             match client.write(Op::set(key.clone(), value), false).await {
                 Outcome::Failed { reason } if reason.contains("QUOTA_EXCEEDED") => break,
-                // Whether it had an effect does not matter here.
+                // Continue with the next key, whether or not this write took effect.
                 _ => kept.push(key),
             }
         }
@@ -102,7 +103,7 @@ fn s39_a_full_memory_refuses_growth_and_takes_deletes() {
         for host in 0..3 {
             growth_is_refused(&world, host).await?;
         }
-        ensure(memory() == full, "what was refused takes no memory")?;
+        ensure(memory() == full, "rejected writes should not use memory")?;
         for host in 0..3 {
             growth_is_refused_in_a_session(&world, host).await?;
         }
@@ -112,14 +113,15 @@ fn s39_a_full_memory_refuses_growth_and_takes_deletes() {
         }
         let value = set(&mut client_at(&world, 1, 61), "room").await?;
         let found = get(&mut client, "room").await?;
-        ensure(found.is_some_and(|pair| pair.value == value), "there is room again")?;
-        // Above all of what was decided before the log.
+        ensure(found.is_some_and(|pair| pair.value == value), "writes should succeed after deletes")?;
+        // Check that the nodes still agree. The quota is enforced before writes enter the log, so it must not cause
+        // divergence.
         world.compare_states().await;
         Ok(())
     });
 }
 
-/// Deletes all keys with the prefix, none of which may be refused.
+/// Deletes all keys under `prefix`, and fails if any delete is rejected because of the quota.
 async fn delete_all(client: &mut Client, prefix: &str) -> Expected {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -145,25 +147,26 @@ async fn growth_is_refused(world: &World, host: usize) -> Expected {
         match client.write(op, false).await {
             Outcome::Failed { reason } if reason.contains("QUOTA_EXCEEDED") => break,
             outcome @ Outcome::Ok { .. } => return Err(format!("growth through {host}: {outcome:?}")),
-            // Its answer was lost, perhaps.
+            // Retry after any other outcome, such as a lost response.
             outcome => ensure(Instant::now() < deadline, format_args!("growth through {host}: {outcome:?}"))?,
         }
     }
     Ok(())
 }
 
-/// There is always room for a session, because deletes need one.
+/// Verifies that the quota also applies to writes in a session. Opening the session is always allowed, because deletes
+/// need one.
 async fn growth_is_refused_in_a_session(world: &World, host: usize) -> Expected {
     let mut client = client_at(world, host, 80 + host as u64);
     let key = format!("refused-{host}");
     let op = Op::set(key.clone(), client.token());
     let outcome = client.write(op, true).await;
-    // Of so many attempts, one has its answer lost: so look.
+    // Read the key instead of checking the outcome, which is unknown if the response to any retry was lost.
     let found = get(&mut client, &key).await?;
     ensure(found.is_none(), format_args!("growth in a session through {host}: {outcome:?}"))
 }
 
-/// What may only grow as much as the data does.
+/// Measures the resources that must not grow under a steady load: tasks, disk usage, memory, sessions and pinned views.
 fn measured(world: &World) -> BTreeMap<String, u64> {
     let mut sizes = BTreeMap::from([("tasks".to_owned(), Handle::current().metrics().num_alive_tasks() as u64)]);
     for (host, running) in world.cluster.all_running() {
@@ -179,7 +182,8 @@ fn measured(world: &World) -> BTreeMap<String, u64> {
     sizes
 }
 
-/// What eight hours of real time show is another matter: here everything that the nodes hold themselves is looked at.
+/// Checks for leaks in the resources that the nodes track themselves. This doesn't replace a long soak test on real
+/// processes.
 #[test]
 fn s42_disk_memory_sessions_and_tasks_stay_flat_under_a_steady_load() {
     let plan = |seed| {
@@ -189,7 +193,7 @@ fn s42_disk_memory_sessions_and_tasks_stay_flat_under_a_steady_load() {
     };
     each_seed(0..3, plan, |world| async move {
         let load = world.load();
-        // The highest of each, in each third of the time.
+        // Track the peak value of each metric in each third of the run.
         let mut highest = [BTreeMap::new(), BTreeMap::new(), BTreeMap::new()];
         let begin = Instant::now();
         let revision = world.cluster.observer().revision();
@@ -202,10 +206,10 @@ fn s42_disk_memory_sessions_and_tasks_stay_flat_under_a_steady_load() {
             sleep(SOAK_TICK).await;
         }
         load.stop().await;
-        ensure(world.cluster.observer().revision() > revision + 1_000, "a load")?;
+        ensure(world.cluster.observer().revision() > revision + 1_000, "the workload committed too few writes")?;
         let [_, middle, last] = highest;
         for (what, size) in last {
-            // A third more than before is no growth: values and groups differ in size.
+            // Tolerate an increase of one third, because the sizes of values and write batches vary randomly.
             let bound = middle[&what] + middle[&what] / 3 + 2;
             ensure(size <= bound, format_args!("{what} grew from {} to {size}", middle[&what]))?;
         }

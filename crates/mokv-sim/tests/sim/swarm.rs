@@ -1,4 +1,4 @@
-//! A range of seeds, and those that once broke a promise.
+//! Runs a fixed range of random seeds, plus seeds that have found bugs in the past.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -8,16 +8,16 @@ use std::thread;
 use mokv_sim::cluster::note_panics;
 use mokv_sim::run::run_seed;
 
-/// The first of the seeds.
+/// The first seed of the tested range.
 const FIRST: u64 = 200_000;
 
 const SEEDS: u64 = 100;
 
-/// Each of these found a bug in the server when it was new. What a seed stands for changes with the simulator, so this is
-/// a tribute rather than a proof: the bugs have tests of their own.
+/// Seeds that have found server bugs in the past. Changes to the simulator alter what a seed does, so each bug also has
+/// its own regression test.
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
-/// What has to happen somewhere in so many seeds: a simulator that does not do it tests less than it seems to.
+/// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
 const EXPECTED: [&str; 34] = [
     "rpc.Get",
     "rpc.Set",
@@ -56,7 +56,7 @@ const EXPECTED: [&str; 34] = [
 ];
 
 #[test]
-fn seeds_keep_every_promise() {
+fn random_seeds_violate_no_invariant() {
     note_panics();
     let seeds: Vec<u64> = ONCE_BROKEN.into_iter().chain(FIRST..FIRST + SEEDS).collect();
     let (next, reports) = (AtomicUsize::new(0), Mutex::new(Vec::new()));

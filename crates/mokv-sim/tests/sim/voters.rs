@@ -1,4 +1,4 @@
-//! Changes of the voters right after nodes have died, while the leader still remembers them as healthy.
+//! Tests voter changes right after nodes have crashed, while the leader still considers them healthy.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use tonic::{Code, Status};
 
 use crate::scenario::{Expected, SEEDS, each_seed, ensure, leader, node_id, progress, until};
 
-/// Longer than the leader remembers a dead node as healthy.
+/// Time after which the leader is sure to have noticed that a node is dead.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 
-/// Asks the leader once to remove the node on a host.
+/// Sends the leader a single request to remove the node on `host`.
 async fn remove(world: &World, leading: usize, host: usize) -> Expected<Result<(), Status>> {
     let request = RemoveMemberRequest { member: node_id(world, host)?.to_string(), force: false };
     let running = world.cluster.running(leading).ok_or("the leader runs")?;
@@ -23,7 +23,7 @@ async fn remove(world: &World, leading: usize, host: usize) -> Expected<Result<(
 }
 
 #[test]
-fn s44_a_third_of_five_is_not_removed_right_after_two_have_died() {
+fn s44_removal_that_would_lose_quorum_is_rejected() {
     each_seed(
         SEEDS,
         |seed| Plan::quiet(seed, 5),
@@ -41,7 +41,7 @@ fn s44_a_third_of_five_is_not_removed_right_after_two_have_died() {
                 ensure(refused.message().contains(&name), format_args!("{name} is not in: {}", refused.message()))?;
             }
             progress(&world, 20).await?;
-            // One of the dead nodes is not needed for a majority.
+            // Removing a dead node is allowed, because it doesn't endanger the quorum.
             ensure(remove(&world, leading, others[0]).await?.is_ok(), "a dead node can be removed")?;
             cluster.abandon(others[0]);
             progress(&world, 20).await?;
@@ -52,7 +52,7 @@ fn s44_a_third_of_five_is_not_removed_right_after_two_have_died() {
 }
 
 #[test]
-fn s44_a_single_node_gives_no_votes_to_nodes_that_have_just_died() {
+fn s44_recently_crashed_learners_are_not_promoted() {
     let plan = |seed| Plan { discovery: Discovery::Alone, ..Plan::quiet(seed, 1) };
     each_seed(SEEDS, plan, |world| async move {
         let cluster = &world.cluster;
@@ -61,7 +61,7 @@ fn s44_a_single_node_gives_no_votes_to_nodes_that_have_just_died() {
         new.iter().for_each(|host| cluster.start(*host));
         let members = || cluster.running(0).map_or(0, |running| running.node.raft().members().len());
         until(&world, "both copy the data", || members() == 3).await?;
-        // A node gets a vote when it has been alive for a second.
+        // Kill the new nodes shortly before their promotion, which happens after they have been healthy for one second.
         sleep(Duration::from_millis(700)).await;
         new.iter().for_each(|host| cluster.kill(*host));
         sleep(FORGOTTEN_AFTER).await;

@@ -1,4 +1,4 @@
-//! Watches at nodes that have forgotten what came after them.
+//! Tests resuming a watch from a revision that the nodes have compacted.
 
 use mokv_server::store::KeyRange;
 use mokv_sim::plan::Plan;
@@ -6,7 +6,7 @@ use mokv_sim::plan::Plan;
 use crate::scenario::{SEEDS, all_ready, client_at, each_seed, ensure, set, three, until};
 
 #[test]
-fn s34_a_watch_of_quiet_keys_goes_on_though_all_nodes_were_restarted() {
+fn s34_watch_on_unchanged_keys_resumes_after_a_full_restart() {
     let plan = |seed| Plan { snapshot_log_bytes: 32 << 10, segment_bytes: 64 << 10, ..three(seed) };
     each_seed(SEEDS, plan, |world| async move {
         let cluster = &world.cluster;
