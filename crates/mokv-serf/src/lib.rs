@@ -1,12 +1,13 @@
-//! Serf's gossip membership, wire-compatible with HashiCorp's (memberlist protocol 2 to 5, Serf protocol 2 to 5).
+//! Gossip-based cluster membership, wire-compatible with HashiCorp's Serf (memberlist and Serf protocol versions 2 to
+//! 5).
 //!
-//! Layers, each of which knows only those below it:
+//! The crate has four layers. Each layer depends only on the ones listed before it, and only the last one does I/O.
 //!
-//! - [`wire`]: messages and bytes, pure.
-//! - [`gossip`]: who is there, as memberlist has it (SWIM with Lifeguard): probes, suspicion, refutation, dissemination. Pure:
-//!   input and time go in, effects come out.
-//! - [`serf`]: what Serf adds: intents to join and leave, Lamport clocks, reaping, reconnection, events and queries. Pure as well.
-//! - [`agent`]: sockets and timers around them.
+//! - [`wire`] encodes and decodes messages.
+//! - [`gossip`] tracks membership and detects failures using SWIM with the Lifeguard extensions, like HashiCorp's
+//!   memberlist.
+//! - [`serf`] adds join and leave intents, Lamport clocks, reaping, reconnection, user events and queries.
+//! - [`agent`] runs the protocol on sockets and timers.
 
 pub mod agent;
 pub mod gossip;

@@ -1,4 +1,5 @@
-//! One exchange over one connection. These tasks only move bytes; what is said, the core decides.
+//! Handles one request and its response per TCP connection. This module only does I/O and leaves the protocol logic to
+//! the `Serf` state machine.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,16 +17,19 @@ use super::transport::{BoxStream, Transport};
 use crate::wire::memberlist::StreamMessage;
 use crate::wire::{Codec, OpenError, Side, StreamDecoder};
 
-/// How long an exchange that somebody else began may take.
+/// Timeout for reading a request from an inbound connection and writing the response.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const READ_BYTES: usize = 16 << 10;
 
-/// What all connections of one direction may hold together of messages that are not complete, or not answered. A message
-/// may take more than half of it, but then the others wait until there is room, or until their time is over.
+/// Maximum total bytes buffered for incomplete or unanswered messages. Inbound and outbound connections each have a
+/// budget of this size.
+///
+/// A single message can use more than half of the budget. When the budget is exhausted, connections stop reading until
+/// memory is released or they time out.
 pub(super) const HELD_BYTES_MAX: usize = 64 << 20;
 
-/// The room for what connections hold, in bytes.
+/// A memory budget shared by connections. Each semaphore permit represents one buffered byte.
 #[derive(Clone)]
 pub(super) struct Room(Arc<Semaphore>);
 
@@ -34,7 +38,7 @@ impl Room {
         Self(Arc::new(Semaphore::new(HELD_BYTES_MAX)))
     }
 
-    /// Waits for room for some bytes more.
+    /// Reserves `bytes` from the memory budget and adds the permits to `held`. Waits if the budget is exhausted.
     async fn take(&self, held: &mut Option<OwnedSemaphorePermit>, bytes: usize) -> io::Result<()> {
         let bytes = u32::try_from(bytes).map_err(io::Error::other)?;
         let more = Arc::clone(&self.0).acquire_many_owned(bytes).await.map_err(io::Error::other)?;
@@ -46,13 +50,14 @@ impl Room {
     }
 }
 
-/// What somebody asked over a connection.
+/// A request received on an inbound connection, together with the channel for its response.
 pub(super) struct Question {
     pub(super) message: StreamMessage,
     pub(super) answer: oneshot::Sender<Option<StreamMessage>>,
 }
 
-/// Asks somebody, and returns the answer if there is to be one. `sealed` is the question as it goes over the wire.
+/// Connects to a peer and sends the encoded request `sealed`. If `answer` contains a decoder, also reads and returns
+/// the response.
 pub(super) async fn ask(
     transport: &dyn Transport,
     to: SocketAddr,
@@ -65,20 +70,26 @@ pub(super) async fn ask(
         let mut stream = transport.connect(to).await.map_err(|error| format!("cannot connect: {error}"))?;
         let asked = stream.write_all(&sealed).await;
         let Some(mut decoder) = answer else {
-            asked.map_err(|error| format!("cannot send: {error}"))?;
-            return stream.shutdown().await.map(|()| None).map_err(|error| format!("cannot send: {error}"));
+            asked.map_err(|error| format!("cannot send the gossip request: {error}"))?;
+            return stream
+                .shutdown()
+                .await
+                .map(|()| None)
+                .map_err(|error| format!("cannot send the gossip request: {error}"));
         };
-        // One that refuses us may say why, and hang up before it has read all.
+        // Read the response even if the write failed. A peer that rejects the request may send an error message and
+        // close the connection before it has read the whole request.
         match (read_message(&mut stream, &mut decoder, &room).await, asked) {
             (Ok((message, _)), _) => Ok(Some(message)),
-            (Err(_), Err(error)) => Err(format!("cannot send: {error}")),
+            (Err(_), Err(error)) => Err(format!("cannot send the gossip request: {error}")),
             (Err(error), Ok(())) => Err(error.to_string()),
         }
     };
-    timeout(within, exchange).await.unwrap_or_else(|_| Err(format!("no answer within {within:?}")))
+    timeout(within, exchange).await.unwrap_or_else(|_| Err(format!("no response within {within:?}")))
 }
 
-/// Answers somebody. What is not understood is answered with an error, as Serf does.
+/// Serves one request on an inbound connection. Like HashiCorp's Serf, responds with an error message if the request
+/// cannot be decoded.
 pub(super) async fn serve(
     mut stream: BoxStream,
     from: SocketAddr,
@@ -98,14 +109,14 @@ pub(super) async fn serve(
                 }
                 match answered.await {
                     Ok(Some(answer)) => answer,
-                    // Nothing to say, or nobody is left to say it.
+                    // Close the connection, because the request needs no response or the agent has stopped.
                     Ok(None) | Err(_) => return Ok(()),
                 }
             }
             Err(ReadError::Open { error, likely_cause }) => {
                 let came = strangers.lock().unwrap_or_else(PoisonError::into_inner).came(from.ip(), Instant::now());
                 if let Some(connections) = came {
-                    tracing::warn!(%from, connections, "cannot understand a connection to the gossip port: {error}{likely_cause}");
+                    tracing::warn!(%from, connections, "rejected an invalid request on the gossip port: {error}{likely_cause}");
                 }
                 StreamMessage::Error(error.to_string().into())
             }
@@ -117,21 +128,23 @@ pub(super) async fn serve(
     };
     match timeout(ANSWER_TIMEOUT, exchange).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%from, "a connection broke: {error}"),
-        Err(_) => tracing::debug!(%from, "a connection took longer than {ANSWER_TIMEOUT:?}"),
+        Ok(Err(error)) => tracing::debug!(%from, "inbound gossip connection failed: {error}"),
+        Err(_) => tracing::debug!(%from, "inbound gossip connection timed out after {ANSWER_TIMEOUT:?}"),
     }
 }
 
 #[derive(Debug, thiserror::Error)]
 enum ReadError {
-    #[error("the connection broke: {0}")]
+    #[error("the gossip connection failed: {0}")]
     Io(#[from] io::Error),
-    #[error("cannot understand: {error}{likely_cause}")]
+    #[error("cannot decode the peer's message: {error}{likely_cause}")]
     Open { error: OpenError, likely_cause: &'static str },
 }
 
-/// Reads one message, and returns the room that it takes. Nothing marks its end, and the connection stays open: it ends
-/// where it is complete.
+/// Reads one message and returns it together with the permit for the memory it occupies.
+///
+/// Messages have no delimiter and the peer keeps the connection open, so reading stops as soon as a complete message
+/// can be decoded.
 async fn read_message(
     stream: &mut BoxStream,
     decoder: &mut StreamDecoder,

@@ -1,4 +1,5 @@
-//! The one task that owns the core: it brings it what arrives, and does what it says.
+//! The driver task, which owns the `Serf` state machine. The driver feeds in network input, timer ticks and API
+//! requests, and executes the resulting outputs.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,17 +24,21 @@ use crate::wire::Side;
 use crate::wire::keyring::Keyring;
 use crate::wire::memberlist::StreamMessage;
 
-/// Connections of others at once, and as many of ours. More of theirs wait with the system, more of ours fail.
+/// Maximum number of concurrent connections in each direction. At the limit, new inbound connections wait in the listen
+/// backlog and new outbound connections fail.
 pub(super) const CONNECTIONS_MAX: usize = 128;
 
-/// Datagrams that are handled before anything else gets its turn. They come first, for a ping is to be answered within
-/// half a second; but a flood of them must not silence us.
+/// Maximum number of consecutive datagrams to handle before other work gets to run.
+///
+/// Datagrams have priority because pings must be acknowledged within 500 ms. This limit keeps a flood of datagrams from
+/// starving timers and connections.
 const DATAGRAMS_IN_A_ROW_MAX: u32 = 64;
 
-/// Answers to a query that may wait to be read. More are dropped.
+/// Maximum number of unread responses buffered per query. Further responses are dropped.
 const QUERY_ANSWERS_MAX: usize = 1024;
 
-/// Pause after the network failed to give us what arrives: descriptors or memory may be short for the moment.
+/// Delay before retrying a failed receive or accept. These calls can fail temporarily when the process runs out of file
+/// descriptors or memory.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 type Spawn = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
@@ -43,7 +48,7 @@ pub(super) struct Driver {
     pub(super) serf: Serf,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) spawn: Spawn,
-    /// Seeds those of the connections.
+    /// Generates nonces for outbound connections and seeds the RNGs of inbound connections.
     pub(super) rng: StdRng,
     pub(super) requests: mpsc::Receiver<Request>,
     pub(super) shutdown: Arc<Notify>,
@@ -52,12 +57,13 @@ pub(super) struct Driver {
     pub(super) namesake: watch::Sender<Option<(Instant, Namesake)>>,
     pub(super) events: broadcast::Sender<Event>,
     pub(super) stopped: watch::Sender<Option<Stopped>>,
-    /// The core's zero.
+    /// Start time of the agent. All times passed to the state machine are relative to this instant.
     pub(super) start: Instant,
     pub(super) waiting: Waiting,
 }
 
-/// Who waits for what. Each entry ends with an output of the core.
+/// Reply channels of pending API requests. An entry is removed when the state machine reports that its operation has
+/// finished.
 #[derive(Default)]
 pub(super) struct Waiting {
     joins: BTreeMap<DialId, Reply<Result<usize, String>>>,
@@ -67,7 +73,7 @@ pub(super) struct Waiting {
     keys: BTreeMap<QueryId, Reply<Result<KeyReport, SendError>>>,
 }
 
-/// Connections that we open.
+/// Resource limits and the result channel shared by all outbound connections.
 struct Dials {
     places: Arc<Semaphore>,
     room: Room,
@@ -75,7 +81,7 @@ struct Dials {
 }
 
 impl Driver {
-    /// Ends when the agent is told to stop, when nobody is left who could tell it, or when it has to.
+    /// Runs the event loop until shutdown is requested, all handles are dropped, or this node loses a name conflict.
     pub(super) async fn run(mut self) {
         let (questions_in, mut questions) = mpsc::channel(CONNECTIONS_MAX);
         let (answers_in, mut answers) = mpsc::channel(CONNECTIONS_MAX);
@@ -112,7 +118,7 @@ impl Driver {
                 }
                 () = tick => self.serf.tick(self.now()),
                 Some(Question { message, answer }) = questions.recv() => {
-                    // Nobody waits for it any more if the connection broke.
+                    // Ignore send errors, because the connection task may already have exited.
                     let _ = answer.send(self.serf.answer(self.now(), message));
                 }
                 Some((id, answer)) = answers.recv() => self.serf.dial_finished(self.now(), id, answer),
@@ -120,7 +126,7 @@ impl Driver {
                     Some(request) => self.obey(request),
                     None => break Stopped::Shutdown,
                 },
-                // The other tasks get their turn as well.
+                // Yield after a burst of datagrams so that other tasks can run.
                 () = yield_now(), if datagrams_in_a_row >= DATAGRAMS_IN_A_ROW_MAX => {}
             }
             datagrams_in_a_row = 0;
@@ -132,7 +138,7 @@ impl Driver {
         self.start.elapsed()
     }
 
-    /// Does what the core says. A reason to stop, if it has one.
+    /// Executes all pending outputs of the state machine. Returns `Some` if the agent must stop.
     fn carry_out(&mut self, dials: &Dials) -> Option<Stopped> {
         loop {
             let outputs = self.serf.take_outputs();
@@ -149,7 +155,7 @@ impl Driver {
                         self.dial(dials, id, to, &message, awaits_answer, timeout);
                     }
                     Output::Event(event) => {
-                        // Nobody need listen.
+                        // Ignore the send error, which only means that there are no subscribers.
                         let _ = self.events.send(event);
                     }
                     Output::JoinFinished { id, result } => reply(self.waiting.joins.remove(&id), result),
@@ -187,7 +193,7 @@ impl Driver {
     fn tell_answer(&self, id: QueryId, answer: QueryAnswer) {
         let Some(asker) = self.waiting.queries.get(&id) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = asker.try_send(answer) {
-            tracing::warn!("an answer to a query is dropped: {QUERY_ANSWERS_MAX} wait to be read");
+            tracing::warn!("dropped a query response because {QUERY_ANSWERS_MAX} responses are still unread");
         }
     }
 
@@ -232,7 +238,8 @@ impl Driver {
         }
     }
 
-    /// Asks somebody over a connection. The answer comes back as one.
+    /// Spawns a task that sends `message` to a peer over a new connection. The task reports the result on
+    /// `dials.answers`.
     fn dial(
         &mut self,
         dials: &Dials,
@@ -252,13 +259,13 @@ impl Driver {
         let (transport, room, answers) = (Arc::clone(&self.transport), dials.room.clone(), dials.answers.clone());
         self.start_task(async move {
             let answer = connection::ask(&*transport, to, sealed, decoder, room, timeout).await;
-            // The agent has stopped if nobody takes it.
+            // Ignore the send error, which only means that the agent has stopped.
             let _ = answers.send((id, answer)).await;
             drop(place);
         });
     }
 
-    /// Lets others open connections.
+    /// Spawns the task that accepts inbound connections.
     fn listen(&mut self, questions: mpsc::Sender<Question>) {
         let (transport, spawn, stopped) =
             (Arc::clone(&self.transport), Arc::clone(&self.spawn), self.stopped.subscribe());
@@ -288,7 +295,7 @@ impl Driver {
         });
     }
 
-    /// Starts a task that ends with the agent.
+    /// Spawns a task that is cancelled when the agent stops.
     fn start_task(&self, task: impl Future<Output = ()> + Send + 'static) {
         until_stopped(&self.spawn, self.stopped.subscribe(), task);
     }
@@ -308,7 +315,7 @@ fn until_stopped(
     }));
 }
 
-/// Tells who waits, if somebody still does.
+/// Sends `outcome` to the caller, if the caller is still waiting.
 fn reply<T>(waiting: Option<oneshot::Sender<T>>, outcome: T) {
     if let Some(waiting) = waiting {
         let _ = waiting.send(outcome);

@@ -1,4 +1,4 @@
-//! The handle of an agent: what a program that uses it sees.
+//! The public handle through which an application controls a running Serf agent.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,29 +21,31 @@ use crate::wire::Text;
 use crate::wire::keyring::Keyring;
 use crate::wire::serf::Tags;
 
-/// Requests that wait for their turn. Further ones wait for room.
+/// Capacity of the agent's request channel. Callers wait while the channel is full.
 const REQUESTS_MAX: usize = 128;
 
-/// Addresses that are tried at the same time: a name may stand for many.
+/// Maximum number of concurrent join attempts. A limit is needed because one DNS name can resolve to many addresses.
 const JOINS_AT_ONCE: usize = 32;
 
-/// Events that a receiver may be behind. Then it loses the oldest, and is told how many.
+/// Capacity of the event channel. A subscriber that falls further behind loses the oldest events and receives a
+/// `Lagged` error.
 pub(super) const EVENTS_MAX: usize = 1024;
 
-/// Why an agent does not run any more.
+/// The reason why an agent stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stopped {
-    /// It was told to, or all its handles are gone.
+    /// Shutdown was requested, or all handles to the agent were dropped.
     Shutdown,
-    /// Another node has its name, and the majority sides with that one.
+    /// Another node has the same name, and this node lost the vote that resolves the conflict.
     NameTaken,
-    /// Its tasks were ended from outside.
+    /// The agent's tasks were aborted externally.
     Aborted,
 }
 
-/// A node of a pool that runs. Cheap to clone; clones are the same node. It runs until it is [shut down](Self::shutdown) or
-/// the last clone is dropped, whichever comes first; the others then take it for failed, unless it has
-/// [left](Self::leave) before.
+/// A handle to a running Serf node. Clones are cheap and refer to the same node.
+///
+/// The node runs until [`shutdown`](Self::shutdown) is called or the last handle is dropped. Call
+/// [`leave`](Self::leave) first, or peers will mark the node as failed.
 #[derive(Debug, Clone)]
 pub struct Agent {
     local_addr: SocketAddr,
@@ -57,14 +59,14 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts a node, which is alone until it [joins](Self::join) others or they join it. All its tasks start through
-    /// `spawn`, and may be aborted there.
+    /// Starts an agent as a single-node cluster. Use [`join`](Self::join) to connect it to other nodes.
     ///
-    /// The nonces of the encryption come from `seed`: outside of tests it comes from the operating system.
+    /// The agent starts all of its tasks through `spawn`, and the caller may abort them. Encryption nonces are derived
+    /// from `seed`, so production code must get the seed from the operating system's RNG.
     ///
     /// # Errors
     ///
-    /// If the tags are too large.
+    /// Fails if the encoded tags exceed the size limit.
     pub fn spawn(
         config: Config,
         transport: Arc<dyn Transport>,
@@ -111,50 +113,57 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Where it listens: what it tells others may differ.
+    /// Returns the address that the agent listens on, which may differ from its advertised address.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// The members, itself among them: always the present ones. [`Member::since`](crate::serf::Member::since) counts from
-    /// the agent's start.
+    /// Returns a receiver that tracks the current member list, including this node.
+    /// [`Member::since`](crate::serf::Member::since) is measured from the start of the agent.
     pub fn members(&self) -> watch::Receiver<Arc<Members>> {
         self.members.clone()
     }
 
-    /// What happens from now on; [`members`](Self::members) has it already when it is told here. Who does not keep up
-    /// is told how much was missed ([`RecvError::Lagged`](broadcast::error::RecvError::Lagged)); the agent never waits.
+    /// Subscribes to future cluster events. The [`members`](Self::members) list is updated before the corresponding
+    /// event is sent.
+    ///
+    /// The agent never waits for subscribers. A slow subscriber misses events and receives
+    /// [`RecvError::Lagged`](broadcast::error::RecvError::Lagged).
     pub fn events(&self) -> broadcast::Receiver<Event> {
         match self.events.upgrade() {
             Some(events) => events.subscribe(),
-            // It has stopped: a receiver that says so.
+            // The agent has stopped, so return a receiver that is already closed.
             None => broadcast::Sender::new(1).subscribe(),
         }
     }
 
-    /// The keys, if there are any. Who keeps them for the next start writes them down whenever they change.
+    /// Returns a receiver that tracks the keyring, which is `None` if encryption is disabled. To keep the keys across
+    /// restarts, persist the keyring whenever it changes.
     pub fn keyring(&self) -> watch::Receiver<Option<Keyring>> {
         self.keyring.clone()
     }
 
-    /// The other node that has this one's name, and when it was last heard of: about every half minute, as long as there is one.
-    /// Only of agents that do not [yield](Config::yields_name).
+    /// Returns a receiver that reports another node using this node's name, and when that node was last seen.
+    ///
+    /// The value is refreshed about every 30 seconds while the conflict lasts. Conflicts are only reported if
+    /// [`Config::yields_name`] is `false`.
     pub fn namesake(&self) -> watch::Receiver<Option<(Instant, Namesake)>> {
         self.namesake.clone()
     }
 
-    /// Joins the pool of the nodes at these addresses, all of which are tried. Returns at how many it worked.
+    /// Joins a cluster by contacting every address in `addrs`. Returns the number of successful attempts.
     ///
     /// # Errors
     ///
-    /// If it worked nowhere. One should try again: a node never gives up by itself only on those that it once saw.
+    /// Fails if no attempt succeeds. The caller should retry, because the agent only reconnects automatically to
+    /// members it has seen before.
     pub async fn join(&self, addrs: &[SocketAddr]) -> Result<usize, JoinError> {
         let mut failures = Vec::new();
         for addrs in addrs.chunks(JOINS_AT_ONCE) {
             let mut replies = Vec::new();
             for &to in addrs {
                 let (reply, outcome) = oneshot::channel();
-                // If it has stopped, that is the outcome.
+                // Ignore the send error. If the agent has stopped, awaiting `outcome` reports the failure.
                 let _ = self.requests.send(Request::Join { to, reply }).await;
                 replies.push((to, outcome));
             }
@@ -170,47 +179,47 @@ impl Agent {
         }
     }
 
-    /// Tells the others that this node goes, and waits until they can know. It goes on answering: it should be [shut
-    /// down](Self::shutdown) then.
+    /// Announces that this node is leaving and waits for the announcement to propagate. The agent keeps responding to
+    /// peers until [`shutdown`](Self::shutdown) is called.
     pub async fn leave(&self) {
-        // One that has stopped has nothing more to say.
+        // Ignore the error, because leaving is a no-op once the agent has stopped.
         let _ = self.request(|reply| Request::Leave { reply }).await;
     }
 
-    /// Takes a failed member for one that has left. With `prune` it is forgotten altogether.
+    /// Marks a failed member as having left the cluster. If `prune` is set, also removes it from the member list.
     ///
     /// # Errors
     ///
-    /// If the agent has stopped.
+    /// Fails if the agent has stopped.
     pub async fn force_leave(&self, node: Text, prune: bool) -> Result<(), RequestError> {
         self.request(|reply| Request::ForceLeave { node, prune, reply }).await
     }
 
-    /// Says something else of this node.
+    /// Replaces this node's tags and broadcasts the change.
     ///
     /// # Errors
     ///
-    /// If the tags are too large, and those from before stay; or if the agent has stopped.
+    /// Fails if the tags are too large or the agent has stopped. Oversized tags leave the current tags unchanged.
     pub async fn set_tags(&self, tags: Tags) -> Result<(), RequestError> {
         Ok(self.request(|reply| Request::SetTags { tags, reply }).await??)
     }
 
-    /// Tells all nodes something, this one included. `coalesce` allows receivers to pass on only the last of several with
-    /// this name.
+    /// Broadcasts a user event to all nodes, including this one. If `coalesce` is set, receivers may deliver only the
+    /// latest of several events with the same name.
     ///
     /// # Errors
     ///
-    /// If it is too large, or if the agent has stopped.
+    /// Fails if the event is too large or the agent has stopped.
     pub async fn user_event(&self, name: Text, payload: Bytes, coalesce: bool) -> Result<(), RequestError> {
         Ok(self.request(|reply| Request::UserEvent { name, payload, coalesce, reply }).await??)
     }
 
-    /// Asks all nodes something, this one included. What they say comes through the receiver, which closes when the time for
-    /// it is over.
+    /// Broadcasts a query to all nodes, including this one. Responses arrive on the returned channel, which closes when
+    /// the query times out.
     ///
     /// # Errors
     ///
-    /// If it is too large, if too many queries are under way, or if the agent has stopped.
+    /// Fails if the query is too large, too many queries are in flight, or the agent has stopped.
     pub async fn query(
         &self,
         name: Text,
@@ -220,39 +229,40 @@ impl Agent {
         Ok(self.request(|reply| Request::Query { name, payload, options, reply }).await??)
     }
 
-    /// Answers a query that came as an [event](Event::Query).
+    /// Responds to a query that was received as an [`Event::Query`].
     ///
     /// # Errors
     ///
-    /// If the answer is too large or too late, or if the agent has stopped.
+    /// Fails if the response is too large, the query's deadline has passed, or the agent has stopped.
     pub async fn respond(&self, query: Query, payload: Bytes) -> Result<(), RequestError> {
         Ok(self.request(|reply| Request::Respond { query, payload, reply }).await??)
     }
 
-    /// Does something with the keys of all nodes, and returns what they said.
+    /// Runs a keyring command on all nodes and returns a summary of their responses.
     ///
     /// # Errors
     ///
-    /// If too many queries are under way, or if the agent has stopped.
+    /// Fails if too many queries are in flight or the agent has stopped.
     pub async fn keys(&self, command: KeyCommand) -> Result<KeyReport, RequestError> {
         Ok(self.request(|reply| Request::Keys { command, reply }).await??)
     }
 
-    /// What happened since the start, in numbers.
+    /// Returns the statistics collected since the agent started.
     ///
     /// # Errors
     ///
-    /// If the agent has stopped.
+    /// Fails if the agent has stopped.
     pub async fn counters(&self) -> Result<Counters, RequestError> {
         self.request(|reply| Request::Counters { reply }).await
     }
 
-    /// Stops, without a word to the others. Returns at once; see [`stopped`](Self::stopped).
+    /// Signals the agent to stop without notifying its peers, and returns immediately. Use [`stopped`](Self::stopped)
+    /// to wait for the agent to stop.
     pub fn shutdown(&self) {
         self.shutdown.notify_one();
     }
 
-    /// Waits until it has stopped, and says why.
+    /// Waits for the agent to stop and returns the reason.
     pub async fn stopped(&self) -> Stopped {
         let mut stopped = self.stopped.clone();
         match stopped.wait_for(Option::is_some).await.as_deref() {

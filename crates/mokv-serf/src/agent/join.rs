@@ -1,18 +1,18 @@
-//! Joining: what came of it.
+//! The error type for failed attempts to join a cluster.
 
 use std::fmt;
 use std::net::SocketAddr;
 
-/// Nobody was there to join, and why, address by address.
+/// Error returned when a join fails for all of the given addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinError {
-    /// The addresses that were tried, and what happened there. None if there were none to try.
+    /// Each address that was tried, with the reason it failed. Empty if no addresses were given.
     pub failures: Vec<(SocketAddr, String)>,
 }
 
 impl fmt::Display for JoinError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "nobody could be joined")?;
+        write!(f, "failed to join any peer")?;
         for (index, (addr, reason)) in self.failures.iter().enumerate() {
             write!(f, "{} {addr}: {reason}", if index == 0 { ":" } else { ";" })?;
         }

@@ -1,11 +1,11 @@
-//! The shell around the core: sockets, timers, tasks.
+//! Runs the Serf state machine on sockets, timers and tasks.
 //!
-//! [`Agent`] is a node of a pool that runs. One task owns the core ([`Serf`](crate::serf::Serf)) and brings it what arrives;
-//! each connection is a small task that only moves bytes. Datagrams come before anything else: who waits for the answer to
-//! a ping has half a second of patience.
+//! [`Agent`] is the handle to a running node. A single driver task owns the [`Serf`](crate::serf::Serf) state machine
+//! and feeds it input. Each connection has its own task, which only does I/O. Datagrams have the highest priority
+//! because pings time out after 500 ms.
 //!
-//! Nothing here decides anything about the pool. What is not deterministic comes in through the arguments of
-//! [`Agent::spawn`]: the network ([`Transport`]), the random numbers, how tasks start. Time is tokio's.
+//! This module contains no protocol logic. To allow deterministic simulation, [`Agent::spawn`] takes the [`Transport`],
+//! the random seed and the task spawner as arguments, and all timers use `tokio::time`.
 
 mod connection;
 mod driver;
@@ -30,5 +30,5 @@ pub use udp_tcp::UdpTcp;
 use crate::serf::Member;
 use crate::wire::Text;
 
-/// The members of a pool, by name.
+/// The members of a cluster, keyed by node name.
 pub type Members = BTreeMap<Text, Member>;

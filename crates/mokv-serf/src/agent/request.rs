@@ -1,4 +1,4 @@
-//! What a handle asks of the task that owns the core.
+//! Requests that an `Agent` handle sends to its background task.
 
 use std::net::SocketAddr;
 
@@ -9,18 +9,18 @@ use crate::serf::{Counters, KeyCommand, KeyReport, Query, QueryAnswer, QueryOpti
 use crate::wire::Text;
 use crate::wire::serf::Tags;
 
-/// Why a request of this node's own was not carried out.
+/// Error returned when a request to the local agent fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// Nothing was sent.
+    /// The message could not be sent.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// The agent does not run any more. What was asked just before may have been done.
+    /// The agent has stopped. A request made just before the stop may still have taken effect.
     #[error("the agent has stopped")]
     Stopped,
 }
 
-/// Where the outcome goes. Nobody need wait there.
+/// Channel that returns the result of a request to the caller. The caller may drop the receiver at any time.
 pub(super) type Reply<T> = oneshot::Sender<T>;
 
 pub(super) enum Request {

@@ -1,5 +1,7 @@
-//! Connections that speak something else than gossip: a probe, a scanner, a client with the wrong port. Most come again and again, so
-//! each source is reported once in a while, with how often it came.
+//! Rate-limits warnings about non-gossip traffic on the gossip port.
+//!
+//! Health checks, port scanners and misconfigured clients tend to reconnect repeatedly. Each source IP address is
+//! therefore logged at most once a minute, with a count of its connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,13 +9,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A source is reported at most so often.
+/// Minimum interval between two warnings about the same IP address.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Sources that are remembered. With more, all are forgotten.
+/// Maximum number of source IP addresses to track. The table is cleared when it overflows.
 const SOURCES_MAX: usize = 1024;
 
-/// The sources that were reported lately.
+/// Tracks the IP addresses that recently triggered a warning by sending invalid data.
 #[derive(Debug, Default)]
 pub(super) struct Strangers(BTreeMap<IpAddr, Reported>);
 
@@ -24,7 +26,8 @@ struct Reported {
 }
 
 impl Strangers {
-    /// One came. How many did since the last report, if another one is due.
+    /// Records an invalid connection from an IP address. If a warning is due, returns the number of invalid connections
+    /// from that address since the previous warning.
     pub(super) fn came(&mut self, from: IpAddr, now: Instant) -> Option<u64> {
         if self.0.len() >= SOURCES_MAX && !self.0.contains_key(&from) {
             self.0.clear();
@@ -43,13 +46,14 @@ impl Strangers {
     }
 }
 
-/// What a stranger most likely speaks, by its first bytes, and what that means.
+/// Returns a hint for the error message if the first bytes of a connection look like HTTP or TLS. Returns an empty
+/// string for anything else.
 pub(super) fn likely_cause(first: &[u8]) -> &'static str {
     const METHODS: [&[u8]; 7] = [b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI", b"CONN", b"PRI "];
     if METHODS.iter().any(|method| first.starts_with(method)) {
-        ". It speaks HTTP: a probe, a proxy or a client has the gossip port instead of the gRPC or the metrics port"
+        ". This looks like HTTP. Point health checks, proxies and clients at the gRPC or metrics port instead"
     } else if first.starts_with(&[0x16, 3]) {
-        ". It speaks TLS, which the gossip port does not"
+        ". This looks like a TLS handshake, but the gossip port does not use TLS"
     } else {
         ""
     }
@@ -76,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_bytes_tell_what_it_is() {
+    fn http_and_tls_are_detected_from_first_bytes() {
         assert!(likely_cause(b"GET / HTTP/1.1").contains("HTTP") && likely_cause(b"PRI * HTTP/2.0").contains("HTTP"));
         assert!(likely_cause(&[0x16, 3, 1, 2]).contains("TLS"));
         assert_eq!(likely_cause(&[7]), "");

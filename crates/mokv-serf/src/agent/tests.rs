@@ -1,6 +1,6 @@
-//! Agents over a network in memory, in paused time.
+//! Tests that run agents on an in-memory network with tokio's clock paused.
 
-// Here is where tasks are started.
+// Allow `tokio::spawn`, because the tests provide the agent's task spawner.
 #![allow(clippy::disallowed_methods)]
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,13 +25,13 @@ use crate::serf::{Config, Event, QueryAnswer, QueryOptions, Status};
 use crate::wire::memberlist::{Ping, Source, StreamMessage};
 use crate::wire::{Codec, Side};
 
-/// What a pipe of a connection holds.
+/// Buffer size of an in-memory connection, in bytes.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Longer than anything takes that is waited for, in the time of the pool.
+/// Timeout for any condition that a test waits for, measured on tokio's clock.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// All nodes, and what was sent so far.
+/// An in-memory network that connects the nodes and hashes every datagram they send.
 #[derive(Clone, Default)]
 struct Network {
     ports: Arc<Mutex<BTreeMap<SocketAddr, Port>>>,
@@ -86,7 +86,7 @@ impl Transport for Memory {
         let mut sent = self.network.sent.lock().expect("sent");
         (self.addr, to, &datagram).hash(&mut *sent);
         if let Some(port) = self.network.port(to) {
-            // It may just have gone.
+            // Ignore the send error, because the destination node may have just stopped.
             let _ = port.datagrams.send((self.addr, datagram));
         }
     }
@@ -116,14 +116,14 @@ fn spawn_over(transport: Arc<dyn Transport>, name: &str, node: u8) -> Agent {
     let spawned = Agent::spawn(config(name, node), transport, [node; 32], |task| {
         tokio::spawn(task);
     });
-    spawned.expect("tags that fit")
+    spawned.expect("the tags should fit")
 }
 
 fn spawn(network: &Network, name: &str, node: u8) -> Agent {
     spawn_over(network.transport(addr(node)), name, node)
 }
 
-/// Waits until an agent lists these, and no others.
+/// Waits until the agent's member list exactly matches `expected`.
 async fn sees(agent: &Agent, expected: &[(&str, Status)]) {
     let mut members = agent.members();
     let is_so = |members: &Arc<Members>| {
@@ -146,19 +146,19 @@ async fn three(network: &Network) -> [Agent; 3] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_form_and_notice_that_one_is_gone() {
+async fn three_agents_form_cluster_and_detect_failure() {
     let [a, b, c] = three(&Network::default()).await;
     drop(c);
     let gone = Instant::now();
     let left = [("a", Status::Alive), ("b", Status::Alive), ("c", Status::Failed)];
     sees(&a, &left).await;
     sees(&b, &left).await;
-    // A round of probes, a probe, and the suspicion.
+    // Detecting the failure takes at most one probe round, one failed probe and the suspicion timeout.
     assert!(gone.elapsed() < Duration::from_secs(10), "{:?}", gone.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leave_is_told() {
+async fn peers_see_graceful_leave() {
     let [a, b, c] = three(&Network::default()).await;
     c.leave().await;
     c.leave().await;
@@ -170,41 +170,41 @@ async fn a_leave_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_asked_of_a_stopped_agent_is_refused() {
+async fn stopped_agent_rejects_requests() {
     let network = Network::default();
     let (agent, _other) = (spawn(&network, "a", 1), spawn(&network, "b", 2));
     let mut events = agent.events();
     agent.shutdown();
     assert_eq!(agent.stopped().await, Stopped::Shutdown);
     assert_eq!(agent.counters().await, Err(RequestError::Stopped));
-    let error = agent.join(&[addr(2)]).await.expect_err("it has stopped");
+    let error = agent.join(&[addr(2)]).await.expect_err("join should fail after shutdown");
     assert_eq!(error.failures, [(addr(2), "the agent has stopped".to_owned())]);
     agent.leave().await;
-    // Its first word was of itself.
+    // The first event that an agent emits is its own join.
     assert!(matches!(events.recv().await, Ok(Event::Joined(_))));
     assert_eq!(events.recv().await, Err(RecvError::Closed));
     assert_eq!(agent.events().recv().await, Err(RecvError::Closed));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_join_tells_what_went_wrong_where() {
+async fn join_error_lists_reason_per_address() {
     let network = Network::default();
     let (a, _b) = (spawn(&network, "a", 1), spawn(&network, "b", 2));
-    // Takes connections, and never says a word.
+    // Add a peer that accepts connections but never responds.
     let _mute = network.transport(addr(3));
 
     assert_eq!(a.join(&[addr(2), addr(3), addr(4)]).await, Ok(1));
-    let error = a.join(&[addr(3), addr(4)]).await.expect_err("nobody there");
+    let error = a.join(&[addr(3), addr(4)]).await.expect_err("join should fail without a responsive peer");
     assert_eq!(
         error.to_string(),
-        "nobody could be joined: 10.0.0.3:7946: no answer within 10s; 10.0.0.4:7946: cannot connect: connection refused"
+        "failed to join any peer: 10.0.0.3:7946: no response within 10s; 10.0.0.4:7946: cannot connect: connection refused"
     );
-    let error = a.join(&[]).await.expect_err("nobody there");
-    assert_eq!(error.to_string(), "nobody could be joined");
+    let error = a.join(&[]).await.expect_err("join should fail without addresses");
+    assert_eq!(error.to_string(), "failed to join any peer");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_is_answered_until_its_time_is_over() {
+async fn query_collects_responses_until_timeout() {
     let [a, b, _c] = three(&Network::default()).await;
     let mut events = b.events();
     tokio::spawn(async move {
@@ -215,31 +215,31 @@ async fn a_query_is_answered_until_its_time_is_over() {
         }
     });
     let options = QueryOptions { ack: true, ..QueryOptions::default() };
-    let mut answers = a.query("load".into(), Bytes::new(), options).await.expect("a query that fits");
+    let mut answers = a.query("load".into(), Bytes::new(), options).await.expect("the query should fit");
     let (mut acks, mut responses) = (0, Vec::new());
     while let Some(answer) = answers.recv().await {
         match answer {
             QueryAnswer::Ack(_) => acks += 1,
             QueryAnswer::Response { from, payload } => responses.push((from, payload)),
-            QueryAnswer::Finished => unreachable!("that is the end of the channel"),
+            QueryAnswer::Finished => unreachable!("a finished query should close the channel instead"),
         }
     }
     assert_eq!((acks, responses), (3, vec![("b".into(), Bytes::from_static(b"yes"))]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_listen_holds_nobody_up_and_is_told() {
+async fn slow_subscriber_lags_without_blocking_agent() {
     let agent = spawn(&Network::default(), "a", 1);
     let mut events = agent.events();
     for _ in 0..EVENTS_MAX + 10 {
-        agent.user_event("tick".into(), Bytes::new(), false).await.expect("an event that fits");
+        agent.user_event("tick".into(), Bytes::new(), false).await.expect("the event should fit");
     }
-    // One more is that it joined its own pool.
+    // The subscriber misses 11 events: the agent's own join event and the 10 oldest user events.
     assert_eq!(events.recv().await, Err(RecvError::Lagged(11)));
     assert!(matches!(events.recv().await, Ok(Event::User(_))));
 }
 
-/// More addresses than connections at once, most of them of nobody.
+/// A join succeeds even if it is given more unresponsive addresses than the connection limit allows at once.
 #[tokio::test(start_paused = true)]
 async fn a_join_tries_any_number_of_addresses() {
     let network = Network::default();
@@ -250,23 +250,23 @@ async fn a_join_tries_any_number_of_addresses() {
     assert_eq!(agent.join(&addrs).await, Ok(1));
 }
 
-/// Tasks that are aborted, as a simulator does it.
+/// The handle reports `Stopped::Aborted` when the agent's tasks are aborted, as they are in a simulated crash.
 #[tokio::test(start_paused = true)]
-async fn an_aborted_agent_has_stopped() {
+async fn aborted_agent_reports_stopped() {
     let tasks = Arc::new(Mutex::new(Vec::new()));
     let start = {
         let tasks = Arc::clone(&tasks);
         move |task| tasks.lock().expect("tasks").push(tokio::spawn(task))
     };
     let agent = Agent::spawn(config("a", 1), Network::default().transport(addr(1)), [1; 32], start);
-    let agent = agent.expect("tags that fit");
-    agent.counters().await.expect("it runs");
+    let agent = agent.expect("the tags should fit");
+    agent.counters().await.expect("the agent should be running");
     tasks.lock().expect("tasks").iter().for_each(tokio::task::JoinHandle::abort);
     assert_eq!(agent.stopped().await, Stopped::Aborted);
     assert_eq!(agent.counters().await, Err(RequestError::Stopped));
 }
 
-/// A network in which something worthless always waits, until the second is true.
+/// A transport that delivers an endless stream of invalid datagrams until the `AtomicBool` is set.
 struct Flood(Arc<Memory>, Arc<AtomicBool>);
 
 impl Transport for Flood {
@@ -296,9 +296,10 @@ impl Transport for Flood {
     }
 }
 
-/// In real time: such a node is never idle, so paused time would stand still. It may keep a thread to itself.
+/// This test runs in real time, because a flooded agent is never idle and a paused clock would never advance. It uses
+/// two worker threads because the flooded agent may occupy one of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_datagrams_silences_nobody() {
+async fn datagram_flood_does_not_starve_agent() {
     let network = Network::default();
     let over = Arc::new(AtomicBool::new(false));
     let flooded = spawn_over(Arc::new(Flood(network.transport(addr(1)), Arc::clone(&over))), "a", 1);
@@ -306,9 +307,9 @@ async fn a_flood_of_datagrams_silences_nobody() {
     let used = async {
         assert_eq!(flooded.join(&[addr(2)]).await, Ok(1));
         assert_eq!(other.join(&[addr(1)]).await, Ok(1));
-        // Its timers run as well.
+        // Wait for the flooded agent to send a probe, which shows that its timers still fire.
         loop {
-            let counters = flooded.counters().await.expect("it runs");
+            let counters = flooded.counters().await.expect("the agent should be running");
             if counters.gossip.probes > 0 {
                 return counters.datagrams_refused;
             }
@@ -316,10 +317,10 @@ async fn a_flood_of_datagrams_silences_nobody() {
     };
     let refused = timeout(PATIENCE, used).await;
     over.store(true, Ordering::Relaxed);
-    assert!(refused.expect("it answers") > 0);
+    assert!(refused.expect("the flooded agent should stay responsive") > 0);
 }
 
-/// Counts the tasks that run.
+/// Returns a task spawner that keeps the number of running tasks in `tasks`.
 fn counting(tasks: &Arc<AtomicUsize>) -> impl Fn(BoxFuture<'static, ()>) + Send + Sync + 'static {
     let tasks = Arc::clone(tasks);
     move |task| {
@@ -339,7 +340,7 @@ async fn no_task_outlives_the_agent() {
     for stop in [drop, |agent: Agent| agent.shutdown()] {
         let tasks = Arc::new(AtomicUsize::new(0));
         let agent = Agent::spawn(config("a", 1), network.transport(addr(1)), [1; 32], counting(&tasks));
-        let agent = agent.expect("tags that fit");
+        let agent = agent.expect("the tags should fit");
         let joining = tokio::spawn({
             let agent = agent.clone();
             async move { agent.join(&[addr(3)]).await }
@@ -350,7 +351,7 @@ async fn no_task_outlives_the_agent() {
         until(|| joining.is_finished()).await;
         stop(agent);
         until(|| tasks.load(Ordering::Relaxed) == 0).await;
-        assert!(network.port(addr(1)).is_none(), "its network is still there");
+        assert!(network.port(addr(1)).is_none(), "the transport should be dropped when the agent stops");
     }
 }
 
@@ -360,7 +361,7 @@ async fn until(mut is_so: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(Duration::from_secs(1), waiting).await.expect("so it is");
+    timeout(Duration::from_secs(1), waiting).await.expect("the condition should hold within one second");
 }
 
 async fn ask(stream: &mut BoxStream, bytes: &[u8]) -> io::Result<Vec<u8>> {
@@ -373,7 +374,7 @@ async fn ask(stream: &mut BoxStream, bytes: &[u8]) -> io::Result<Vec<u8>> {
 fn decoded(bytes: &[u8]) -> StreamMessage {
     let mut decoder = Codec::default().stream(Side::Acceptor);
     decoder.push(bytes);
-    decoder.next().expect("a message").expect("all of it")
+    decoder.next().expect("a message").expect("the message should be complete")
 }
 
 #[tokio::test(start_paused = true)]
@@ -389,7 +390,7 @@ async fn a_ping_over_a_connection_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_understood_is_answered_with_the_reason() {
+async fn undecodable_request_gets_error_response() {
     let network = Network::default();
     let _agent = spawn(&network, "a", 1);
     let mut stream = network.connect(addr(9), addr(1)).expect("connect");
@@ -397,9 +398,9 @@ async fn what_is_not_understood_is_answered_with_the_reason() {
     assert!(matches!(decoded(&answer), StreamMessage::Error(_)));
 }
 
-/// Connections that say nothing end in time, and those that wait for their places come in then.
+/// Idle connections time out, which frees their slots for connections waiting to be accepted.
 #[tokio::test(start_paused = true)]
-async fn silent_connections_end() {
+async fn idle_connections_time_out() {
     let network = Network::default();
     let _agent = spawn(&network, "a", 1);
     let mut silent = Vec::new();
@@ -418,12 +419,12 @@ async fn silent_connections_end() {
     }
 }
 
-/// Messages that are begun and never ended: those that come last are not read until others have given up.
+/// Incomplete messages cannot exhaust memory, because the agent stops reading once its buffer budget is used up.
 #[tokio::test(start_paused = true)]
-async fn begun_messages_do_not_fill_the_memory() {
+async fn incomplete_messages_use_bounded_memory() {
     let network = Network::default();
     let _agent = spawn(&network, "a", 1);
-    // A user message of 16 MiB, the type of which is 8.
+    // This header announces a user message (type 8) of 16 MiB.
     let begin = b"\x08\x81\xaaUserMsgLen\xce\x01\x00\x00\x00";
     let (taken, piece) = (Arc::new(AtomicUsize::new(0)), Arc::new(vec![0; 1 << 20]));
     let mut connections = Vec::new();
@@ -438,11 +439,11 @@ async fn begun_messages_do_not_fill_the_memory() {
                 }
                 taken.fetch_add(piece.len(), Ordering::Relaxed);
             }
-            // It never ends.
+            // Leave the message incomplete and wait for the agent to close the connection.
             drop(stream.read_to_end(&mut Vec::new()).await);
         }));
     }
-    // In paused time this is when nothing moves any more.
+    // Wait until all writers are blocked. With the clock paused, the sleep only ends once every task is idle.
     tokio::time::sleep(ANSWER_TIMEOUT / 2).await;
     let taken = taken.load(Ordering::Relaxed);
     assert!((HELD_BYTES_MAX / 2..=HELD_BYTES_MAX + (8 << 20)).contains(&taken), "{taken}");
@@ -451,9 +452,9 @@ async fn begun_messages_do_not_fill_the_memory() {
     }
 }
 
-/// With one seed everything is the same, down to the bytes.
+/// Two runs with the same seed send byte-for-byte identical datagrams.
 #[test]
-fn a_run_follows_from_its_seed() {
+fn same_seed_produces_same_datagrams() {
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

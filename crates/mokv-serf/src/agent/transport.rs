@@ -1,4 +1,4 @@
-//! The network as the agent uses it: datagrams and connections, however they are carried.
+//! The network abstraction that the agent uses to exchange datagrams and open connections.
 
 use std::future::Future;
 use std::io;
@@ -8,33 +8,35 @@ use std::pin::Pin;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A boxed future.
+/// A pinned, heap-allocated future that can be sent between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A connection: reads and writes are independent, and end separately.
+/// A bidirectional byte stream whose read and write halves operate and close independently.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A boxed connection.
+/// A type-erased connection to a peer.
 pub type BoxStream = Box<dyn Stream>;
 
-/// How a node reaches the others: [`UdpTcp`](super::UdpTcp), or what a simulator makes of it.
+/// The network interface of a node. Production code uses [`UdpTcp`](super::UdpTcp), and simulators provide their own
+/// implementation.
 ///
-/// Every future may be dropped before it is finished, and then nothing is lost: no datagram, no connection.
+/// All returned futures must be cancel safe. Dropping a future before it completes must not lose a datagram or a
+/// connection.
 pub trait Transport: Send + Sync + 'static {
-    /// Where datagrams and connections arrive.
+    /// Returns the local address on which datagrams and connections are received.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Sends a datagram, or loses it: never waits, tells nobody.
+    /// Sends a datagram without blocking. The datagram is silently dropped if it cannot be sent.
     fn send_to(&self, to: SocketAddr, datagram: Bytes);
 
-    /// The next datagram, and who sent it.
+    /// Receives the next datagram and returns it with the sender's address.
     fn recv_from(&self) -> BoxFuture<'_, io::Result<(SocketAddr, Bytes)>>;
 
-    /// Opens a connection. The caller bounds the time.
+    /// Opens a connection to a peer. The caller is responsible for applying a timeout.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<BoxStream>>;
 
-    /// The next connection that somebody opened, and who.
+    /// Accepts the next inbound connection and returns it with the peer's address.
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>>;
 }

@@ -1,4 +1,4 @@
-//! The production transport: one UDP socket and one TCP listener at the same address.
+//! The production transport, which binds a UDP socket and a TCP listener to the same address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,33 +9,33 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 use super::transport::{BoxFuture, BoxStream, Transport};
 
-/// No datagram is longer.
+/// Maximum size of a UDP datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
-/// How many ports are tried for one that both protocols have free, if any port will do.
+/// Maximum number of attempts to find an ephemeral port that is free for both TCP and UDP.
 const PORT_ATTEMPTS: usize = 32;
 
-/// UDP and TCP at the same address.
+/// A transport that listens for UDP and TCP on the same address.
 ///
-/// Bound to the IPv6 wildcard it reaches IPv4 as well, where the system allows that; addresses of IPv4 are always given
-/// in their own form, for it is by them that nodes are told apart.
+/// When bound to `[::]`, the transport also handles IPv4 if the operating system supports dual-stack sockets.
+/// IPv4-mapped peer addresses are converted to plain IPv4, because nodes are compared by address.
 #[derive(Debug)]
 pub struct UdpTcp {
     local_addr: SocketAddr,
     udp: UdpSocket,
     tcp: TcpListener,
-    /// Where a datagram is received, before it is copied to its own size. Empty whenever the lock is free.
+    /// Reusable receive buffer. Each datagram is copied out into an allocation of its exact size.
     buffer: Mutex<BytesMut>,
 }
 
 impl UdpTcp {
-    /// Binds both. Port 0 stands for any that is free for both.
+    /// Binds a UDP socket and a TCP listener to `addr`. If the port is 0, picks a port that is free for both protocols.
     pub async fn bind(addr: SocketAddr) -> io::Result<Self> {
         let mut attempts = if addr.port() == 0 { PORT_ATTEMPTS } else { 1 };
         loop {
             attempts -= 1;
             match Self::bind_once(addr).await {
-                // The port that TCP was given is somebody's for UDP.
+                // Retry, because the port that the OS picked for TCP is already in use for UDP.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && attempts > 0 => {}
                 result => return result,
             }
@@ -43,18 +43,18 @@ impl UdpTcp {
     }
 
     async fn bind_once(addr: SocketAddr) -> io::Result<Self> {
-        // tokio sets SO_REUSEADDR for the listener, on Unix: a restart need not wait for old connections to fade. UDP
-        // must not have it: two nodes would share a port without a word.
+        // On Unix, tokio sets SO_REUSEADDR on the TCP listener, so a restarted node can bind while old connections are
+        // in TIME_WAIT. Do not set the option on the UDP socket, because two nodes could then silently share a port.
         let tcp = TcpListener::bind(addr).await?;
         let local_addr = tcp.local_addr()?;
         let udp = UdpSocket::bind(local_addr).await?;
-        // Only what tokio knows to be writable takes a datagram without waiting.
+        // Wait for write readiness now, because `try_send_to` fails until tokio has seen the socket become writable.
         udp.writable().await?;
         let buffer = Mutex::new(BytesMut::with_capacity(DATAGRAM_BYTES_MAX));
         Ok(Self { local_addr, udp, tcp, buffer })
     }
 
-    /// The datagram that waits, if one does.
+    /// Receives a datagram without blocking. Fails with `WouldBlock` if no datagram is available.
     fn try_recv(&self) -> io::Result<(SocketAddr, Bytes)> {
         let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
         buffer.clear();
@@ -69,7 +69,7 @@ impl Transport for UdpTcp {
     }
 
     fn send_to(&self, to: SocketAddr, datagram: Bytes) {
-        // A full buffer, or no way there: lost, as it might have been anywhere on the way.
+        // Treat send errors, such as a full buffer or a missing route, as ordinary packet loss.
         let _ = self.udp.try_send_to(&datagram, mapped(to, self.local_addr));
     }
 
@@ -102,7 +102,7 @@ impl Transport for UdpTcp {
     }
 }
 
-/// An address of IPv4 in its own form.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4. Other addresses are returned unchanged.
 fn canonical(addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), addr.port()),
@@ -110,7 +110,7 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// An address in the form that a socket bound to `local` takes.
+/// Converts an IPv4 destination to an IPv4-mapped IPv6 address if the local socket uses IPv6.
 fn mapped(to: SocketAddr, local: SocketAddr) -> SocketAddr {
     match (to.ip(), local.ip()) {
         (IpAddr::V4(ip), IpAddr::V6(_)) => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// Nothing on loopback takes as long.
+    /// Generous timeout for operations on the loopback interface.
     const PATIENCE: Duration = Duration::from_secs(10);
 
     async fn any(ip: impl Into<IpAddr>) -> UdpTcp {
@@ -168,17 +168,17 @@ mod tests {
         exchange(&one, &other, other.local_addr()).await;
     }
 
-    /// Containers may be without.
+    /// Returns `true` if IPv6 is available. Containers often have IPv6 disabled.
     async fn has_ipv6() -> bool {
         let has = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).await.is_ok();
         if !has {
-            eprintln!("SKIPPED: there is no IPv6 here");
+            eprintln!("SKIPPED: IPv6 is not available");
         }
         has
     }
 
     #[tokio::test]
-    async fn ipv6_is_spoken() {
+    async fn ipv6_is_supported() {
         if !has_ipv6().await {
             return;
         }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wildcard_of_ipv6_speaks_ipv4() {
+    async fn ipv6_wildcard_handles_ipv4() {
         if !has_ipv6().await {
             return;
         }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_is_taken_by_either_protocol() {
+    async fn bind_fails_if_tcp_or_udp_port_is_in_use() {
         let taken = any(Ipv4Addr::LOCALHOST).await;
         let error = UdpTcp::bind(taken.local_addr()).await.expect_err("taken");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
@@ -217,10 +217,10 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
-    /// At an address of its own, where no other test takes the port meanwhile.
+    /// This test uses a dedicated loopback address so that no other test can take the port between the two binds.
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn a_port_can_be_taken_again_at_once() {
+    async fn port_can_be_rebound_immediately() {
         let one = any(Ipv4Addr::new(127, 0, 0, 77)).await;
         let addr = one.local_addr();
         let other = any(Ipv4Addr::LOCALHOST).await;

@@ -1,15 +1,15 @@
-//! How well this node is itself, as far as it can tell (Lifeguard's local health).
+//! Tracks the health of the local node, as described in the Lifeguard paper.
 //!
-//! A node that hears of nobody in time, or has to object to its own death, is probably slow or cut off itself. The worse
-//! its score, the longer it waits for answers before it accuses others.
+//! A node whose probes time out, or that peers wrongly suspect, is probably slow or partitioned itself. The worse its
+//! health score, the longer the node waits for an ack before it suspects a peer.
 
 use std::time::Duration;
 
-/// The score: 0 is well.
+/// The local node's health score. Zero means healthy, and higher is worse.
 #[derive(Debug)]
 pub(super) struct Awareness {
     score: u32,
-    /// The score stays below.
+    /// Exclusive upper bound of the health score.
     limit: u32,
 }
 
@@ -22,13 +22,14 @@ impl Awareness {
         self.score
     }
 
-    /// Better by `-delta`, or worse by `delta`.
+    /// Adds `delta` to the health score and clamps the result to the valid range. A positive `delta` means worse
+    /// health.
     pub(super) fn change(&mut self, delta: i64) {
         let score = (i64::from(self.score) + delta).clamp(0, i64::from(self.limit) - 1);
-        self.score = u32::try_from(score).expect("clamped to the range of the limit");
+        self.score = u32::try_from(score).expect("the score was clamped to a u32 limit");
     }
 
-    /// How long to wait instead of `duration`.
+    /// Scales a timeout by the health score, so that an unhealthy node waits longer.
     pub(super) fn scaled(&self, duration: Duration) -> Duration {
         duration * (self.score + 1)
     }
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_score_stays_in_its_range_and_scales() {
+    fn score_is_clamped_and_scales_timeouts() {
         let mut awareness = Awareness::new(8);
         awareness.change(-1);
         assert_eq!(awareness.score(), 0);

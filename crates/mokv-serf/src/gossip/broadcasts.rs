@@ -1,8 +1,9 @@
-//! Messages that all nodes are to hear: each is sent a limited number of times, to whoever comes next.
+//! The queue of messages to gossip to the whole cluster.
 //!
-//! Those sent least often go first, so that news is not held up by what most have heard already. That number of sends grows
-//! with the logarithm of the pool, which is what an epidemic needs to reach (almost) everybody; exchanges of whole states
-//! find the rest.
+//! Each message is transmitted a limited number of times. The limit grows logarithmically with the cluster size, which
+//! is enough to reach almost every node. Periodic full state syncs cover any nodes that were missed.
+//!
+//! Messages with the fewest transmissions are sent first, so old updates do not delay new ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,26 +12,30 @@ use bytes::Bytes;
 
 use crate::wire::Text;
 
-/// How often a message is sent in a pool of `nodes` nodes.
+/// Returns the number of times to transmit each broadcast in a cluster of the given size.
 pub fn sends_max(retransmit_mult: u32, nodes: usize) -> u32 {
     retransmit_mult * ((nodes + 1) as f64).log10().ceil() as u32
 }
 
-/// Names a message that was queued.
+/// Identifies a message in the broadcast queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BroadcastId(u64);
 
-/// The order of sending: fewest sends, then largest (what is small finds a gap later), then newest.
+/// Sort key of the send queue. Messages are ordered by fewest transmissions, then largest size, then newest ID. Large
+/// messages go first because small ones can fill the remaining space in a packet.
 type Rank = (u32, Reverse<usize>, Reverse<BroadcastId>);
 
 #[derive(Debug)]
 struct Broadcast {
     message: Bytes,
-    /// What it is about, if a newer message about the same takes its place.
+    /// Optional subject of the message, such as a node name. A newer message with the same subject replaces this one.
     about: Option<Text>,
 }
 
-/// The queue. Invariants: `ranks` has every message of `queue`; `about` has exactly those that are about something.
+/// A priority queue of messages to gossip.
+///
+/// Invariants: `ranks` has an entry for every message in `queue`, and `about` indexes exactly the queued messages that
+/// have a subject.
 #[derive(Debug, Default)]
 pub struct Broadcasts {
     queue: BTreeMap<Rank, Broadcast>,
@@ -40,26 +45,27 @@ pub struct Broadcasts {
 }
 
 impl Broadcasts {
-    /// Queues a message, in the place of one about the same.
+    /// Queues a message. If `about` is set, replaces any queued message with the same `about` value.
     pub fn push(&mut self, about: Option<Text>, message: Bytes) -> BroadcastId {
         let id = BroadcastId(self.next_id);
         self.next_id += 1;
         if let Some(older) = about.as_ref().and_then(|about| self.about.insert(about.clone(), id)) {
-            let rank = self.ranks.remove(&older).expect("it is queued as long as it is in `about`");
+            let rank = self.ranks.remove(&older).expect("every ID in `about` should refer to a queued message");
             self.queue.remove(&rank);
         }
         self.insert((0, Reverse(message.len()), Reverse(id)), Broadcast { message, about });
         id
     }
 
-    /// Takes messages that fit into `limit` bytes, when each takes `overhead` more than its length. A message that has been
-    /// taken `sends_max` times is gone.
+    /// Returns the next messages to send, up to a total of `limit` bytes. Each message counts as its length plus
+    /// `overhead`. A message is removed from the queue once it has been returned `sends_max` times.
     pub fn take(&mut self, overhead: usize, limit: usize, sends_max: u32) -> Vec<Bytes> {
         let (mut taken, mut again) = (Vec::new(), Vec::new());
         let mut free = limit;
         let mut sends = self.queue.first_key_value().map_or(0, |(rank, _)| rank.0);
         while free > overhead {
-            // The largest that fits among those sent that often, or else the first of those sent more often.
+            // Find the largest message that fits and has been transmitted `sends` times. If there is none, move on to
+            // the next higher transmission count.
             let first = (sends, Reverse(free - overhead), Reverse(BroadcastId(u64::MAX)));
             let Some((&rank, broadcast)) = self.queue.range(first..).next() else { break };
             if rank.0 > sends {
@@ -75,34 +81,34 @@ impl Broadcasts {
                 self.about.remove(&about);
             }
         }
-        // Only now, so that none is taken twice.
+        // Requeue the messages only after the selection loop, so that no message appears twice in one packet.
         for (rank, broadcast) in again {
             self.insert(rank, broadcast);
         }
         taken
     }
 
-    /// Whether a message still has to be sent, once more at least.
+    /// Returns `true` if the message has at least one transmission left.
     pub fn is_queued(&self, id: BroadcastId) -> bool {
         self.ranks.contains_key(&id)
     }
 
-    /// Drops all but `keep` messages: those sent most often first.
+    /// Shrinks the queue to at most `keep` messages, dropping the most frequently sent messages first.
     pub fn prune(&mut self, keep: usize) {
         while self.queue.len() > keep {
-            let (&rank, _) = self.queue.last_key_value().expect("there are more than `keep`");
+            let (&rank, _) = self.queue.last_key_value().expect("a queue longer than `keep` cannot be empty");
             if let Some(about) = self.remove(rank).about {
                 self.about.remove(&about);
             }
         }
     }
 
-    /// How many messages wait.
+    /// Returns the number of queued messages.
     pub fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Whether none waits.
+    /// Returns `true` if no messages are queued.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
@@ -115,7 +121,7 @@ impl Broadcasts {
 
     fn remove(&mut self, rank: Rank) -> Broadcast {
         self.ranks.remove(&rank.2.0);
-        self.queue.remove(&rank).expect("taken from the queue")
+        self.queue.remove(&rank).expect("the rank should refer to a queued message")
     }
 }
 
@@ -126,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sends_follow_the_size_of_the_pool() {
+    fn transmit_limit_grows_with_cluster_size() {
         let sends = [0, 1, 9, 10, 99, 100, 999, 1000].map(|nodes| sends_max(4, nodes));
         assert_eq!(sends, [0, 4, 4, 8, 8, 12, 12, 16]);
     }
@@ -136,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn news_goes_before_what_was_sent_and_the_large_before_the_small() {
+    fn least_sent_then_largest_message_goes_first() {
         let mut queue = Broadcasts::default();
         queue.push(None, message(10, 1));
         assert_eq!(queue.take(2, 100, 3), [message(10, 1)]);
@@ -144,7 +150,8 @@ mod tests {
         queue.push(None, message(20, 3));
         queue.push(None, message(3, 4));
         assert_eq!(queue.take(2, 100, 3), [message(20, 3), message(3, 4), message(3, 2), message(10, 1)]);
-        // 22 bytes: the largest, and nothing beside it. What was sent twice is still last.
+        // A 22-byte limit fits only the 20-byte message and its overhead. The 10-byte message has the lowest priority
+        // because it has been sent twice.
         assert_eq!(queue.take(2, 22, 3), [message(20, 3)]);
         assert_eq!(queue.take(2, 12, 3), [message(3, 4), message(3, 2)]);
         assert_eq!(queue.take(2, 100, 3), [message(20, 3), message(10, 1), message(3, 4), message(3, 2)]);
@@ -152,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_about_the_same_is_replaced() {
+    fn newer_message_replaces_one_with_same_subject() {
         let mut queue = Broadcasts::default();
         let (a, b) = (Text::from("a"), Text::from("b"));
         let first = queue.push(Some(a.clone()), message(5, 1));
@@ -162,12 +169,12 @@ mod tests {
         assert!(!queue.is_queued(first) && queue.is_queued(second) && queue.is_queued(other));
         assert_eq!(queue.take(2, 100, 1), [message(5, 3), message(5, 2)]);
         assert!(!queue.is_queued(second));
-        // Gone, so there is nothing to replace.
+        // The previous message about `a` has left the queue, so this push replaces nothing.
         queue.push(Some(a), message(5, 4));
         assert_eq!(queue.len(), 1);
     }
 
-    /// The same, by looking through everything each time.
+    /// A naive reference implementation of the broadcast queue that uses linear scans.
     #[derive(Default)]
     struct Model(Vec<Entry>);
 
@@ -230,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_queue_does_what_the_model_does(steps in proptest::collection::vec(step(), 0..80), overhead in 0usize..4) {
+        fn queue_matches_reference_model(steps in proptest::collection::vec(step(), 0..80), overhead in 0usize..4) {
             let (mut queue, mut model) = (Broadcasts::default(), Model::default());
             for (i, step) in steps.into_iter().enumerate() {
                 match step {

@@ -1,8 +1,8 @@
-//! What is said of a node, and whether it is believed.
+//! Applies `Alive`, `Suspect` and `Dead` messages to the local view of the cluster.
 //!
-//! Each node has an incarnation that it alone raises. A claim about an older one is out of date; of claims about the same
-//! one, suspect beats alive, and dead beats both. So only the node itself can overrule what is said of it, by a higher
-//! incarnation: it objects. What is news is passed on.
+//! Each node has an incarnation number that only the node itself increments. Messages about an older incarnation are
+//! ignored. For the same incarnation, `Suspect` overrides `Alive`, and `Dead` overrides both. A node therefore refutes
+//! a false report by announcing a higher incarnation. Messages that contain new information are rebroadcast.
 
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use crate::wire::memberlist::{Alive, Dead, Liveness, META_BYTES_MAX, Message, Su
 use super::suspicion::Patience;
 use super::{Fact, Gossip, Leaving, Node, Output};
 
-/// The longest name that is believed, so that what is said of a node always fits into a datagram. Serf itself stops at 128.
+/// Maximum length of a node name, in bytes. The limit ensures that any message about a node fits in one datagram.
+/// HashiCorp's Serf limits names to 128 bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
 impl Gossip {
-    /// A node is there.
+    /// Handles an `Alive` message, which announces a new node or updates a known one.
     pub(super) fn alive(&mut self, now: Duration, alive: Alive, out: &mut Vec<Output>) {
         let about_me = self.nodes.is_me(&alive.node);
         if about_me && self.leaving != Leaving::No {
@@ -31,7 +32,8 @@ impl Gossip {
             return;
         };
         let moved = (known.addr, known.port) != (alive.addr, alive.port);
-        // Another start of one node. Which is the newer one, the incarnations say, as of everything else.
+        // Check whether the same node has restarted at a new address. A restart is not a name conflict, so the message
+        // with the higher incarnation wins as usual.
         let is_back = moved && (self.config.is_same_node)(&known.meta, &alive.meta);
         if moved && !is_back && !self.may_move(now, known) {
             self.counters.conflicts += 1;
@@ -43,11 +45,13 @@ impl Gossip {
         }
     }
 
-    /// Somebody says something of this node that it might not have said itself, or not in this run.
+    /// Handles an `Alive` message about the local node, which may date from before a restart. Refutes the message if it
+    /// would override or contradict the node's current state.
     fn alive_me(&mut self, alive: &Alive, versions: Versions, moved: bool) {
         let me = self.nodes.me();
         let newer = alive.incarnation > me.incarnation;
-        // After a restart the incarnations may be equal and the rest not.
+        // Also compare the address, metadata and versions, because a restarted node can reuse an incarnation number
+        // with different values.
         let different = moved || alive.meta != me.meta || versions != me.versions;
         if newer || (alive.incarnation == me.incarnation && different) {
             self.refute(alive.incarnation);
@@ -55,7 +59,7 @@ impl Gossip {
     }
 
     fn alive_new(&mut self, now: Duration, alive: &Alive, versions: Versions, out: &mut Vec<Output>) {
-        // No node has incarnation 0.
+        // Ignore the message if the incarnation is invalid (incarnations start at 1) or the node table is full.
         if alive.incarnation == 0 || self.nodes.is_full() {
             self.counters.messages_ignored += 1;
             return;
@@ -68,7 +72,7 @@ impl Gossip {
 
     fn alive_known(&mut self, now: Duration, alive: Alive, versions: Versions, out: &mut Vec<Output>) {
         self.suspicions.end(&alive.node);
-        let node = self.nodes.get_mut(&alive.node).expect("the caller found it");
+        let node = self.nodes.get_mut(&alive.node).expect("the caller checked that the node exists");
         let is_other = (&node.meta, node.addr, node.port) != (&alive.meta, alive.addr, alive.port);
         let was_gone = node.is_gone();
         node.become_state(now, Liveness::Alive);
@@ -81,7 +85,8 @@ impl Gossip {
         self.broadcast(alive.node.clone(), &Message::Alive(alive));
     }
 
-    /// Whether a node of that name may be at another address now: the one that was known is gone, and not by mistake.
+    /// Returns `true` if a node at a different address may take over the name of `known`. The name is free once its
+    /// owner has left, or has been dead for longer than `dead_reclaim`.
     fn may_move(&self, now: Duration, known: &Node) -> bool {
         match known.state {
             Liveness::Left => !self.nodes.is_me(&known.name),
@@ -90,7 +95,7 @@ impl Gossip {
         }
     }
 
-    /// A node does not answer, somebody says.
+    /// Handles a `Suspect` message, which reports that a node failed to respond to a probe.
     pub(super) fn suspect(&mut self, now: Duration, suspect: Suspect) {
         let Some(node) = self.accused(&suspect.node, &suspect.from, suspect.incarnation) else { return };
         if self.suspicions.contains(&suspect.node) {
@@ -111,14 +116,14 @@ impl Gossip {
         let config = &self.config;
         let (mult, max_mult) = (config.suspicion_mult, config.suspicion_max_mult);
         let patience = Patience::new(mult, max_mult, config.probe_interval, self.nodes.len());
-        let node = self.nodes.get_mut(&suspect.node).expect("it was just found");
+        let node = self.nodes.get_mut(&suspect.node).expect("`accused` checked that the node exists");
         node.incarnation = suspect.incarnation;
         node.become_state(now, Liveness::Suspect);
         self.suspicions.begin(now, suspect.node.clone(), suspect.from.clone(), patience);
         self.broadcast(suspect.node.clone(), &Message::Suspect(suspect));
     }
 
-    /// A node is gone, somebody says.
+    /// Handles a `Dead` message, which reports that a node has failed or left the cluster.
     pub(super) fn dead(&mut self, now: Duration, dead: Dead, out: &mut Vec<Output>) {
         let Some(node) = self.accused(&dead.node, &dead.from, dead.incarnation) else { return };
         if node.is_gone() {
@@ -129,21 +134,21 @@ impl Gossip {
             return;
         }
         self.suspicions.end(&dead.node);
-        let node = self.nodes.get_mut(&dead.node).expect("it was just found");
+        let node = self.nodes.get_mut(&dead.node).expect("`accused` checked that the node exists");
         node.incarnation = dead.incarnation;
         node.become_state(now, if dead.from == dead.node { Liveness::Left } else { Liveness::Dead });
         out.push(Output::Fact(Fact::Gone(node.clone())));
         self.broadcast(dead.node.clone(), &Message::Dead(dead));
     }
 
-    /// A suspected node did not object in time.
+    /// Declares a suspected node dead after its suspicion timeout has expired.
     pub(super) fn declare_dead(&mut self, now: Duration, name: Text, out: &mut Vec<Output>) {
         let incarnation = self.nodes.get(&name).expect("only known nodes are suspected").incarnation;
         self.counters.deaths += 1;
         self.dead(now, Dead { incarnation, node: name, from: self.config.name.clone() }, out);
     }
 
-    /// Objects to what is said of this node: that is news about a higher incarnation than `incarnation`.
+    /// Refutes a false report about the local node by broadcasting an `Alive` message with a higher incarnation.
     fn refute(&mut self, incarnation: u32) {
         self.counters.refutations += 1;
         self.awareness.change(1);
@@ -153,15 +158,18 @@ impl Gossip {
         self.broadcast(alive.node.clone(), &Message::Alive(alive));
     }
 
-    /// The node that something bad is said of, if it is known and the claim is not out of date.
+    /// Looks up the target of a `Suspect` or `Dead` message. Returns `None` if the node is unknown, the incarnation is
+    /// stale, or the sender's name is too long.
     fn accused(&self, node: &Text, from: &Text, incarnation: u32) -> Option<&Node> {
         let passable = from.as_bytes().len() <= NAME_BYTES_MAX;
         self.nodes.get(node).filter(|node| passable && incarnation >= node.incarnation)
     }
 }
 
-/// What a node speaks, if the claim that it is alive can be passed on and does no harm. Of a node without versions, or with
-/// impossible ones, the others would hear too, and then refuse every exchange of states that it appears in.
+/// Validates an `Alive` message and returns its protocol versions, or `None` if the message is invalid.
+///
+/// A node with missing or inconsistent versions must not be gossiped further. Peers would reject every state sync that
+/// includes such a node.
 fn believable_versions(alive: &Alive) -> Option<Versions> {
     let name = alive.node.as_bytes().len();
     let fits = (1..=NAME_BYTES_MAX).contains(&name) && alive.meta.len() <= META_BYTES_MAX && alive.port != 0;

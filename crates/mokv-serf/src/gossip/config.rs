@@ -1,4 +1,4 @@
-//! How a node gossips.
+//! Configuration of the gossip protocol.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -6,61 +6,64 @@ use std::time::Duration;
 use crate::wire::Text;
 use crate::wire::memberlist::Versions;
 
-/// Who this node is, and how it gossips. All nodes of a pool should have the same numbers.
+/// The identity and gossip parameters of a node. All nodes in a cluster should use the same parameters.
 ///
-/// [`lan`](Self::lan) and [`local`](Self::local) have the numbers of memberlist's presets of the same names.
+/// [`lan`](Self::lan) and [`local`](Self::local) match the presets of the same names in HashiCorp's memberlist.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The name: what identifies the node among the others.
+    /// Name of the node, which must be unique in the cluster.
     pub name: Text,
-    /// Where the others find it.
+    /// IP address advertised to other nodes.
     pub addr: IpAddr,
-    /// The port, of datagrams and of streams.
+    /// Port advertised to other nodes, for both UDP and TCP.
     pub port: u16,
-    /// What it speaks.
+    /// Protocol versions that this node supports.
     pub versions: Versions,
 
-    /// From one probe to the next. Also how long an answer may take, by whatever way; a node that is not well itself
-    /// waits for a multiple of it.
+    /// Interval between probes. This is also the overall timeout of a probe, including indirect pings. The timeout is
+    /// scaled up while the local node is unhealthy.
     pub probe_interval: Duration,
-    /// How long a direct answer may take until others are asked to try.
+    /// Time to wait for the ack to a direct ping before falling back to indirect pings.
     pub probe_timeout: Duration,
-    /// How many others are asked to try.
+    /// Number of peers that are asked to ping a node after a direct ping times out.
     pub indirect_probes: usize,
-    /// The worst health score is one less: what the probe interval is multiplied by at most.
+    /// Maximum factor by which an unhealthy node extends its overall probe timeout. The health score ranges from 0 to
+    /// `health_score_max - 1`.
     pub health_score_max: u32,
 
-    /// How many probe intervals a suspected node has for its objection, if enough others suspect it too. Grows with the
-    /// logarithm of the number of nodes.
+    /// Minimum time before a suspected node is declared dead, in probe intervals. The minimum applies once enough peers
+    /// confirm the suspicion, and is scaled by the logarithm of the cluster size.
     pub suspicion_mult: u32,
-    /// How many times as long it has if nobody else suspects it.
+    /// Factor by which the suspicion timeout is extended if no peer confirms the suspicion.
     pub suspicion_max_mult: u32,
 
-    /// From one round of gossip to the next.
+    /// Interval between gossip rounds.
     pub gossip_interval: Duration,
-    /// To how many nodes a round goes.
+    /// Number of random peers to send to in each gossip round.
     pub gossip_nodes: usize,
-    /// A message is sent this many times, times the logarithm of the number of nodes.
+    /// Retransmission multiplier. Each broadcast is sent `retransmit_mult * ceil(log10(nodes + 1))` times.
     pub retransmit_mult: u32,
-    /// How long a dead node is still gossiped to, so that it can object; and how long it is remembered at least.
+    /// Time for which a node still receives gossip after being declared dead, so that it can refute a false report.
+    /// Dead nodes stay in the node table for at least this long.
     pub gossip_to_the_dead: Duration,
-    /// How much fits into a datagram, without what the layers around it take ([`Codec`](crate::wire)).
+    /// Maximum payload size of a datagram in bytes, excluding the overhead added by the [`Codec`](crate::wire).
     pub packet_bytes_max: usize,
 
-    /// From one exchange of whole states to the next, in a pool of up to 32 nodes; longer in a larger one.
+    /// Interval between full state syncs. The interval is scaled up in clusters of more than 32 nodes.
     pub push_pull_interval: Duration,
-    /// How long an exchange over a stream may take.
+    /// Timeout for a full state sync over TCP.
     pub stream_timeout: Duration,
-    /// After which time the name of a dead node may be taken by a node with another address; none if it has to be
-    /// forgotten first. That of a node that left is free at once.
+    /// Time after which a node at a different address may reuse the name of a dead node. If `None`, the name stays
+    /// reserved until the dead node is removed from the node table. The name of a node that left gracefully can be
+    /// reused immediately.
     pub dead_reclaim: Option<Duration>,
-    /// Whether two claims of a name are those of one node, by what they say of it (the tags, encoded). Such a node may be at another
-    /// address at any time. Never, if nothing in the tags says who a node is.
+    /// Callback that returns `true` if two sets of encoded tags identify the same node. Such a node may change its
+    /// address without causing a name conflict. The default always returns `false`.
     pub is_same_node: fn(&[u8], &[u8]) -> bool,
 }
 
 impl Config {
-    /// For nodes in one network.
+    /// Returns the default configuration for nodes on a local area network.
     pub fn lan(name: Text, addr: SocketAddr) -> Self {
         Self {
             name,
@@ -85,7 +88,7 @@ impl Config {
         }
     }
 
-    /// For nodes on one machine, which hear of each other sooner.
+    /// Returns a configuration with shorter timeouts, for nodes that run on the same machine.
     pub fn local(name: Text, addr: SocketAddr) -> Self {
         Self {
             probe_timeout: Duration::from_millis(200),
@@ -100,11 +103,12 @@ impl Config {
         }
     }
 
-    /// Where the others find it.
+    /// Returns the socket address advertised to other nodes.
     pub fn socket_addr(&self) -> SocketAddr {
         SocketAddr::new(self.addr, self.port)
     }
 }
 
-/// What memberlist puts into a datagram: it passes every usual network in one piece.
+/// Default maximum datagram size in bytes, as in HashiCorp's memberlist. This size avoids fragmentation on common
+/// networks.
 pub const PACKET_BYTES_MAX: usize = 1400;

@@ -1,40 +1,40 @@
-//! What happened so far, in numbers.
+//! Statistics of the gossip layer.
 
-/// Counts since the start. They only grow.
+/// Cumulative gossip statistics since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Messages that came in datagrams.
+    /// Number of messages received in datagrams.
     pub messages_received: u64,
-    /// Messages that could not be true, came from nodes that are too many, or were more than can be kept.
+    /// Number of messages ignored because they were invalid or a capacity limit was reached.
     pub messages_ignored: u64,
-    /// Datagrams that were sent.
+    /// Number of datagrams sent.
     pub datagrams_sent: u64,
-    /// Messages in these.
+    /// Number of messages sent in datagrams. One datagram can carry several messages.
     pub messages_sent: u64,
-    /// Probes of other nodes.
+    /// Number of probes that this node started.
     pub probes: u64,
-    /// Those that no way brought an answer to.
+    /// Number of probes that received no ack, whether directly, through a peer or over TCP.
     pub probes_failed: u64,
-    /// Those that only a stream brought an answer to: datagrams get lost.
+    /// Number of probes that succeeded only over TCP, which indicates UDP packet loss.
     pub probes_by_stream: u64,
-    /// Those given up because this process did not run meanwhile.
+    /// Number of probes abandoned because this process was suspended.
     pub probes_abandoned: u64,
-    /// Probes that others asked for.
+    /// Number of pings sent on behalf of other nodes.
     pub relays: u64,
-    /// Those that brought no answer, and whose asker was told so.
+    /// Number of nacks sent because a ping on behalf of another node timed out.
     pub nacks_sent: u64,
-    /// Nodes that became suspected, because of a probe or by hearsay.
+    /// Number of times a node was marked as suspect, after a failed probe or a report from a peer.
     pub suspicions: u64,
-    /// Suspicions that another node confirmed in time.
+    /// Number of times an additional node confirmed an existing suspicion.
     pub confirmations: u64,
-    /// Suspected nodes that this node declared dead.
+    /// Number of suspected nodes that this node declared dead.
     pub deaths: u64,
-    /// Rumours about this node that it objected to.
+    /// Number of false reports about this node that it has refuted.
     pub refutations: u64,
-    /// Claims to a name of a node at another address.
+    /// Number of `Alive` messages rejected because the name belongs to a node at a different address.
     pub conflicts: u64,
-    /// Whole states that were merged.
+    /// Number of remote states merged during full state syncs.
     pub merges: u64,
-    /// Whole states that were not, because of the versions in them.
+    /// Number of full state syncs rejected because of incompatible protocol versions.
     pub merges_refused: u64,
 }

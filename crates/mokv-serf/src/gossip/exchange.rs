@@ -1,4 +1,5 @@
-//! Exchanges of whole states ("push/pull"): how a node joins, and how what gossip missed is found in the end.
+//! Full state syncs between two nodes, also called push/pull. A node syncs once to join the cluster, and then
+//! periodically to catch up on missed gossip.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,10 +8,11 @@ use crate::wire::memberlist::{Alive, Dead, Liveness, NodeState, PushPull, Stream
 
 use super::{Delegate, DialId, Fact, Gossip, Output};
 
-/// From this number of nodes on, exchanges become rarer: each is as large as the pool.
+/// Cluster size above which full state syncs become less frequent, because the cost of a sync grows with the number of
+/// nodes.
 const NODES_FREQUENT: usize = 32;
 
-/// From one exchange to the next in a pool of `nodes` nodes.
+/// Returns the interval between full state syncs for a cluster of the given size.
 pub(super) fn interval(base: Duration, nodes: usize) -> Duration {
     if nodes <= NODES_FREQUENT {
         return base;
@@ -44,7 +46,8 @@ impl Gossip {
         id
     }
 
-    /// Somebody sent its state. The answer is what was known before.
+    /// Handles a push/pull request by merging the peer's state. Returns the local state from before the merge as the
+    /// response.
     pub(super) fn exchanged(
         &mut self,
         now: Duration,
@@ -54,12 +57,12 @@ impl Gossip {
     ) -> StreamMessage {
         let ours = self.state(theirs.join, d);
         let join = theirs.join;
-        // The refusal is the other side's to notice too, from the answer.
+        // Ignore a version mismatch here. The peer detects the same mismatch when it merges the response.
         let _ = self.merge(now, join, theirs, out);
         StreamMessage::PushPull(ours)
     }
 
-    /// The answer to an exchange that this node began; its number of nodes.
+    /// Merges the response to a push/pull request. Returns the number of nodes in the peer's state.
     pub(super) fn answered(
         &mut self,
         now: Duration,
@@ -70,8 +73,8 @@ impl Gossip {
         match result? {
             Some(StreamMessage::PushPull(theirs)) => self.merge(now, join, theirs, out),
             Some(StreamMessage::Error(why)) => Err(why.to_string()),
-            Some(_) => Err("the answer is none to an exchange of states".into()),
-            None => Err("no answer".into()),
+            Some(_) => Err("unexpected response to a state sync request".into()),
+            None => Err("the peer sent no response".into()),
         }
     }
 
@@ -96,7 +99,7 @@ impl Gossip {
         Ok(count)
     }
 
-    /// What another node knows of one, as if it had been gossiped.
+    /// Merges one node from a peer's state by handling it as the equivalent gossip message.
     fn merge_node(&mut self, now: Duration, node: NodeState, out: &mut Vec<Output>) {
         let NodeState { name, addr, port, meta, incarnation, state, versions } = node;
         match state {
@@ -104,14 +107,14 @@ impl Gossip {
                 self.alive(now, Alive { incarnation, node: name, addr, port, meta, versions }, out);
             }
             Liveness::Left => self.dead(now, Dead { incarnation, from: name.clone(), node: name }, out),
-            // Whoever is dead for another node may object here first.
+            // Only suspect a node that the peer considers dead, so that the node gets a chance to refute the report.
             Liveness::Suspect | Liveness::Dead => {
                 self.suspect(now, Suspect { incarnation, node: name, from: self.config.name.clone() });
             }
         }
     }
 
-    /// Whether all nodes, theirs and ours, speak versions that all those that are alive understand.
+    /// Checks that every node in the local and remote state uses protocol versions that all live nodes support.
     fn verify_versions(&self, theirs: &[NodeState]) -> Result<(), String> {
         let theirs = theirs.iter().map(|node| (&node.name, node.state, node.versions));
         let ours = self.nodes.iter().map(|node| (&node.name, node.state, Some(node.versions)));
@@ -131,7 +134,9 @@ impl Gossip {
                 [("memberlist", versions.protocol, protocol), ("Serf", versions.delegate, delegate)]
             {
                 if !(min..=max).contains(&version) {
-                    return Err(format!("{name} speaks {what} protocol {version}, not one of {min} to {max}"));
+                    return Err(format!(
+                        "node {name} uses {what} protocol {version}, but the cluster supports {min} to {max}"
+                    ));
                 }
             }
         }

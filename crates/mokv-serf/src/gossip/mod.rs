@@ -1,19 +1,22 @@
-//! Who is there, as memberlist has it.
+//! Cluster membership and failure detection, compatible with HashiCorp's memberlist.
 //!
-//! SWIM: each node probes one other at a time and tells what it sees to some random others, so that the load of a node does
-//! not grow with the pool. Lifeguard, on top of it: a node that is slow itself is slow to accuse others. What is learned
-//! comes out as [`Fact`]s; what this module does not know is what Serf adds (intents, tags, events): that is the
-//! [`Delegate`]'s.
+//! This module implements the SWIM protocol. Each node probes one peer at a time and gossips updates to a few random
+//! peers, so the load per node does not grow with the cluster. The Lifeguard extensions make a slow node wait longer
+//! before it suspects its peers. Membership changes are reported as [`Fact`]s. Serf features such as intents, tags and
+//! events are left to the [`Delegate`].
 //!
-//! Pure: each call gets the time (since any fixed start, never going back) and adds to a list of [`Output`]s that the caller
-//! has to carry out, in order. [`Gossip::next_tick`] says when [`Gossip::tick`] wants to be called at the latest.
+//! The module does no I/O. Each call takes the current monotonic time and appends [`Output`]s, which the caller must
+//! execute in order. The caller must also call [`Gossip::tick`] no later than [`Gossip::next_tick`].
 //!
-//! The parts: `claims` decides what to believe of what is said of a node, `probe` finds out who answers, `exchange`
-//! compares whole states; [`Broadcasts`] spreads news.
+//! `claims` applies membership messages, `probe` detects failures, `exchange` syncs the full state, and [`Broadcasts`]
+//! queues outgoing updates.
 //!
-//! Invariants: this node is always among the nodes, and alive until it leaves. A node is suspected exactly as long as it
-//! has a deadline in `suspicions`. Everything that others can make grow has a limit: nodes ([`NODES_MAX`]), the queue (one
-//! message a node), probes for others (`RELAYS_MAX`).
+//! # Invariants
+//!
+//! - The local node is always in the node table, and is alive until it leaves.
+//! - A node is suspect if and only if it has a deadline in `suspicions`.
+//! - Peers cannot cause unbounded memory use. There are limits on the node table ([`NODES_MAX`]), the broadcast queue
+//!   (one message per node) and relayed pings (`RELAYS_MAX`).
 
 mod awareness;
 mod broadcasts;
@@ -49,102 +52,103 @@ pub use config::{Config, PACKET_BYTES_MAX};
 pub use counters::Counters;
 pub use node::{NODES_MAX, Node};
 
-/// What the head of a compound message takes.
+/// Size of a compound message's header: one byte for the type and one for the number of parts.
 const COMPOUND_HEAD_BYTES: usize = 2;
-/// What each message in a compound message takes more than its length.
+/// Size of the length field that a compound message stores for each of its parts.
 const COMPOUND_PART_BYTES: usize = 2;
-/// How many messages a compound message can have: their number is one byte.
+/// Maximum number of parts in a compound message. The count is encoded as a single byte.
 const COMPOUND_PARTS_MAX: usize = 255;
 
-/// The layer above.
+/// Hooks that let a higher layer, such as Serf, add its own data to gossip packets and state syncs.
 pub trait Delegate {
-    /// Messages for everybody, encoded ([`Message::User`]), that fit into `limit` bytes when each takes `overhead` more than
-    /// its length.
+    /// Returns encoded [`Message::User`] messages to broadcast, up to a total of `limit` bytes. Each message counts as
+    /// its length plus `overhead`.
     fn broadcasts(&mut self, overhead: usize, limit: usize) -> Vec<Bytes>;
 
-    /// What it adds to an exchange of whole states, encoded.
+    /// Returns the encoded application state to include in a full state sync.
     fn local_state(&mut self, join: bool) -> Bytes;
 }
 
-/// Names a stream that was asked for.
+/// Identifies an outbound connection requested by `Output::Dial`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DialId(u64);
 
-/// What the caller has to do.
+/// An action or notification that the gossip state machine passes to its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send a datagram.
     Send {
-        /// To whom.
+        /// Destination address.
         to: SocketAddr,
-        /// Messages, encoded: at least one.
+        /// The encoded messages to pack into the datagram. Never empty.
         messages: Vec<Bytes>,
-        /// Whether it is to have a checksum: the receiver is known to understand it.
+        /// Whether to add a checksum. Only set if the receiver is known to support checksums.
         crc: bool,
     },
-    /// Open a stream, write the message, and read the answer if there is one. Then call [`Gossip::dial_finished`].
+    /// Open a connection, send the message, and read the response if one is expected. Report the result to
+    /// [`Gossip::dial_finished`].
     Dial {
-        /// For [`Gossip::dial_finished`].
+        /// Connection ID to pass to [`Gossip::dial_finished`].
         id: DialId,
-        /// To whom.
+        /// Address to connect to.
         to: SocketAddr,
-        /// The message.
+        /// The request to send.
         message: StreamMessage,
-        /// Whether an answer is to be waited for.
+        /// Whether to wait for a response.
         awaits_answer: bool,
-        /// How long all of that may take.
+        /// Overall timeout for connecting, sending the request and reading the response.
         timeout: Duration,
     },
-    /// Something to know.
+    /// A notification for the Serf layer, such as a membership change.
     Fact(Fact),
 }
 
-/// Something that the layer above should know.
+/// A notification from the gossip layer to the Serf layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fact {
-    /// A node is there: a new one, or one that was gone.
+    /// A node joined the cluster, or rejoined after it had failed or left.
     Joined(Node),
-    /// The tags of a node changed.
+    /// A node's tags or address changed.
     Updated(Node),
-    /// A node is gone: it is dead or has left.
+    /// A node failed or left the cluster.
     Gone(Node),
-    /// A node claims the name of another that has another address. The claim was ignored.
+    /// An `Alive` message was ignored because its node name is already in use at a different address.
     Conflict {
-        /// The one that is known: perhaps this node.
+        /// The current owner of the name, which may be the local node.
         known: Node,
-        /// The one that claims the name.
+        /// The `Alive` message of the conflicting node.
         other: Alive,
     },
-    /// A message for the layer above.
+    /// An application message was received from a peer.
     User(Bytes),
-    /// What the layer above at another node added to an exchange of whole states.
+    /// A peer's application state was received during a full state sync.
     RemoteState {
-        /// Whether one of the two has just joined.
+        /// Whether the state sync is part of a join.
         join: bool,
-        /// What was added.
+        /// The peer's encoded application state.
         state: Bytes,
     },
-    /// A [`Gossip::join`] is over.
+    /// A join started by [`Gossip::join`] has finished.
     JoinFinished {
-        /// Which.
+        /// The ID returned by `Gossip::join`.
         id: DialId,
-        /// How many nodes the answer had, or why there was none.
+        /// The number of nodes in the peer's response, or the reason the join failed.
         result: Result<usize, String>,
     },
-    /// That this node leaves has been told as often as any other news.
+    /// The local node has finished broadcasting its leave message.
     Left,
 }
 
-/// How far this node is in leaving.
+/// Progress of the local node's graceful leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Leaving {
     No,
-    /// The others are being told.
+    /// The leave message is still being broadcast.
     Telling(BroadcastId),
     Told,
 }
 
-/// The state of the gossip. See the module.
+/// The state machine of the SWIM gossip protocol. See the module documentation for how to drive it.
 #[derive(Debug)]
 pub struct Gossip {
     config: Config,
@@ -155,27 +159,27 @@ pub struct Gossip {
     broadcasts: Broadcasts,
     leaving: Leaving,
 
-    /// The node that is being probed.
+    /// The probe in progress, if any.
     probe: Option<Probe>,
     relays: Relays,
-    /// The exchange of whole states that goes on.
+    /// Connection ID of the periodic state sync in progress, if any.
     push_pull: Option<DialId>,
     joins: BTreeSet<DialId>,
     next_seq_no: u32,
     next_dial: u64,
 
-    /// When the next of each begins.
+    /// Time at which the next probe is due.
     probe_at: Duration,
     gossip_at: Duration,
     push_pull_at: Duration,
-    /// When this node last ran.
+    /// Time of the most recent call into the state machine. Used to detect that the process was suspended.
     ran_at: Duration,
     counters: Counters,
 }
 
 impl Gossip {
-    /// A node that knows nobody, with these tags, at most [`META_BYTES_MAX`](crate::wire::memberlist::META_BYTES_MAX) bytes of them: the
-    /// others would not believe more.
+    /// Creates a node with no known peers. `meta` holds the node's encoded tags. Peers ignore the node if `meta` is
+    /// longer than [`META_BYTES_MAX`](crate::wire::memberlist::META_BYTES_MAX).
     pub fn new(config: Config, meta: Bytes, mut rng: StdRng, now: Duration) -> Self {
         let alive = Alive {
             incarnation: 1,
@@ -188,7 +192,7 @@ impl Gossip {
         let mut broadcasts = Broadcasts::default();
         let me = Node::new(now, &alive, config.versions);
         broadcasts.push(Some(config.name.clone()), Message::Alive(alive).encode());
-        // At a random phase: nodes that start together should not do everything at the same instant.
+        // Start each timer at a random offset, so that nodes started together do not run in lockstep.
         let mut phase = |interval: Duration| now + rng.random_range(Duration::ZERO..=interval);
         Self {
             probe_at: phase(config.probe_interval),
@@ -204,7 +208,8 @@ impl Gossip {
             relays: Relays::default(),
             push_pull: None,
             joins: BTreeSet::new(),
-            // Not from 0: what is still on the way to an earlier run of this node must not answer for this one.
+            // Start at a random sequence number, so that a delayed ack from before a restart does not match a new
+            // probe.
             next_seq_no: rng.random(),
             next_dial: 0,
             counters: Counters::default(),
@@ -213,7 +218,7 @@ impl Gossip {
         }
     }
 
-    /// A message of a datagram.
+    /// Handles a message received in a datagram.
     pub fn receive(
         &mut self,
         now: Duration,
@@ -237,7 +242,7 @@ impl Gossip {
         self.finish_leaving(out);
     }
 
-    /// A message that somebody sent over a stream; what is returned goes back.
+    /// Handles a request received over TCP and returns the response to send, if any.
     pub fn answer(
         &mut self,
         now: Duration,
@@ -259,7 +264,7 @@ impl Gossip {
         }
     }
 
-    /// A stream that was asked for is closed: with an answer, without one, or it failed.
+    /// Handles the result of an outbound connection that was requested by `Output::Dial`.
     pub fn dial_finished(
         &mut self,
         now: Duration,
@@ -273,14 +278,16 @@ impl Gossip {
             out.push(Output::Fact(Fact::JoinFinished { id, result }));
         } else if self.push_pull == Some(id) {
             self.push_pull = None;
-            // If it failed, another node is asked the next time; whether this one is well, the probes find out.
+            // Ignore a failed state sync. The next sync picks a new random peer, and probes take care of failure
+            // detection.
             let _ = self.answered(now, false, result, out);
         } else {
             self.acked_by_stream(id, result);
         }
     }
 
-    /// Does what is due. Has to be called at [`next_tick`](Self::next_tick), and may be at any time.
+    /// Runs all timers that are due. Must be called no later than [`next_tick`](Self::next_tick). Calling it earlier is
+    /// harmless.
     pub fn tick(&mut self, now: Duration, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         self.wake(now);
         self.tick_relays(now, d, out);
@@ -300,14 +307,15 @@ impl Gossip {
         self.finish_leaving(out);
     }
 
-    /// When something will be due, if nothing happens before.
+    /// Returns the time at which the next timer expires.
     pub fn next_tick(&self) -> Duration {
         let fixed = self.gossip_at.min(self.push_pull_at).min(self.next_probe_step());
         let others = [self.relays.next_deadline(), self.suspicions.next_deadline()];
         others.into_iter().flatten().fold(fixed, Duration::min)
     }
 
-    /// Joins the pool of the node at `to`: exchanges whole states with it. [`Fact::JoinFinished`] tells the end.
+    /// Starts joining a cluster by syncing state with the node at `to`. The result is reported as
+    /// [`Fact::JoinFinished`].
     pub fn join(&mut self, now: Duration, to: SocketAddr, d: &mut dyn Delegate, out: &mut Vec<Output>) -> DialId {
         self.wake(now);
         let id = self.dial_push_pull(to, true, d, out);
@@ -315,8 +323,10 @@ impl Gossip {
         id
     }
 
-    /// Tells the others that this node leaves. [`Fact::Left`] says that they have been told. Until the caller stops for
-    /// good, it should go on: the node still answers and passes on what it hears.
+    /// Starts broadcasting that this node is leaving, and emits [`Fact::Left`] when the broadcast is done.
+    ///
+    /// The caller should keep driving the state machine until shutdown, because the node still responds to pings and
+    /// forwards gossip.
     pub fn leave(&mut self, now: Duration, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         self.wake(now);
         if self.leaving != Leaving::No {
@@ -331,7 +341,8 @@ impl Gossip {
         self.finish_leaving(out);
     }
 
-    /// Changes the tags, as the layer above encodes them (at most [`META_BYTES_MAX`](crate::wire::memberlist::META_BYTES_MAX) bytes), and tells the others.
+    /// Replaces this node's encoded tags and broadcasts the change. `meta` must not be longer than
+    /// [`META_BYTES_MAX`](crate::wire::memberlist::META_BYTES_MAX).
     pub fn set_meta(&mut self, now: Duration, meta: Bytes) {
         self.wake(now);
         let me = self.nodes.me_mut();
@@ -343,38 +354,40 @@ impl Gossip {
         }
     }
 
-    /// Sends a message of the layer above to one node.
+    /// Sends an application message directly to one node.
     pub fn send_user(&mut self, to: SocketAddr, bytes: Bytes, out: &mut Vec<Output>) {
         self.send_all(to, vec![Message::User(bytes).encode()], false, out);
     }
 
-    /// A node that is known, dead ones for a while too.
+    /// Looks up a node by name. Nodes that recently failed or left are included.
     pub fn node(&self, name: &Text) -> Option<&Node> {
         self.nodes.get(name)
     }
 
-    /// All nodes that are known, this one included, in the order of their names.
+    /// Returns all known nodes, including the local node, sorted by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> + Clone {
         self.nodes.iter()
     }
 
-    /// How this node is doing itself: 0 is well.
+    /// Returns the local node's health score. Zero means healthy, and higher is worse.
     pub fn health_score(&self) -> u32 {
         self.awareness.score()
     }
 
-    /// What happened so far.
+    /// Returns the statistics collected since the node started.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// How many messages wait to be spread.
+    /// Returns the number of messages in the broadcast queue.
     pub fn queued(&self) -> usize {
         self.broadcasts.len()
     }
 
-    /// If this process did not run for a while (it was stopped, or its machine slept), that is no evidence against others:
-    /// whoever was about to be declared dead gets that much more time, and the probe that went on says nothing.
+    /// Compensates for time during which the process was suspended, for example by SIGSTOP or system sleep.
+    ///
+    /// A suspended process cannot receive responses, so expired timeouts do not mean that peers have failed. Suspicion
+    /// deadlines are therefore extended by the length of the pause, and the current probe is abandoned.
     fn wake(&mut self, now: Duration) {
         let late = now.saturating_sub(self.next_tick().max(self.ran_at));
         self.ran_at = self.ran_at.max(now);
@@ -384,7 +397,7 @@ impl Gossip {
         }
     }
 
-    /// One round of gossip.
+    /// Runs one gossip round, sending queued broadcasts to a few random peers.
     fn gossip(&mut self, now: Duration, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         let to_the_dead = self.config.gossip_to_the_dead;
         let nodes = self.nodes.sample(&mut self.rng, self.config.gossip_nodes, |node| match node.state {
@@ -402,7 +415,8 @@ impl Gossip {
         }
     }
 
-    /// What is to be spread and fits into `limit` bytes: memberlist's first.
+    /// Returns queued broadcasts up to a total of `limit` bytes. Membership updates take priority over the delegate's
+    /// messages.
     fn take_broadcasts(&mut self, limit: usize, d: &mut dyn Delegate) -> Vec<Bytes> {
         let sends = sends_max(self.config.retransmit_mult, self.nodes.len());
         let mut messages = self.broadcasts.take(COMPOUND_PART_BYTES, limit, sends);
@@ -414,7 +428,7 @@ impl Gossip {
         messages
     }
 
-    /// Sends a message, with as much news as fits beside it.
+    /// Sends a message and fills the rest of the datagram with queued broadcasts.
     fn send(&mut self, to: SocketAddr, message: &Message, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         let mut messages = vec![message.encode()];
         let used = COMPOUND_HEAD_BYTES + COMPOUND_PART_BYTES + messages[0].len();
@@ -423,7 +437,8 @@ impl Gossip {
         self.send_all(to, messages, false, out);
     }
 
-    /// Sends messages that fit into a datagram.
+    /// Sends encoded messages in datagrams of at most `COMPOUND_PARTS_MAX` messages each. The caller must enforce the
+    /// byte limit.
     fn send_all(&mut self, to: SocketAddr, mut messages: Vec<Bytes>, crc: bool, out: &mut Vec<Output>) {
         while !messages.is_empty() {
             let rest = messages.split_off(messages.len().min(COMPOUND_PARTS_MAX));
@@ -434,12 +449,12 @@ impl Gossip {
         }
     }
 
-    /// Queues news about a node, in the place of older news.
+    /// Queues a broadcast about a node, replacing any queued broadcast about the same node.
     fn broadcast(&mut self, about: Text, message: &Message) {
         self.broadcasts.push(Some(about), message.encode());
     }
 
-    /// Whether a message that names its receiver is for this node.
+    /// Returns `true` if a message addressed to `name` is for the local node. An empty name matches any node.
     fn is_meant(&self, name: &Text) -> bool {
         name.is_empty() || self.nodes.is_me(name)
     }
@@ -464,14 +479,14 @@ impl Gossip {
     }
 }
 
-/// The version of memberlist's protocol that brought pings over streams.
+/// First memberlist protocol version that supports pings over TCP.
 const STREAM_PING_PROTOCOL: u8 = 3;
-/// That brought nacks.
+/// First memberlist protocol version that supports nacks.
 const NACK_PROTOCOL: u8 = 4;
-/// That brought checksums.
+/// First memberlist protocol version that supports checksums.
 const CRC_PROTOCOL: u8 = 5;
 
-/// The first time after `now` in a row of times `interval` apart: what was missed is not made up for.
+/// Returns the next deadline of a periodic timer that was last due at `due`. Missed ticks are skipped.
 fn after(now: Duration, due: Duration, interval: Duration) -> Duration {
     let next = due + interval;
     if next > now { next } else { now + interval }

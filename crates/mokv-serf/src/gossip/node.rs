@@ -1,4 +1,4 @@
-//! The nodes that are known, and the order in which they are probed.
+//! The table of known nodes and the order in which they are probed.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,27 +12,28 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use crate::wire::Text;
 use crate::wire::memberlist::{Alive, Liveness, NodeState, Versions};
 
-/// How many nodes are kept at most: as many as memberlist takes in one exchange.
+/// Maximum number of nodes in the node table. This matches the number that HashiCorp's memberlist accepts in one state
+/// sync.
 pub const NODES_MAX: usize = 1 << 20;
 
-/// A node, as this one knows it.
+/// The locally known state of a node in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// The name.
+    /// The node's unique name.
     pub name: Text,
-    /// Where it is.
+    /// The node's advertised IP address.
     pub addr: IpAddr,
-    /// Its port.
+    /// The node's gossip port.
     pub port: u16,
-    /// The tags, as the layer above encodes them.
+    /// Opaque metadata, which Serf uses for the node's encoded tags.
     pub meta: Bytes,
-    /// What it speaks.
+    /// Protocol versions that the node supports.
     pub versions: Versions,
-    /// How it is doing.
+    /// Whether the node is alive, suspect, dead or has left.
     pub state: Liveness,
-    /// The newest incarnation of it that was heard of.
+    /// The latest incarnation number seen for the node.
     pub incarnation: u32,
-    /// Since when it is doing so.
+    /// Time at which the node entered its current state.
     pub since: Duration,
 }
 
@@ -50,22 +51,22 @@ impl Node {
         }
     }
 
-    /// Where it is.
+    /// Returns the node's advertised IP address and port.
     pub fn socket_addr(&self) -> SocketAddr {
         SocketAddr::new(self.addr, self.port)
     }
 
-    /// Whether it is dead or has left.
+    /// Returns `true` if the node is dead or has left the cluster.
     pub fn is_gone(&self) -> bool {
         matches!(self.state, Liveness::Dead | Liveness::Left)
     }
 
-    /// Whether it understands what came with this version of memberlist's protocol.
+    /// Returns `true` if the node supports the given memberlist protocol version.
     pub(super) fn speaks(&self, protocol: u8) -> bool {
         self.versions.protocol_max >= protocol
     }
 
-    /// It changes its state, or keeps it.
+    /// Sets the node's state. The `since` timestamp is only updated if the state changes.
     pub(super) fn become_state(&mut self, now: Duration, state: Liveness) {
         if self.state != state {
             self.state = state;
@@ -73,7 +74,7 @@ impl Node {
         }
     }
 
-    /// The claim that it is alive.
+    /// Builds an `Alive` message that announces this node.
     pub(super) fn to_alive(&self) -> Alive {
         Alive {
             incarnation: self.incarnation,
@@ -85,7 +86,7 @@ impl Node {
         }
     }
 
-    /// For an exchange of whole states.
+    /// Converts the node to the wire format used in full state syncs.
     pub(super) fn to_state(&self) -> NodeState {
         NodeState {
             name: self.name.clone(),
@@ -99,15 +100,17 @@ impl Node {
     }
 }
 
-/// All nodes, this one included. Invariant: `order` has each name of `by_name` once.
+/// The table of all known nodes, including the local node.
+///
+/// Invariant: `order` contains each key of `by_name` exactly once.
 #[derive(Debug)]
 pub(super) struct Nodes {
     by_name: BTreeMap<Text, Node>,
-    /// The order of probes.
+    /// Node names in the order in which they are probed.
     order: Vec<Text>,
-    /// Who is next in `order`.
+    /// Index into `order` of the next node to probe.
     next: usize,
-    /// This node. It is always there.
+    /// Name of the local node, which is never removed from the table.
     me: Text,
 }
 
@@ -126,7 +129,7 @@ impl Nodes {
     }
 
     pub(super) fn me_mut(&mut self) -> &mut Node {
-        self.by_name.get_mut(&self.me).expect("this node is never removed")
+        self.by_name.get_mut(&self.me).expect("the local node is never removed from the node table")
     }
 
     pub(super) fn is_me(&self, name: &Text) -> bool {
@@ -141,12 +144,12 @@ impl Nodes {
         self.by_name.get_mut(name)
     }
 
-    /// In the order of their names.
+    /// Iterates over all nodes, sorted by name.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Node> + Clone {
         self.by_name.values()
     }
 
-    /// How many there are, the dead that are not yet forgotten included.
+    /// Returns the number of nodes, including dead nodes that have not been removed yet.
     pub(super) fn len(&self) -> usize {
         self.by_name.len()
     }
@@ -155,32 +158,33 @@ impl Nodes {
         self.by_name.len() >= NODES_MAX
     }
 
-    /// Whether anybody else is there, or may be.
+    /// Returns `true` if at least one peer is alive or suspect.
     pub(super) fn anybody_else(&self) -> bool {
         self.iter().any(|node| !self.is_me(&node.name) && !node.is_gone())
     }
 
-    /// Adds a node at a random place in the order of probes: were it the last for everybody, nobody would probe it until
-    /// the end of everybody's round.
+    /// Adds a node at a random position in the probe order. If every member appended new nodes instead, a new node
+    /// would not be probed until the end of a round.
     pub(super) fn insert(&mut self, node: Node, rng: &mut StdRng) {
         let name = node.name.clone();
         let older = self.by_name.insert(name.clone(), node);
-        debug_assert!(older.is_none(), "a node is inserted once");
+        debug_assert!(older.is_none(), "the node is already in the node table");
         let (place, last) = (rng.random_range(0..=self.order.len()), self.order.len());
         self.order.push(name);
         self.order.swap(place, last);
     }
 
-    /// Up to `count` different nodes out of the others that `pick` takes.
+    /// Returns up to `count` distinct random peers that satisfy the predicate `pick`.
     pub(super) fn sample(&self, rng: &mut StdRng, count: usize, pick: impl Fn(&Node) -> bool) -> Vec<Node> {
         let others = self.iter().filter(|node| !self.is_me(&node.name) && pick(node));
         others.sample(rng, count).into_iter().cloned().collect()
     }
 
-    /// The node to probe next: each of the others in turn, in a new order each time round. At the end of a round those are
-    /// forgotten that have been gone for `keep`.
+    /// Returns the next peer to probe. Peers are probed round-robin, and the order is reshuffled after each round.
+    ///
+    /// At the end of a round, also removes nodes that failed or left more than `keep` ago.
     pub(super) fn next_to_probe(&mut self, now: Duration, keep: Duration, rng: &mut StdRng) -> Option<Node> {
-        // Twice: the rest of this round, and the next one.
+        // Search the rest of the current probe round and then, if necessary, one full new round.
         for _ in 0..2 {
             while let Some(name) = self.order.get(self.next) {
                 self.next += 1;
@@ -236,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn each_round_has_every_node_once_in_an_order_of_its_own() {
+    fn each_round_probes_every_node_once_in_new_order() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut nodes = nodes(&mut rng, 20);
         let mut round = || -> Vec<Text> {
             (0..20).map(|_| nodes.next_to_probe(Duration::ZERO, KEEP, &mut rng).expect("a node").name).collect()
         };
-        // The order of the first round came from the insertions, with this node somewhere in it.
+        // The first round follows the random insertion order, and the second round is reshuffled.
         let (first, second) = (round(), round());
         assert_eq!(first.iter().collect::<BTreeSet<_>>().len(), 20);
         assert_eq!(second.iter().collect::<BTreeSet<_>>().len(), 20);
@@ -250,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gone_are_skipped_and_forgotten_at_the_end_of_a_round() {
+    fn dead_and_left_nodes_are_skipped_then_removed() {
         let mut rng = StdRng::seed_from_u64(2);
         let mut nodes = Nodes::new(node("me", Liveness::Left, Duration::ZERO));
         nodes.insert(node("dead", Liveness::Dead, Duration::from_secs(10)), &mut rng);
@@ -265,13 +269,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_probes_nobody() {
+    fn single_node_has_no_probe_target() {
         let mut rng = StdRng::seed_from_u64(3);
         assert_eq!(nodes(&mut rng, 0).next_to_probe(Duration::ZERO, KEEP, &mut rng), None);
     }
 
     #[test]
-    fn a_sample_is_of_others_all_different() {
+    fn sample_returns_distinct_peers() {
         let mut rng = StdRng::seed_from_u64(4);
         let nodes = nodes(&mut rng, 5);
         for _ in 0..50 {

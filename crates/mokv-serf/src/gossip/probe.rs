@@ -1,8 +1,10 @@
-//! Who answers, and who does not.
+//! Detects failed nodes by probing one peer at a time.
 //!
-//! One other node is probed at a time: a ping; if that brings no answer in time, some others are asked to ping it, and it is
-//! pinged over a stream, in case that datagrams are what gets lost; if nothing brings an answer, it is suspected. Those
-//! that were asked say so if they got no answer either: whoever hears not even that had better doubt itself.
+//! A probe starts with a direct UDP ping. If the ping times out, the node asks a few peers to ping the target. It also
+//! pings the target over TCP, in case only UDP is affected. If no ack arrives by any route, the target becomes suspect.
+//!
+//! A peer that cannot reach the target responds with a nack. Missing nacks suggest that the probing node itself is
+//! unhealthy.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,39 +16,40 @@ use crate::wire::memberlist::{Ack, IndirectPing, Liveness, Message, Nack, Ping, 
 
 use super::{CRC_PROTOCOL, Delegate, DialId, Gossip, NACK_PROTOCOL, Node, Output, STREAM_PING_PROTOCOL, after};
 
-/// How many probes for others may go on: far more than a pool in a bad state asks of one node.
+/// Maximum number of concurrent pings on behalf of other nodes. Even an unhealthy cluster stays far below this limit.
 pub(super) const RELAYS_MAX: usize = 512;
 
-/// A probe that goes on.
+/// State of a probe in progress.
 #[derive(Debug)]
 pub(super) struct Probe {
-    /// The node, as it was known when the probe began: what it says of itself meanwhile is an answer too.
+    /// Copy of the target node from the start of the probe. If the target announces a higher incarnation during the
+    /// probe, a timeout does not make it suspect.
     node: Node,
     seq_no: u32,
-    /// When others are asked; none once they have been.
+    /// Time at which to fall back to indirect pings. `None` once they have been sent.
     indirect_at: Option<Duration>,
-    /// When it has failed.
+    /// Time at which the probe fails if no ack has arrived.
     deadline: Duration,
-    /// How many will say so if they get no answer.
+    /// Number of peers that were asked to send a nack if they cannot reach the target.
     nacks_expected: u32,
     nacks: u32,
-    /// The ping over a stream.
+    /// Connection ID of the fallback TCP ping, once it has been started.
     dial: Option<DialId>,
     answered_by_stream: bool,
 }
 
-/// A probe for somebody else.
+/// A pending ping sent on behalf of another node.
 #[derive(Debug)]
 struct Relay {
     seq_no: u32,
     deadline: Duration,
-    /// Who asked.
+    /// Address of the node that requested the indirect ping.
     asker: SocketAddr,
     asker_seq_no: u32,
     nack: bool,
 }
 
-/// All probes for others. Each may take the same time, so the first one is also the first that is over.
+/// Pending pings sent on behalf of other nodes. All of them use the same timeout, so the queue is sorted by deadline.
 #[derive(Debug, Default)]
 pub(super) struct Relays(VecDeque<Relay>);
 
@@ -91,7 +94,7 @@ impl Gossip {
         if node.state == Liveness::Alive {
             self.send(node.socket_addr(), &ping, d, out);
         } else {
-            // Tell it what is said of it, so that it can object as soon as possible.
+            // Attach a `Suspect` message to the ping, so that the target can refute the suspicion as early as possible.
             let from = self.config.name.clone();
             let suspect = Suspect { incarnation: node.incarnation, node: node.name.clone(), from };
             let messages = vec![ping.encode(), Message::Suspect(suspect).encode()];
@@ -111,10 +114,10 @@ impl Gossip {
         });
     }
 
-    /// There was no direct answer in time.
+    /// Falls back to indirect pings and a TCP ping after the direct ping has timed out.
     fn ask_others(&mut self, now: Duration, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         let Some(mut probe) = self.probe.take() else { return };
-        // If this node is late, the others still get the time that they would have had.
+        // If the timer fired late, extend the deadline by the delay so that the indirect pings get their full timeout.
         let due = probe.indirect_at.take().unwrap_or(now);
         probe.deadline += now.saturating_sub(due);
 
@@ -150,7 +153,8 @@ impl Gossip {
         self.probe = Some(probe);
     }
 
-    /// No datagram brought an answer in time.
+    /// Finishes a probe that received no UDP ack before its deadline. Suspects the target unless the TCP ping
+    /// succeeded.
     fn conclude(&mut self, now: Duration, probe: Probe) {
         if probe.answered_by_stream {
             self.counters.probes_by_stream += 1;
@@ -158,15 +162,15 @@ impl Gossip {
             return;
         }
         self.counters.probes_failed += 1;
-        // Those who were asked should have answered, one way or the other: each that did not is a sign that it is this
-        // node that hears nothing. If none was there to be asked, any failure is.
+        // Worsen the local health score by one for each missing nack, because missing nacks suggest a problem with the
+        // local node. If no nacks were expected, worsen the score by one for the failed probe.
         let missing = if probe.nacks_expected > 0 { probe.nacks_expected - probe.nacks } else { 1 };
         self.awareness.change(missing.into());
         let from = self.config.name.clone();
         self.suspect(now, Suspect { incarnation: probe.node.incarnation, node: probe.node.name, from });
     }
 
-    /// Forgets the probe that goes on.
+    /// Cancels the current probe without suspecting its target.
     pub(super) fn abandon_probe(&mut self, now: Duration) {
         if self.probe.take().is_some() {
             self.counters.probes_abandoned += 1;
@@ -174,7 +178,7 @@ impl Gossip {
         }
     }
 
-    /// A ping came.
+    /// Responds to a ping with an ack, if the ping is addressed to this node.
     pub(super) fn pinged(&mut self, from: SocketAddr, ping: Ping, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         if self.is_meant(&ping.node) {
             let ack = Ack { seq_no: ping.seq_no, payload: Bytes::new() };
@@ -182,7 +186,8 @@ impl Gossip {
         }
     }
 
-    /// An answer came: to this node's own probe, or to one for somebody else.
+    /// Handles an ack by completing the current probe, or by forwarding the ack to the node that requested an indirect
+    /// ping.
     pub(super) fn acked(&mut self, seq_no: u32, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         if self.probe.take_if(|probe| probe.seq_no == seq_no).is_some() {
             self.awareness.change(-1);
@@ -192,25 +197,26 @@ impl Gossip {
         }
     }
 
-    /// A node that was asked got no answer either.
+    /// Records a nack, which a peer sends when its indirect ping of the probe target times out.
     pub(super) fn nacked(&mut self, seq_no: u32) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.seq_no == seq_no) {
             probe.nacks = (probe.nacks + 1).min(probe.nacks_expected);
         }
     }
 
-    /// The ping over a stream is over.
+    /// Handles the result of a probe's fallback TCP ping.
     pub(super) fn acked_by_stream(&mut self, id: DialId, result: Result<Option<StreamMessage>, String>) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.dial == Some(id))
             && let Ok(Some(StreamMessage::Ack(ack))) = result
             && ack.seq_no == probe.seq_no
         {
-            // Not the end: a datagram may still bring an answer, and it counts whether any does.
+            // Keep the probe open, because a UDP ack may still arrive. Probes that succeed only over TCP are counted
+            // separately.
             probe.answered_by_stream = true;
         }
     }
 
-    /// Somebody gets no answer from a node, and asks this one to try.
+    /// Handles an indirect ping request by pinging the target on behalf of the requester.
     pub(super) fn asked_to_probe(
         &mut self,
         now: Duration,
@@ -224,7 +230,7 @@ impl Gossip {
             return;
         }
         self.counters.relays += 1;
-        // A number of its own: the asker's may be in use here too.
+        // Allocate a local sequence number, because the requester's number could collide with one of ours.
         let seq_no = self.seq_no();
         self.relays.0.push_back(Relay {
             seq_no,
@@ -238,7 +244,7 @@ impl Gossip {
         self.send(SocketAddr::new(request.target, port), &Message::Ping(ping), d, out);
     }
 
-    /// Says of the probes for others that brought no answer that they did not.
+    /// Expires pings sent on behalf of other nodes, and sends a nack to each requester that asked for one.
     pub(super) fn tick_relays(&mut self, now: Duration, d: &mut dyn Delegate, out: &mut Vec<Output>) {
         while let Some(relay) = self.relays.take_expired(now) {
             if relay.nack {
@@ -253,7 +259,8 @@ impl Gossip {
     }
 }
 
-/// Where an answer goes: to where the asker says it is, or else to where it wrote from.
+/// Returns the reply address of a ping. Uses the address in `source` if present, and falls back to the datagram's
+/// sender.
 fn answer_to(from: SocketAddr, source: &Source) -> SocketAddr {
     match source.addr {
         Some(addr) if source.port != 0 => SocketAddr::new(addr, source.port),

@@ -1,38 +1,38 @@
-//! Nodes that do not answer, and the time that each has for its objection.
+//! Tracks suspected nodes and the deadlines at which they are declared dead.
 //!
-//! The time is long at first, because the accuser may be the one that is ill, and shrinks with the logarithm of the number
-//! of others that suspect the node too (Lifeguard).
+//! As described in the Lifeguard paper, the timeout starts long because the reporting node may itself be faulty. The
+//! timeout then shrinks logarithmically as more nodes confirm the suspicion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::wire::Text;
 
-/// How much time a suspected node has.
+/// Parameters of the timeout after which a suspected node is declared dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Patience {
-    /// When enough others suspect it too.
+    /// Timeout once enough peers have confirmed the suspicion.
     pub(super) min: Duration,
-    /// When nobody else does.
+    /// Timeout while no peer has confirmed the suspicion.
     pub(super) max: Duration,
-    /// How many others are enough.
+    /// Number of confirmations needed to reduce the timeout to its minimum.
     pub(super) expected: u32,
 }
 
 impl Patience {
-    /// In a pool of `nodes` nodes.
+    /// Computes the suspicion timeout parameters for a cluster of the given size.
     pub(super) fn new(mult: u32, max_mult: u32, probe_interval: Duration, nodes: usize) -> Self {
         let scale = (nodes.max(1) as f64).log10().max(1.0);
         let min = probe_interval.mul_f64(f64::from(mult) * scale);
-        // Nobody else can confirm what the accuser says of the accused in a pool of two; with few nodes more than that
-        // can't be expected either.
+        // Expect no confirmations if the cluster is too small to provide enough of them. Two nodes can never confirm a
+        // suspicion: the suspect and the node that first reported it.
         let expected = mult.saturating_sub(2);
         let others = nodes.saturating_sub(2);
         let expected = if others < expected as usize { 0 } else { expected };
         Self { min, max: min * max_mult, expected }
     }
 
-    /// The time, when `confirmations` others suspect the node too.
+    /// Returns the suspicion timeout for the given number of confirmations.
     pub(super) fn timeout(&self, confirmations: u32) -> Duration {
         if confirmations >= self.expected {
             return self.min;
@@ -42,12 +42,12 @@ impl Patience {
     }
 }
 
-/// One node that is suspected.
+/// Timeout state of one suspected node.
 #[derive(Debug)]
 struct Suspicion {
     since: Duration,
     patience: Patience,
-    /// Who suspects it, the first accuser included.
+    /// Names of all nodes that reported the suspicion, including the original reporter.
     accusers: BTreeSet<Text>,
 }
 
@@ -61,7 +61,9 @@ impl Suspicion {
     }
 }
 
-/// All nodes that are suspected. Invariant: `deadlines` has exactly one entry for each of `by_node`, its deadline.
+/// The set of currently suspected nodes.
+///
+/// Invariant: `deadlines` contains exactly one entry for each node in `by_node`, with that node's current deadline.
 #[derive(Debug, Default)]
 pub(super) struct Suspicions {
     by_node: BTreeMap<Text, Suspicion>,
@@ -69,21 +71,23 @@ pub(super) struct Suspicions {
 }
 
 impl Suspicions {
-    /// `accuser` suspects `node`, which nobody did before.
+    /// Starts the suspicion timer for `node`, which must not already be suspected.
     pub(super) fn begin(&mut self, now: Duration, node: Text, accuser: Text, patience: Patience) {
-        debug_assert!(!self.by_node.contains_key(&node), "suspected twice");
+        debug_assert!(!self.by_node.contains_key(&node), "the node is already suspected");
         let suspicion = Suspicion { since: now, patience, accusers: BTreeSet::from([accuser]) };
         self.deadlines.insert((suspicion.deadline(), node.clone()));
         self.by_node.insert(node, suspicion);
     }
 
-    /// Whether `node` is suspected.
+    /// Returns `true` if `node` is currently suspected.
     pub(super) fn contains(&self, node: &Text) -> bool {
         self.by_node.contains_key(node)
     }
 
-    /// `accuser` suspects `node` too. False if that is not news: it said so before, or enough others did, or the node is
-    /// not suspected.
+    /// Records that `accuser` also suspects `node`, which shortens the suspicion timeout.
+    ///
+    /// Returns `false` if the node is not suspected, the accuser was already counted, or no more confirmations are
+    /// needed.
     pub(super) fn confirm(&mut self, node: &Text, accuser: &Text) -> bool {
         let Some(suspicion) = self.by_node.get_mut(node) else { return false };
         if suspicion.confirmations() >= suspicion.patience.expected || suspicion.accusers.contains(accuser) {
@@ -95,7 +99,7 @@ impl Suspicions {
         true
     }
 
-    /// `node` is no longer suspected: it objected, or is dead.
+    /// Cancels the suspicion timer of a node that has refuted the suspicion or has been declared dead.
     pub(super) fn end(&mut self, node: &Text) {
         if let Some(suspicion) = self.by_node.remove(node) {
             self.deadlines.remove(&(suspicion.deadline(), node.clone()));
@@ -103,17 +107,17 @@ impl Suspicions {
         debug_assert_eq!(self.by_node.len(), self.deadlines.len());
     }
 
-    /// A node whose time is over.
+    /// Returns a node whose suspicion timeout has expired, if there is one.
     pub(super) fn expired(&self, now: Duration) -> Option<Text> {
         self.deadlines.first().filter(|(deadline, _)| *deadline <= now).map(|(_, node)| node.clone())
     }
 
-    /// When the next node's time is over.
+    /// Returns the earliest suspicion deadline, or `None` if no node is suspected.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Gives every node that much more time.
+    /// Extends all suspicion deadlines by the given duration.
     pub(super) fn postpone(&mut self, by: Duration) {
         for suspicion in self.by_node.values_mut() {
             suspicion.since += by;
@@ -134,13 +138,13 @@ mod tests {
         Duration::from_secs_f64(n)
     }
 
-    /// Equal to the microsecond: logarithms are not exact.
+    /// Asserts that two durations differ by less than a microsecond, to allow for floating-point rounding.
     fn assert_close(a: Duration, b: Duration) {
         assert!(a.abs_diff(b) < Duration::from_micros(1), "{a:?} != {b:?}");
     }
 
     #[test]
-    fn patience_follows_the_size_of_the_pool() {
+    fn suspicion_timeout_grows_with_cluster_size() {
         let patience = |nodes| Patience::new(4, 6, SECOND, nodes);
         assert_eq!(patience(1), Patience { min: 4 * SECOND, max: 24 * SECOND, expected: 0 });
         assert_eq!(patience(3), Patience { min: 4 * SECOND, max: 24 * SECOND, expected: 0 });
@@ -151,28 +155,28 @@ mod tests {
     }
 
     #[test]
-    fn confirmations_shorten_it() {
+    fn confirmations_shorten_timeout() {
         let patience = Patience { min: 4 * SECOND, max: 24 * SECOND, expected: 2 };
         assert_eq!(patience.timeout(0), 24 * SECOND);
         assert_close(patience.timeout(1), seconds(24.0 - 20.0 * 2f64.ln() / 3f64.ln()));
         assert_eq!(patience.timeout(2), 4 * SECOND);
         assert_eq!(patience.timeout(3), 4 * SECOND);
-        // Nobody there to confirm it: no reason to wait for anybody.
+        // If no confirmations are expected, the minimum timeout applies from the start.
         assert_eq!(Patience { expected: 0, ..patience }.timeout(0), 4 * SECOND);
     }
 
     #[test]
-    fn only_new_accusers_count_and_only_as_many_as_expected() {
+    fn duplicate_and_excess_confirmations_are_ignored() {
         let (node, text) = (Text::from("n"), |t: &str| Text::from(t));
         let mut suspicions = Suspicions::default();
         assert!(!suspicions.confirm(&node, &text("a")));
         suspicions.begin(SECOND, node.clone(), text("a"), Patience { min: 4 * SECOND, max: 24 * SECOND, expected: 2 });
         assert_eq!(suspicions.next_deadline(), Some(25 * SECOND));
-        assert!(!suspicions.confirm(&node, &text("a")), "the first accuser is no confirmation");
+        assert!(!suspicions.confirm(&node, &text("a")), "the first accuser should not count as a confirmation");
         assert!(suspicions.confirm(&node, &text("b")));
         assert!(!suspicions.confirm(&node, &text("b")));
         assert!(suspicions.confirm(&node, &text("c")));
-        assert!(!suspicions.confirm(&node, &text("d")), "enough");
+        assert!(!suspicions.confirm(&node, &text("d")), "excess confirmations should be ignored");
         assert_eq!(suspicions.next_deadline(), Some(5 * SECOND));
         assert_eq!(suspicions.expired(seconds(4.9)), None);
         assert_eq!(suspicions.expired(5 * SECOND), Some(node.clone()));
@@ -184,7 +188,8 @@ mod tests {
     }
 
     proptest! {
-        /// However many nodes and confirmations: never less than `min`, never more than `max`, and never longer for more.
+        /// For any cluster size, the suspicion timeout stays between `min` and `max` and never increases with more
+        /// confirmations.
         #[test]
         fn timeouts_fall_and_stay_within_their_bounds(
             nodes in 1usize..2_000_000, mult in 1u32..20, max_mult in 1u32..20, interval_ms in 1u64..10_000,

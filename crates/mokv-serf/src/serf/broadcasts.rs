@@ -1,6 +1,7 @@
-//! What is told to everybody.
+//! Queues of Serf messages to broadcast to the cluster.
 //!
-//! Serf's messages travel with those of memberlist, in the room that these leave; intents first, then queries, then events.
+//! Serf messages fill the space that memberlist's own messages leave in each packet. Join and leave intents are sent
+//! first, then queries, then user events.
 
 use bytes::Bytes;
 use tracing::warn;
@@ -8,13 +9,13 @@ use tracing::warn;
 use crate::gossip::{BroadcastId, Broadcasts as Queue};
 use crate::wire::memberlist;
 
-/// A queue of this length is a sign that more is said than gossip can carry.
+/// Queue length at which to warn that messages are being queued faster than gossip can send them.
 const QUEUE_WARN: usize = 128;
 
-/// More than this is not kept: what was sent most often goes first.
+/// Maximum length of each broadcast queue. On overflow, the most frequently sent messages are dropped first.
 const QUEUE_MAX: usize = 4096;
 
-/// What a message is.
+/// The type of a broadcast, which determines its queue and priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Intent,
@@ -22,7 +23,7 @@ pub(super) enum Kind {
     Event,
 }
 
-/// Serf's queues.
+/// Outgoing Serf broadcasts, with one queue per message type.
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
     intents: Queue,
@@ -31,7 +32,7 @@ pub(super) struct Broadcasts {
 }
 
 impl Broadcasts {
-    /// Adds an encoded Serf message.
+    /// Queues an encoded Serf message for broadcast.
     pub(super) fn push(&mut self, kind: Kind, message: Bytes) -> BroadcastId {
         let queue = match kind {
             Kind::Intent => &mut self.intents,
@@ -43,12 +44,13 @@ impl Broadcasts {
         id
     }
 
-    /// Whether an intent still has to be sent, once more at least.
+    /// Returns `true` if the given join or leave intent has at least one transmission left.
     pub(super) fn is_queued(&self, intent: BroadcastId) -> bool {
         self.intents.is_queued(intent)
     }
 
-    /// What goes into a packet that has `room`, of which each message takes its size and `overhead`.
+    /// Returns messages for the next packet, up to a total of `room` bytes. Each message counts as its length plus
+    /// `overhead`.
     pub(super) fn take(&mut self, overhead: usize, mut room: usize, sends_max: u32) -> Vec<Bytes> {
         let mut taken = Vec::new();
         for queue in [&mut self.intents, &mut self.queries, &mut self.events] {
@@ -59,7 +61,7 @@ impl Broadcasts {
         taken
     }
 
-    /// Says so if gossip does not keep up.
+    /// Logs a warning for each queue that holds at least `QUEUE_WARN` messages.
     pub(super) fn check(&self) {
         for (what, queue) in [("intents", &self.intents), ("queries", &self.queries), ("events", &self.events)] {
             if queue.len() >= QUEUE_WARN {
@@ -73,13 +75,13 @@ impl Broadcasts {
 mod tests {
     use super::*;
 
-    /// A message that takes `size` bytes in a packet, its type included.
+    /// Returns a message that is `size` bytes long once its type byte has been prepended.
     fn message(size: usize) -> Bytes {
         vec![0; size - 1].into()
     }
 
     #[test]
-    fn intents_come_before_queries_and_these_before_events() {
+    fn priority_is_intents_then_queries_then_events() {
         let mut broadcasts = Broadcasts::default();
         broadcasts.push(Kind::Event, message(40));
         broadcasts.push(Kind::Query, message(30));
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_loses_what_was_sent_most_often() {
+    fn full_queue_drops_most_sent_message() {
         let mut broadcasts = Broadcasts::default();
         let first = broadcasts.push(Kind::Intent, message(10));
         broadcasts.take(2, 12, 4);

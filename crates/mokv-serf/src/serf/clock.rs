@@ -1,38 +1,43 @@
-//! Lamport clocks: which of two messages about a node is the newer one, without anybody's wall clock.
+//! Lamport clocks, which order messages without relying on wall-clock time.
 
 use crate::wire::serf::LamportTime;
 
-/// Times up to here are believed whatever our own clock says. A pool counts to it in no lifetime; whoever sends such a time
-/// (a bug, a forger) leaves 2^48 steps to go on with.
+/// Highest Lamport time that is accepted regardless of the local clock.
+///
+/// A cluster never reaches this value in normal operation. If a buggy or malicious peer sends it, the clock still has
+/// 2^48 increments left.
 const BELIEVED_MAX: LamportTime = LamportTime::MAX - (1 << 48);
 
-/// Above that, how far ahead of ours a time may be.
+/// Maximum amount by which a received Lamport time may be ahead of the local clock. Only applies to times above
+/// `BELIEVED_MAX`.
 const LEAP_MAX: LamportTime = 1 << 20;
 
-/// One of Serf's three clocks. It never goes back, and never wraps: at the end of its range it stands still.
+/// A monotonic Lamport clock that saturates instead of wrapping around.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Clock(LamportTime);
 
 impl Clock {
-    /// As Serf has it, the first message of a node carries 1.
+    /// Creates a clock that starts at 1, as in HashiCorp's Serf.
     pub(super) fn new() -> Self {
         Self(1)
     }
 
-    /// What a message that is sent now would carry.
+    /// Returns the current Lamport time without advancing the clock.
     pub(super) fn time(self) -> LamportTime {
         self.0
     }
 
-    /// The time for a new message; the clock goes on.
+    /// Returns the timestamp for a new message and increments the clock.
     pub(super) fn advance(&mut self) -> LamportTime {
         let time = self.0;
         self.0 = time.saturating_add(1);
         time
     }
 
-    /// Sees the time of somebody's message: from now on ours is later. Says whether the time is to be believed; if not, the
-    /// message is to be dropped, because one message with the last of all times would end every comparison for good.
+    /// Advances the clock past the timestamp of a received message.
+    ///
+    /// Returns `false` if the timestamp is implausibly high, in which case the caller must drop the message. Accepting
+    /// such a timestamp could saturate the clock and permanently break message ordering.
     #[must_use]
     pub(super) fn witness(&mut self, time: LamportTime) -> bool {
         if time > BELIEVED_MAX && time.saturating_sub(self.0) > LEAP_MAX {
@@ -52,31 +57,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn begins_with_one_and_counts() {
+    fn clock_starts_at_one_and_increments() {
         let mut clock = Clock::new();
         assert_eq!((clock.advance(), clock.advance(), clock.time()), (1, 2, 3));
     }
 
     #[test]
-    fn the_first_half_of_the_range_is_believed_and_leaves_room() {
+    fn time_in_lower_half_of_range_is_accepted() {
         let mut clock = Clock::new();
         assert!(clock.witness(1 << 63));
         assert_eq!(clock.time(), (1 << 63) + 1);
     }
 
     #[test]
-    fn the_last_times_are_not_believed_of_somebody_far_ahead() {
+    fn large_jump_to_end_of_range_is_rejected() {
         let mut clock = Clock::new();
         assert!(!clock.witness(LamportTime::MAX));
         assert!(!clock.witness(BELIEVED_MAX + 1));
         assert_eq!(clock, Clock::new());
 
         assert!(clock.witness(BELIEVED_MAX));
-        assert!(clock.witness(BELIEVED_MAX + LEAP_MAX), "near our own");
+        assert!(clock.witness(BELIEVED_MAX + LEAP_MAX), "a time close to the local clock should be accepted");
     }
 
     #[test]
-    fn it_stands_still_at_the_end() {
+    fn clock_saturates_at_maximum() {
         let mut clock = Clock(LamportTime::MAX);
         assert_eq!(clock.advance(), LamportTime::MAX);
         assert!(clock.witness(LamportTime::MAX));
@@ -84,9 +89,9 @@ mod tests {
     }
 
     proptest! {
-        /// What a clock is for: after a message was seen, whatever is sent carries a later time; and it never goes back.
+        /// The clock never goes backwards, and each new timestamp is greater than every timestamp accepted before.
         #[test]
-        fn what_is_sent_is_later_than_all_that_was_seen(
+        fn new_time_exceeds_all_witnessed_times(
             steps in prop::collection::vec(prop_oneof![
                 Just(None),
                 (0..1000_u64).prop_map(Some),

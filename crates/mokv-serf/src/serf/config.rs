@@ -1,4 +1,4 @@
-//! How Serf behaves.
+//! Configuration of the Serf layer.
 
 use std::time::Duration;
 
@@ -6,38 +6,40 @@ use crate::gossip;
 use crate::wire::Codec;
 use crate::wire::serf::Tags;
 
-/// Serf's settings; see [`Config::new`] for the usual ones.
+/// Configuration of a Serf node. See [`Config::new`] for the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Those of the layer below, the node's name and address among them.
+    /// Settings of the gossip layer, including the node's name and address.
     pub gossip: gossip::Config,
-    /// What this node says of itself; see [`super::TAGS_BYTES_MAX`].
+    /// Key-value tags that this node advertises. Their encoded size must not exceed [`super::TAGS_BYTES_MAX`].
     pub tags: Tags,
-    /// The layers around each message: label, encryption, compression.
+    /// Label, encryption and compression settings applied to every message.
     pub codec: Codec,
-    /// Whether this node stops if another one has its name and a majority sides with that one, as Serf's agent does. Otherwise it goes on,
-    /// and says who has its name: see [`Output::Namesake`](super::Output::Namesake).
+    /// Controls what happens when another node uses this node's name.
+    ///
+    /// If `true`, the cluster votes and this node stops if it loses, as in HashiCorp's Serf. If `false`, this node
+    /// keeps running and reports the conflict as [`Output::Namesake`](super::Output::Namesake).
     pub yields_name: bool,
-    /// How often it is looked who is gone for so long that it is forgotten.
+    /// Interval between scans that remove expired members from the member list.
     pub reap_interval: Duration,
-    /// How often it is tried to reach a failed member again.
+    /// Interval between attempts to reconnect to a failed member.
     pub reconnect_interval: Duration,
-    /// How long a failed member is remembered.
+    /// Time for which a failed member stays in the member list.
     pub reconnect_timeout: Duration,
-    /// How long a member that left is remembered.
+    /// Time for which a member stays in the member list after leaving gracefully.
     pub tombstone_timeout: Duration,
-    /// How long an intent is remembered of a node that is not known (yet).
+    /// Time for which a join or leave intent is buffered if its node is not yet a known member.
     pub recent_intent_timeout: Duration,
-    /// How long each step of leaving may take.
+    /// Timeout for each of the two broadcasts that a node sends when it leaves.
     pub broadcast_timeout: Duration,
-    /// How long a node that leaves goes on answering, for the word to get round.
+    /// Time for which a leaving node keeps responding while its leave message propagates.
     pub leave_propagate_delay: Duration,
-    /// Whether a node that joins is not told the events that were before it.
+    /// Whether to ignore user events that were sent before this node joined.
     pub ignore_old_events: bool,
 }
 
 impl Config {
-    /// What Serf's agent does in a local network.
+    /// Creates a configuration with the LAN defaults of HashiCorp's Serf agent.
     pub fn new(gossip: gossip::Config, codec: Codec) -> Self {
         let day = Duration::from_secs(24 * 60 * 60);
         Self {

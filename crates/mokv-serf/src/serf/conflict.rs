@@ -1,4 +1,5 @@
-//! Two nodes of one name: the others vote which of them is the one that they know.
+//! Resolves conflicts between two nodes with the same name. The other members vote by reporting the address they know
+//! for that name.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,11 +19,11 @@ use crate::wire::memberlist::Alive;
 use crate::wire::serf::{self as wire, Message, Query, decode_tags};
 
 impl Serf {
-    /// A node claims a name that another one has.
+    /// Handles a conflict in which `other` uses the same name as the existing node `known`.
     pub(super) fn conflict(&mut self, now: Duration, known: &Node, other: &Alive) {
         let (here, there) = (SocketAddr::new(known.addr, known.port), SocketAddr::new(other.addr, other.port));
         if known.name != self.config.gossip.name {
-            warn!(name = %known.name, %here, %there, "two nodes have this name");
+            warn!(name = %known.name, %here, %there, "two nodes at different addresses use the same name");
             return;
         }
         if !self.config.yields_name {
@@ -34,14 +35,15 @@ impl Serf {
         if is_voting {
             return;
         }
-        error!(name = %known.name, %here, %there, "another node has this node's name: asking the others who is meant");
+        error!(name = %known.name, %here, %there, "another node uses this node's name; starting a vote to resolve the conflict");
         let name = known.name.as_bytes().to_vec().into();
         if let Err(error) = self.ask(now, CONFLICT.into(), name, QueryOptions::default(), AskedBy::Conflict) {
-            error!(%error, "could not ask the others");
+            error!(%error, "failed to start the vote on the node name conflict");
         }
     }
 
-    /// Says where a name is, as far as this node knows; nothing of its own, of which it is no judge.
+    /// Responds to a name conflict query with the locally known member of that name. A node does not vote on its own
+    /// name.
     pub(super) fn vote(&mut self, now: Duration, query: &Query) {
         let name = Text::from(query.payload.clone());
         if name == self.config.gossip.name {
@@ -51,8 +53,9 @@ impl Serf {
         self.answer_query(now, query, Message::ConflictResponse(member).encode());
     }
 
-    /// The vote is over. Without a majority for this node it has to go: a name is to be taken once. That nobody answered is
-    /// no majority either, so of two nodes that are alone and have one name neither stays.
+    /// Counts the votes on a name conflict, and stops this node unless it won a majority.
+    ///
+    /// Receiving no votes counts as a loss. If the two conflicting nodes are the only members, both of them stop.
     pub(super) fn count_votes(&mut self, responses: BTreeMap<Text, Bytes>) {
         let here = self.config.gossip.socket_addr();
         let votes: Vec<bool> = responses
@@ -66,9 +69,13 @@ impl Serf {
             .collect();
         let ours = votes.iter().filter(|vote| **vote).count();
         if ours > votes.len() / 2 {
-            info!(ours, of = votes.len(), "a majority knows this node by its name");
+            info!(ours, of = votes.len(), "this node won the name conflict vote and keeps its name");
         } else {
-            error!(ours, of = votes.len(), "another node is known by this node's name: stopping");
+            error!(
+                ours,
+                of = votes.len(),
+                "stopping because this node lost the name conflict vote; give each node a unique name"
+            );
             self.outputs.push(Output::NameTaken);
         }
     }

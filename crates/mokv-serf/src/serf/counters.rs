@@ -1,22 +1,22 @@
-//! What happened so far, in numbers.
+//! Statistics of the Serf layer.
 
 use crate::gossip;
 
-/// Counts since the start. They only grow.
+/// Cumulative Serf statistics since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Datagrams that were not for us, or not understood: another label, another key, garbage.
+    /// Number of datagrams dropped because of a wrong label, an unknown key or malformed contents.
     pub datagrams_refused: u64,
-    /// Messages of this layer that were not understood.
+    /// Number of Serf messages dropped because they were malformed or of an unexpected type.
     pub messages_refused: u64,
-    /// Times that were not believed.
+    /// Number of Lamport timestamps rejected as implausibly high.
     pub times_refused: u64,
-    /// Intents about this node that it objected to.
+    /// Number of times this node refuted an incorrect join or leave intent about itself.
     pub intents_refuted: u64,
-    /// Answers of others that were passed on.
+    /// Number of query responses relayed for other nodes.
     pub relayed: u64,
-    /// Failed members that were looked for.
+    /// Number of attempts to reconnect to failed members.
     pub reconnects: u64,
-    /// Those of the layer below.
+    /// Statistics of the underlying gossip layer.
     pub gossip: gossip::Counters,
 }

@@ -1,4 +1,4 @@
-//! Events: something that is told to all, once.
+//! User events, which are broadcast to the cluster and delivered at most once on each node.
 
 use std::time::Duration;
 
@@ -11,15 +11,16 @@ use super::{SendError, Serf};
 use crate::wire::Text;
 use crate::wire::serf::{Message, UserEvent};
 
-/// What an event may have, encoded: it has to fit into a packet beside other things.
+/// Maximum encoded size of a user event, in bytes. An event must fit in one packet alongside other messages.
 pub const EVENT_BYTES_MAX: usize = 512;
 
 impl Serf {
-    /// Tells all, this node included. `coalesce` allows receivers to pass on only the last of several with this name.
+    /// Broadcasts a user event to all nodes, including this one. If `coalesce` is set, receivers may deliver only the
+    /// latest of several events with the same name.
     ///
     /// # Errors
     ///
-    /// If it is too large; nothing was sent.
+    /// Fails without sending anything if the event is too large.
     pub fn user_event(&mut self, now: Duration, name: Text, payload: Bytes, coalesce: bool) -> Result<(), SendError> {
         let event = UserEvent { time: self.layer.event_clock.time(), name, payload, coalesce };
         let message = Message::UserEvent(event.clone()).encode();
@@ -30,7 +31,7 @@ impl Serf {
         Ok(())
     }
 
-    /// Hears an event, and says whether others should.
+    /// Handles a user event. Returns `true` if the event is new and should be rebroadcast.
     pub(super) fn hear_event(&mut self, event: UserEvent) -> bool {
         if !self.believe(|layer| &mut layer.event_clock, event.time) {
             return false;

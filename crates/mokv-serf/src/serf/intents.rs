@@ -1,4 +1,5 @@
-//! Who says that it joins or leaves, and how this node leaves itself.
+//! Handles intents, the messages with which nodes announce that they are joining or leaving. Also implements the local
+//! node's graceful leave.
 
 use std::time::Duration;
 
@@ -10,28 +11,28 @@ use crate::gossip::BroadcastId;
 use crate::wire::Text;
 use crate::wire::serf::{JoinIntent, LeaveIntent, Message};
 
-/// How far this node is on its way out.
+/// Lifecycle state of the local node, including the stages of a graceful leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Life {
-    /// It is a member.
+    /// The node is an active member of the cluster.
     Alive,
-    /// It tells that it will leave. This has to go round before memberlist says good-bye, or the node would be taken for one
-    /// that failed.
+    /// The node is broadcasting its intent to leave. The intent must propagate before memberlist's `Dead` message, or
+    /// peers could mark the node as failed.
     Telling {
-        /// The intent.
+        /// ID of the queued broadcast that carries the leave intent.
         intent: BroadcastId,
         until: Duration,
     },
-    /// memberlist says good-bye.
+    /// The gossip layer is broadcasting the node's final leave message.
     Parting { until: Duration },
-    /// It goes on answering while the word spreads.
+    /// The node keeps responding to peers while its leave message propagates.
     Spreading { until: Duration },
-    /// That's all.
+    /// The node has left the cluster and can be shut down.
     Left,
 }
 
 impl Life {
-    /// When something is to be done although nothing comes.
+    /// Returns the deadline of the current leave stage, or `None` if no leave is in progress.
     pub(super) fn deadline(self) -> Option<Duration> {
         match self {
             Self::Telling { until, .. } | Self::Parting { until } | Self::Spreading { until } => Some(until),
@@ -41,8 +42,10 @@ impl Life {
 }
 
 impl Serf {
-    /// Leaves the pool: the others see it as left, not as failed. [`Output::Left`] follows within a few seconds; until then
-    /// this node has to go on. Just to stop, without leaving, drop it.
+    /// Starts a graceful leave, so that peers mark this node as left rather than failed.
+    ///
+    /// Keep driving the node until it emits [`Output::Left`], which takes a few seconds. To stop without leaving, drop
+    /// the node instead.
     pub fn leave(&mut self, now: Duration) {
         if self.life != Life::Alive {
             return;
@@ -61,19 +64,21 @@ impl Serf {
         self.settle(now);
     }
 
-    /// Says that a failed member is to be taken for one that left, everywhere; with `prune`, that it is to be forgotten. A
-    /// member that is alive objects, and stays.
+    /// Marks a failed member as left on all nodes. If `prune` is set, also removes it from the member list. A member
+    /// that is still alive refutes the message and stays in the cluster.
     pub fn force_leave(&mut self, now: Duration, node: &Text, prune: bool) {
         let intent = LeaveIntent { time: self.layer.clock.advance(), node: node.clone(), prune };
         let message = Message::Leave(intent.clone()).encode();
-        // As if somebody had said it: unknown or our own name, it is for the rules to judge.
+        // Handle the intent as if a peer had sent it, so that the usual rules for unknown nodes and for the local node
+        // apply.
         if self.hear_leave(now, &intent) && self.others_alive() {
             self.layer.broadcasts.push(Kind::Intent, message);
         }
         self.settle(now);
     }
 
-    /// Tells that this node is here, later than whatever else is said of it.
+    /// Broadcasts a join intent for the local node. The intent has a new Lamport time, so it supersedes earlier intents
+    /// about this node.
     pub(super) fn tell_join(&mut self, now: Duration) {
         let intent = JoinIntent { time: self.layer.clock.advance(), node: self.config.gossip.name.clone() };
         let heard = self.layer.members.join_intent(now, &intent.node, intent.time);
@@ -81,32 +86,33 @@ impl Serf {
         self.layer.broadcasts.push(Kind::Intent, Message::Join(intent).encode());
     }
 
-    /// Objects to what is said of this node.
+    /// Refutes an incorrect intent about the local node by broadcasting a newer join intent.
     pub(super) fn object(&mut self, now: Duration) {
         self.counters.intents_refuted += 1;
         self.tell_join(now);
     }
 
-    /// Hears a join intent, and says whether others should.
+    /// Handles a join intent. Returns `true` if the intent is new and should be rebroadcast.
     pub(super) fn hear_join(&mut self, now: Duration, intent: &JoinIntent) -> bool {
         if !self.believe(|layer| &mut layer.clock, intent.time) {
             return false;
         }
         if intent.node == self.config.gossip.name && self.life != Life::Alive {
-            // Somebody's old word does not keep this node.
+            // Ignore the join intent, because a delayed message must not cancel the local node's leave.
             return false;
         }
         let heard = self.layer.members.join_intent(now, &intent.node, intent.time);
         self.heard(heard)
     }
 
-    /// Hears a leave intent, and says whether others should.
+    /// Handles a leave intent. Returns `true` if the intent is new and should be rebroadcast.
     pub(super) fn hear_leave(&mut self, now: Duration, intent: &LeaveIntent) -> bool {
         if !self.believe(|layer| &mut layer.clock, intent.time) {
             return false;
         }
         if intent.node == self.config.gossip.name && self.life == Life::Alive {
-            // One of the same time as our last word too: whoever heard it before that word takes it for the newer one.
+            // Refute the leave intent even if its timestamp equals that of our latest join intent. On a tie, peers keep
+            // whichever intent they received first.
             if intent.time >= self.layer.members.time(&intent.node) {
                 self.object(now);
             }
@@ -120,7 +126,7 @@ impl Serf {
         is_news
     }
 
-    /// The next step on the way out, if it is time for one.
+    /// Advances a graceful leave to its next stage if the current stage has completed or timed out.
     pub(super) fn go_on_leaving(&mut self, now: Duration) {
         match self.life {
             Life::Telling { intent, until } if now >= until || !self.layer.broadcasts.is_queued(intent) => {
@@ -135,7 +141,7 @@ impl Serf {
         }
     }
 
-    /// memberlist has said good-bye.
+    /// Marks the local node as left after the gossip layer's leave broadcast has finished or timed out.
     pub(super) fn parted(&mut self, now: Duration) {
         if matches!(self.life, Life::Parting { .. }) {
             let name = self.config.gossip.name.clone();
@@ -151,7 +157,7 @@ impl Serf {
         self.gossip.leave(now, &mut self.layer, &mut self.effects);
     }
 
-    /// Whether there is anybody to tell something.
+    /// Returns `true` if any member other than the local node is alive.
     fn others_alive(&self) -> bool {
         self.layer.members.with(Status::Alive).any(|member| member.name != self.config.gossip.name)
     }

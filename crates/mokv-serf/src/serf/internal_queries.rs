@@ -1,4 +1,4 @@
-//! Serf's own queries: whether a node is there, whose a name is, and the keys.
+//! Serf's built-in queries for reachability checks, name conflict resolution and key management.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,13 +16,13 @@ use crate::wire::Text;
 use crate::wire::keyring::Keyring;
 use crate::wire::serf::{KeyResponse, Message, Query, QueryResponse};
 
-/// What the names of Serf's own queries begin with.
+/// Name prefix reserved for Serf's built-in queries.
 pub(super) const INTERNAL_PREFIX: &[u8] = b"_serf_";
 
-/// Is there anybody? Answered by the word that it arrived, if that is asked for.
+/// Name of the query that checks reachability. Nodes only send an ack, and only if the query requests one.
 const PING: &str = "_serf_ping";
 
-/// Whose is this name?
+/// Name of the query that resolves a conflict between two nodes with the same name.
 pub(super) const CONFLICT: &str = "_serf_conflict";
 
 const INSTALL_KEY: &str = "_serf_install-key";
@@ -30,23 +30,24 @@ const USE_KEY: &str = "_serf_use-key";
 const REMOVE_KEY: &str = "_serf_remove-key";
 const LIST_KEYS: &str = "_serf_list-keys";
 
-/// How many keys a node takes: each is tried on whatever comes.
+/// Maximum number of encryption keys that can be installed. The number is limited because decrypting a message may have
+/// to try every key.
 const KEYS_MAX: usize = 64;
 
-/// What to do with the keys of all nodes.
+/// A keyring operation to run on every node in the cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub enum KeyCommand {
-    /// To decrypt with it too.
+    /// Adds a key to the keyring, so that it can be used for decryption.
     Install(Bytes),
-    /// To encrypt with it.
+    /// Makes an installed key the primary key, which encrypts outgoing messages.
     Use(Bytes),
-    /// To forget it.
+    /// Removes a key from the keyring.
     Remove(Bytes),
-    /// To say which there are.
+    /// Lists the installed keys.
     List,
 }
 
-/// Without the key: this may end up in a log.
+/// Omits the secret key, because debug output may end up in logs.
 impl fmt::Debug for KeyCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -58,28 +59,30 @@ impl fmt::Debug for KeyCommand {
     }
 }
 
-/// What the nodes said to a [`KeyCommand`].
+/// The aggregated responses of all nodes to a [`KeyCommand`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyReport {
-    /// How many nodes there were to answer.
+    /// Number of nodes that were expected to respond.
     pub nodes: usize,
-    /// How many answered.
+    /// Number of nodes that responded.
     pub answered: usize,
-    /// Why it did not work, by node. It worked where it says nothing.
+    /// Error messages from the nodes on which the command failed, keyed by node name.
     pub errors: BTreeMap<Text, String>,
-    /// How many nodes have each key, by the key in base64. Only of [`KeyCommand::List`].
+    /// Maps each base64-encoded key to the number of nodes that have it installed. Only populated by
+    /// [`KeyCommand::List`].
     pub keys: BTreeMap<Text, usize>,
-    /// How many nodes encrypt with it. Only of [`KeyCommand::List`].
+    /// Maps each base64-encoded key to the number of nodes that use it as their primary key. Only populated by
+    /// [`KeyCommand::List`].
     pub primary_keys: BTreeMap<Text, usize>,
 }
 
 impl KeyReport {
-    /// Whether all nodes answered.
+    /// Returns `true` if all nodes responded.
     pub fn is_complete(&self) -> bool {
         self.answered >= self.nodes
     }
 
-    /// Whether it is done on all nodes.
+    /// Returns `true` if the command succeeded on all nodes.
     pub fn is_done(&self) -> bool {
         self.is_complete() && self.errors.is_empty()
     }
@@ -87,7 +90,7 @@ impl KeyReport {
     pub(super) fn add(&mut self, response: &QueryResponse) {
         self.answered += 1;
         let Ok(Message::KeyResponse(answer)) = Message::decode(&response.payload) else {
-            self.errors.insert(response.from.clone(), "an answer that can't be read".to_owned());
+            self.errors.insert(response.from.clone(), "the node sent a malformed response".to_owned());
             return;
         };
         if !answer.result {
@@ -103,13 +106,15 @@ impl KeyReport {
 }
 
 impl Serf {
-    /// Does something with the keys of all nodes. [`Output::KeysFinished`] tells what came of it, as soon as all have
-    /// answered or the time is over. To change the key: install the new one, use it, remove the old one, each when the step
-    /// before is done everywhere.
+    /// Runs a keyring command on all nodes. Emits [`Output::KeysFinished`] when all nodes have responded or the query
+    /// times out.
+    ///
+    /// To rotate keys, install the new key, make it the primary key, and then remove the old key. Each step must
+    /// succeed on all nodes before the next one starts.
     ///
     /// # Errors
     ///
-    /// If too many queries are under way; nothing was sent.
+    /// Fails without sending anything if too many queries are in flight.
     pub fn key_command(&mut self, now: Duration, command: KeyCommand) -> Result<QueryId, SendError> {
         let (name, key) = match command {
             KeyCommand::Install(key) => (INSTALL_KEY, key),
@@ -124,14 +129,14 @@ impl Serf {
         Ok(id)
     }
 
-    /// Answers a query of Serf's own.
+    /// Dispatches one of Serf's built-in queries to its handler.
     pub(super) fn internal_query(&mut self, now: Duration, query: &Query) {
         match query.name.as_str() {
             Some(PING) => {}
             Some(CONFLICT) => self.vote(now, query),
             Some(INSTALL_KEY) => self.change_keys(now, query, |keyring, key| {
                 if keyring.keys().len() >= KEYS_MAX {
-                    return Err(format!("there are {KEYS_MAX} keys already"));
+                    return Err(format!("the keyring is full ({KEYS_MAX} keys); remove a key first"));
                 }
                 keyring.install(key).map_err(|error| error.to_string())
             }),
@@ -142,14 +147,14 @@ impl Serf {
                 self.change_keys(now, query, |keyring, key| keyring.remove(key).map_err(|error| error.to_string()));
             }
             Some(LIST_KEYS) => self.list_keys(now, query),
-            _ => warn!(name = %query.name, from = %query.source_node, "a query of Serf's own that is not known here"),
+            _ => warn!(name = %query.name, from = %query.source_node, "ignoring an unknown internal Serf query"),
         }
     }
 
-    /// Sends the answer to a query of Serf's own.
+    /// Sends the response to a built-in query. A failure is only logged.
     pub(super) fn answer_query(&mut self, now: Duration, query: &Query, answer: Bytes) {
         if let Err(error) = self.send_response(now, query, 0, answer) {
-            debug!(name = %query.name, %error, "an answer is not sent");
+            debug!(name = %query.name, %error, "failed to respond to an internal Serf query");
         }
     }
 
@@ -162,11 +167,11 @@ impl Serf {
         let result = match (Message::decode(&query.payload), self.config.codec.keyring.clone()) {
             (_, None) => Err("No keyring to modify (encryption not enabled)".to_owned()),
             (Ok(Message::KeyRequest(key)), Some(mut keyring)) => change(&mut keyring, &key).map(|()| keyring),
-            _ => Err("no key in the request".to_owned()),
+            _ => Err("the request does not contain a key".to_owned()),
         };
         let message = match result {
             Ok(keyring) => {
-                info!(query = %query.name, by = %query.source_node, "keys changed");
+                info!(query = %query.name, by = %query.source_node, "updated the gossip keyring");
                 self.config.codec.keyring = Some(keyring.clone());
                 self.outputs.push(Output::KeyringChanged(keyring));
                 None
@@ -200,14 +205,14 @@ impl Serf {
         while encoded.len() + RESPONSE_HEAD_BYTES + self.config.gossip.name.as_bytes().len() > QUERY_BYTES_MAX
             && response.keys.pop().is_some()
         {
-            response.message = format!("the first {} of {all} keys", response.keys.len()).into();
+            response.message = format!("showing only the first {} of {all} keys", response.keys.len()).into();
             encoded = Message::KeyResponse(response.clone()).encode();
         }
         self.answer_query(now, query, encoded);
     }
 }
 
-/// What a query response takes beside its payload and the name of who answers, at most.
+/// Upper bound on the encoded size of a query response, excluding the payload and the responder's name.
 const RESPONSE_HEAD_BYTES: usize = 64;
 
 fn key_text(key: &[u8]) -> Text {

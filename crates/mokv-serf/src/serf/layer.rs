@@ -1,4 +1,4 @@
-//! What Serf knows: what memberlist asks for when it has room in a packet, or exchanges whole states.
+//! The Serf state that the gossip layer accesses through the `Delegate` trait to fill packets and to sync with peers.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::gossip::{Delegate, sends_max};
 use crate::wire::Text;
 use crate::wire::serf::{EventsAt, Message, PushPull};
 
-/// An event, beside its time.
+/// The name and payload of a user event, stored to detect duplicates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Happened {
     pub(super) name: Text,
@@ -23,7 +23,7 @@ impl Entry for Happened {
     }
 }
 
-/// A query, beside its time.
+/// The random ID of a query, stored to detect duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QueryNumber(pub(super) u32);
 
@@ -33,10 +33,10 @@ impl Entry for QueryNumber {
     }
 }
 
-/// Clocks, members, what is to be told and what has been.
+/// Serf's Lamport clocks, member list, deduplication buffers and broadcast queues.
 #[derive(Debug)]
 pub(super) struct Layer {
-    /// The clock of intents.
+    /// Lamport clock that orders join and leave intents.
     pub(super) clock: Clock,
     pub(super) event_clock: Clock,
     pub(super) query_clock: Clock,

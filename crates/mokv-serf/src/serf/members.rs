@@ -1,9 +1,8 @@
-//! Who belongs to the pool, and how each of them is doing, as Serf has it: what memberlist found out, and what the nodes
-//! said that they are about to do.
+//! Serf's member list, which combines memberlist's failure detection with the nodes' own announcements.
 //!
-//! memberlist alone can't tell a node that left from one that crashed while others still spread the word. Serf can: a node
-//! says first that it will leave (an *intent*), and whoever disappears after that has left; whoever disappears without has
-//! failed. Intents carry Lamport times, and the newest one counts.
+//! Failure detection alone cannot reliably distinguish a graceful leave from a crash. A Serf node therefore broadcasts
+//! a leave *intent* before it leaves. A node that disappears after announcing its leave is marked as left, and any
+//! other node as failed. Intents carry Lamport timestamps, and the newest intent wins.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,49 +16,51 @@ use crate::wire::Text;
 use crate::wire::memberlist::Versions;
 use crate::wire::serf::{LamportTime, Tags, decode_tags};
 
-/// Intents of unknown nodes that are remembered; anybody can name any number of nodes.
+/// Maximum number of join and leave intents buffered for unknown nodes. Without a limit, a peer could exhaust memory by
+/// inventing node names.
 const INTENTS_MAX: usize = 1 << 16;
 
-/// How a member is doing.
+/// The status of a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Status {
-    /// It answers.
+    /// The member is considered reachable.
     Alive,
-    /// It said that it is about to leave.
+    /// The member has announced that it is about to leave.
     Leaving,
-    /// It left, or somebody said that it is to be taken for one that did.
+    /// The member left gracefully or was forced to leave.
     Left,
-    /// It stopped answering.
+    /// The member stopped responding without announcing a leave.
     Failed,
 }
 
-/// A member of the pool.
+/// A member of the Serf cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its name: what tells it from the others.
+    /// The member's unique name.
     pub name: Text,
-    /// Where it is.
+    /// The member's advertised gossip address.
     pub addr: SocketAddr,
-    /// What it says of itself.
+    /// Key-value tags that the member advertises.
     pub tags: Tags,
-    /// How it is doing.
+    /// The member's status, as seen by the local node.
     pub status: Status,
-    /// What it speaks.
+    /// Protocol versions that the member supports.
     pub versions: Versions,
-    /// When it last joined or left.
+    /// Lamport time of the member's latest join or leave intent.
     pub time: LamportTime,
-    /// Since when this node takes it for what `status` says.
+    /// Local time at which the member entered its current status.
     pub since: Duration,
 }
 
-/// What somebody intends.
+/// Whether a node intends to join or to leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Intention {
     Join,
     Leave,
 }
 
-/// An intent of a node that is not known yet: gossip overtakes itself.
+/// A buffered join or leave intent for a node that is not yet known. Gossip is unordered, so an intent can arrive
+/// before the node's `Alive` message.
 #[derive(Debug)]
 struct Intent {
     intention: Intention,
@@ -67,18 +68,18 @@ struct Intent {
     heard: Duration,
 }
 
-/// What came of an intent.
+/// The result of applying a join or leave intent.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Heard {
-    /// It was new: others should hear of it.
+    /// Whether the intent is new and should be rebroadcast.
     pub(super) is_news: bool,
-    /// What it changed.
+    /// The event to emit if the member's status changed.
     pub(super) event: Option<Event>,
 }
 
-/// All members.
+/// The member list, plus buffered intents for nodes that are not yet members.
 ///
-/// Invariant: no intent is kept of a node that is a member.
+/// Invariant: a name never appears in both `known` and `intents`.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     known: BTreeMap<Text, Member>,
@@ -86,22 +87,22 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// All of them, by name.
+    /// Returns all members, keyed by name.
     pub(super) fn all(&self) -> &BTreeMap<Text, Member> {
         &self.known
     }
 
-    /// Those that are in this state.
+    /// Returns the members that have the given status.
     pub(super) fn with(&self, status: Status) -> impl Iterator<Item = &Member> {
         self.known.values().filter(move |member| member.status == status)
     }
 
-    /// How many are alive.
+    /// Returns the number of members that are alive.
     pub(super) fn alive(&self) -> usize {
         self.with(Status::Alive).count()
     }
 
-    /// memberlist found it, again or for the first time.
+    /// Records that a node has joined or rejoined, and applies any intent that was buffered for the node.
     pub(super) fn joined(&mut self, now: Duration, node: &Node) -> Event {
         let intent = self.intents.remove(&node.name);
         let member = self.known.entry(node.name.clone()).or_insert_with(|| Member {
@@ -125,22 +126,22 @@ impl Members {
         Event::Joined(member.clone())
     }
 
-    /// It says something else of itself than before.
+    /// Updates a member's address, tags and protocol versions.
     pub(super) fn updated(&mut self, now: Duration, node: &Node) -> Event {
         match self.known.get_mut(&node.name) {
             Some(member) => {
                 describe(member, node);
                 Event::Updated(member.clone())
             }
-            // Forgotten here, but there.
+            // The member was removed locally but is still running, so add it back.
             None => self.joined(now, node),
         }
     }
 
-    /// memberlist lost it, or heard that it is gone: in its own words, if `said_so`.
+    /// Marks a member as failed or left. `said_so` is `true` if the member sent the `Dead` message about itself.
     ///
-    /// HashiCorp's Serf takes a node for failed whose last word it heard, but not the intent before. A node says good-bye to
-    /// memberlist only when it leaves, so here that is enough: in a network that loses packets, who leaves is not failed.
+    /// A node only sends such a message when it leaves gracefully, so the member is marked as left even if its leave
+    /// intent was lost. This differs from HashiCorp's Serf, which marks the member as failed in that case.
     pub(super) fn gone(&mut self, now: Duration, name: &Text, said_so: bool) -> Option<Event> {
         let member = self.known.get_mut(name)?;
         match member.status {
@@ -156,7 +157,7 @@ impl Members {
         }
     }
 
-    /// Somebody says that it has joined.
+    /// Applies a join intent, or buffers the intent if the node is not yet a member.
     pub(super) fn join_intent(&mut self, now: Duration, name: &Text, time: LamportTime) -> Heard {
         let Some(member) = self.known.get_mut(name) else {
             return self.remember(now, name, Intention::Join, time);
@@ -172,7 +173,7 @@ impl Members {
         Heard { is_news: true, event: was_leaving.then(|| Event::Updated(member.clone())) }
     }
 
-    /// Somebody says that it is about to leave, or is to be taken for one that did.
+    /// Applies a leave intent, or buffers the intent if the node is not yet a member.
     pub(super) fn leave_intent(&mut self, now: Duration, name: &Text, time: LamportTime) -> Heard {
         let Some(member) = self.known.get_mut(name) else {
             return self.remember(now, name, Intention::Leave, time);
@@ -180,7 +181,8 @@ impl Members {
         if time <= member.time {
             return Heard::default();
         }
-        // Even if nothing else changes: else two such intents could chase each other through the pool for ever.
+        // Record the intent's timestamp even if the status does not change. Without this, duplicates of the intent
+        // would look new and be rebroadcast forever.
         member.time = time;
         let event = match member.status {
             Status::Alive => {
@@ -196,17 +198,17 @@ impl Members {
         Heard { is_news: true, event }
     }
 
-    /// When it last joined or left.
+    /// Returns the Lamport time of a member's latest join or leave intent, or 0 if the member is unknown.
     pub(super) fn time(&self, name: &Text) -> LamportTime {
         self.known.get(name).map_or(0, |member| member.time)
     }
 
-    /// Forgets it.
+    /// Removes a member. Returns a `Reaped` event if the member existed.
     pub(super) fn forget(&mut self, name: &Text) -> Option<Event> {
         self.known.remove(name).map(Event::Reaped)
     }
 
-    /// Forgets those that have been gone for too long.
+    /// Removes members that failed more than `failed_for` ago or left more than `left_for` ago.
     pub(super) fn reap(&mut self, now: Duration, failed_for: Duration, left_for: Duration) -> Vec<Event> {
         let overdue = |member: &Member| match member.status {
             Status::Alive | Status::Leaving => false,
@@ -218,7 +220,7 @@ impl Members {
         names.iter().filter_map(|name| self.forget(name)).collect()
     }
 
-    /// Forgets intents of nodes that did not come.
+    /// Discards intents that have been buffered for longer than `after` without their node joining.
     pub(super) fn reap_intents(&mut self, now: Duration, after: Duration) {
         self.intents.retain(|_, intent| now.saturating_sub(intent.heard) <= after);
     }
@@ -243,12 +245,12 @@ impl Member {
     }
 }
 
-/// Takes over what memberlist knows.
+/// Copies the address, protocol versions and decoded tags from `node` to `member`.
 fn describe(member: &mut Member, node: &Node) {
     member.addr = SocketAddr::new(node.addr, node.port);
     member.versions = node.versions;
     member.tags = decode_tags(&node.meta).unwrap_or_else(|error| {
-        warn!(node = %node.name, %error, "tags that can't be read");
+        warn!(node = %node.name, %error, "ignoring a member's tags because they cannot be decoded");
         Tags::new()
     });
 }
@@ -280,7 +282,7 @@ mod tests {
         }
     }
 
-    /// A member `a` that joined at 5.
+    /// Returns a member list with a single member, `a`, that joined at Lamport time 5.
     fn members() -> Members {
         let mut members = Members::default();
         members.joined(secs(0), &node("a"));
@@ -294,18 +296,18 @@ mod tests {
     }
 
     #[test]
-    fn who_disappears_after_an_intent_has_left() {
+    fn member_gone_after_leave_intent_is_left() {
         let (mut members, a) = (members(), "a".into());
         let heard = members.leave_intent(secs(1), &a, 6);
         assert!(heard.is_news && matches!(heard.event, Some(Event::Leaving(_))));
         assert_eq!(status(&members), (Status::Leaving, 6, secs(1)));
         assert!(matches!(members.gone(secs(2), &a, false), Some(Event::Left(_))));
         assert_eq!(status(&members), (Status::Left, 6, secs(2)));
-        assert_eq!(members.gone(secs(3), &a, true), None, "once");
+        assert_eq!(members.gone(secs(3), &a, true), None, "a leave should be reported only once");
     }
 
     #[test]
-    fn who_disappears_without_has_failed_unless_it_said_so() {
+    fn member_gone_without_intent_is_failed_unless_self_reported() {
         let (mut members, a) = (members(), "a".into());
         assert!(matches!(members.gone(secs(2), &a, false), Some(Event::Failed(_))));
         assert_eq!(status(&members), (Status::Failed, 5, secs(2)));
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn only_later_intents_count() {
+    fn stale_intents_are_ignored() {
         let (mut members, a) = (members(), "a".into());
         for time in [0, 4, 5] {
             assert_eq!(members.leave_intent(secs(1), &a, time), Heard::default());
@@ -330,9 +332,10 @@ mod tests {
         assert_eq!(members.join_intent(secs(3), &a, 9), Heard { is_news: true, event: None });
     }
 
-    /// Else two intents could chase each other through the pool for ever.
+    /// A leave intent that does not change the member's status is rebroadcast only once, so it cannot circulate
+    /// forever.
     #[test]
-    fn an_intent_that_changes_nothing_is_news_once() {
+    fn redundant_intent_is_rebroadcast_once() {
         let (mut members, a) = (members(), "a".into());
         members.leave_intent(secs(1), &a, 6);
         assert_eq!(members.leave_intent(secs(2), &a, 7), Heard { is_news: true, event: None });
@@ -343,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_one_that_is_said_to_leave_has_left() {
+    fn leave_intent_marks_failed_member_as_left() {
         let (mut members, a) = (members(), "a".into());
         members.gone(secs(1), &a, false);
         let heard = members.leave_intent(secs(2), &a, 6);
@@ -352,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_intent_of_an_unknown_node_is_remembered() {
+    fn newest_intent_for_unknown_node_is_buffered() {
         for (intents, expected) in [
             (vec![(Intention::Leave, 3)], (Status::Leaving, 3)),
             (vec![(Intention::Leave, 3), (Intention::Join, 4)], (Status::Alive, 4)),
@@ -375,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn intents_are_forgotten_and_bounded() {
+    fn buffered_intents_expire_and_are_bounded() {
         let (mut members, a) = (Members::default(), "a".into());
         members.leave_intent(secs(0), &a, 3);
         members.reap_intents(secs(300), secs(300));
@@ -387,11 +390,11 @@ mod tests {
             assert!(members.join_intent(secs(302), &format!("n{i}").into(), 1).is_news);
         }
         assert!(!members.join_intent(secs(302), &"one more".into(), 1).is_news);
-        assert!(members.join_intent(secs(302), &"n1".into(), 2).is_news, "of those that are there");
+        assert!(members.join_intent(secs(302), &"n1".into(), 2).is_news, "a full buffer should accept updates");
     }
 
     #[test]
-    fn the_dead_are_forgotten_each_in_its_time() {
+    fn failed_and_left_members_are_reaped_after_their_timeouts() {
         let mut members = Members::default();
         for name in ["alive", "failed", "left", "leaving"] {
             members.joined(secs(0), &node(name));
@@ -411,15 +414,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_says_of_itself_is_taken_over() {
+    fn update_replaces_address_and_tags() {
         let mut members = members();
         let mut changed = node("a");
         changed.port = 1;
         changed.meta = Bytes::from_static(b"\xff\xc1");
         assert!(matches!(members.updated(secs(9), &changed), Event::Updated(_)));
         let member = &members.all()[&"a".into()];
-        assert_eq!((member.addr.port(), member.tags.len()), (1, 0), "and tags that can't be read are none");
+        assert_eq!((member.addr.port(), member.tags.len()), (1, 0), "malformed tags should be treated as empty");
         assert_eq!(status(&members), (Status::Alive, 5, secs(0)));
-        assert!(matches!(members.updated(secs(9), &node("b")), Event::Joined(_)), "forgotten here, but there");
+        assert!(matches!(members.updated(secs(9), &node("b")), Event::Joined(_)), "an unknown node should be added");
     }
 }

@@ -1,15 +1,16 @@
-//! Serf: what it adds to memberlist.
+//! The Serf protocol, built on the failure detection in [`gossip`].
 //!
-//! memberlist ([`gossip`]) knows who answers. Serf adds what nodes say that they will do (leave, or stay), so
-//! that who left can be told from who failed; Lamport clocks, by which the newer of two such words is known; who is
-//! forgotten, and who is looked for; events that are told to all, queries that are answered, the keys of the pool.
+//! Serf adds join and leave intents, which distinguish a graceful leave from a failure and are ordered by Lamport
+//! clocks. It also reaps old members, reconnects to failed members, and provides user events, queries and key
+//! management.
 //!
-//! Pure, like the layer below: [`Serf`] gets the time (since any fixed start, never going back) and whatever arrives, and
-//! [`take_outputs`](Serf::take_outputs) has what is to be done. It has the [`Codec`] too, since keys change while it runs;
-//! so datagrams are bytes here. Streams are decoded by the shell, with [`Serf::codec`].
+//! [`Serf`] is a state machine that does no I/O. The caller passes in the monotonic time and incoming messages, and
+//! executes the actions returned by [`take_outputs`](Serf::take_outputs). The state machine owns the [`Codec`] because
+//! keys can change at runtime. Datagrams are therefore passed as raw bytes, while the caller decodes TCP streams using
+//! [`Serf::codec`].
 //!
-//! The parts: `members` and `intents` (who is in which state, and why), `events`, `queries`, `internal_queries` (keys among
-//! them), `conflict` (two nodes of one name), `reaper`.
+//! Membership is implemented in `members`, `intents`, `conflict` and `reaper`. Messaging and key management are in
+//! `events`, `queries` and `internal_queries`.
 
 mod broadcasts;
 mod clock;
@@ -54,28 +55,29 @@ pub use members::{Member, Status};
 pub use output::{Event, Namesake, Output, Query, QueryAnswer, QueryId};
 pub use queries::{QUERY_BYTES_MAX, QueryOptions};
 
-/// What the tags may take, encoded: they travel with each word that a node is alive.
+/// Maximum encoded size of a node's tags, in bytes. The tags are included in every `Alive` message.
 pub const TAGS_BYTES_MAX: usize = META_BYTES_MAX;
 
-/// The tag by which a node says that it has the pool's keys. Looked for only while a pool changes over to encryption.
+/// Tag with which a node advertises that it has the gossip encryption keys. The tag is only checked while the cluster
+/// migrates from plaintext to encryption.
 pub const HAS_KEYS: &str = "has_keys";
 
-/// Why something was not sent. Nothing has changed.
+/// Error returned when a message cannot be sent. The node's state is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// It has to be smaller.
-    #[error("it takes {size} bytes, more than the {max} that fit")]
+    /// The message exceeds the size limit.
+    #[error("the encoded size of {size} bytes exceeds the limit of {max} bytes")]
     TooLarge {
-        /// What it takes, encoded.
+        /// Encoded size of the message, in bytes.
         size: usize,
-        /// What it may take.
+        /// Maximum allowed size, in bytes.
         max: usize,
     },
-    /// Wait until some are finished.
-    #[error("too many queries are under way")]
+    /// Too many queries are in flight. Retry after some of them have finished.
+    #[error("too many queries are in flight; retry later")]
     TooMany,
-    /// Nobody waits for the answer any more.
-    #[error("the time for an answer is over")]
+    /// The deadline for responding to the query has passed.
+    #[error("the deadline for responding to the query has passed")]
     TooLate,
 }
 
@@ -85,44 +87,44 @@ impl SendError {
     }
 }
 
-/// Why a node joins another one's pool.
+/// The reason why a join was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Somebody wants it.
+    /// The application requested the join.
     Join,
-    /// To see whether a failed member is back.
+    /// The node is trying to reconnect to a failed member.
     Reconnect,
 }
 
-/// A node of a pool.
+/// The protocol state machine of one Serf node.
 #[derive(Debug)]
 pub struct Serf {
     config: Config,
     gossip: Gossip,
     layer: Layer,
     rng: StdRng,
-    /// How far it is on its way out.
+    /// Whether the local node is alive, leaving or has left.
     life: Life,
-    /// The joins that are under way.
+    /// Joins in progress, keyed by connection ID.
     joins: BTreeMap<DialId, Purpose>,
-    /// The queries of this node that are under way.
+    /// Queries sent by this node that are still collecting responses.
     asked: BTreeMap<QueryId, Asked>,
-    /// When members are forgotten that somebody wants to be.
+    /// Members scheduled for removal after a forced leave, with the time at which to remove each one.
     prunes: BTreeMap<Text, Duration>,
     timers: Timers,
     counters: Counters,
-    /// What the layer below wants, not yet looked at.
+    /// Outputs of the gossip layer that have not been processed yet.
     effects: Vec<gossip::Output>,
     outputs: Vec<Output>,
 }
 
 impl Serf {
-    /// A node that is alone. `rng` also makes the nonces of the encryption: it has to be seeded from something that nobody
-    /// can guess and that does not repeat.
+    /// Creates a node with no known peers. `rng` generates the encryption nonces, so its seed must be unpredictable and
+    /// must never be reused.
     ///
     /// # Errors
     ///
-    /// If the tags are too large.
+    /// Fails if the encoded tags exceed the size limit.
     pub fn new(config: Config, mut rng: StdRng, now: Duration) -> Result<Self, SendError> {
         let meta = meta(&config.tags)?;
         let mut below = config.gossip.clone();
@@ -148,7 +150,7 @@ impl Serf {
         Ok(serf)
     }
 
-    /// A datagram came. One that can't be read is counted and dropped.
+    /// Handles a received datagram. Datagrams that cannot be decoded are counted and dropped.
     pub fn receive(&mut self, now: Duration, from: SocketAddr, datagram: &[u8]) {
         match self.config.codec.open(datagram) {
             Ok(messages) => {
@@ -158,26 +160,26 @@ impl Serf {
             }
             Err(error) => {
                 self.counters.datagrams_refused += 1;
-                debug!(%from, %error, "a datagram is dropped");
+                debug!(%from, %error, "dropped an invalid gossip datagram");
             }
         }
         self.settle(now);
     }
 
-    /// A message came over a stream that somebody opened; what is returned goes back.
+    /// Handles a request from an inbound connection and returns the response to send, if any.
     pub fn answer(&mut self, now: Duration, message: StreamMessage) -> Option<StreamMessage> {
         let answer = self.gossip.answer(now, message, &mut self.layer, &mut self.effects);
         self.settle(now);
         answer
     }
 
-    /// A stream that was asked for ([`Output::Dial`]) came to its end: with an answer, without, or not at all.
+    /// Handles the result of an outbound connection that was requested by [`Output::Dial`].
     pub fn dial_finished(&mut self, now: Duration, id: DialId, result: Result<Option<StreamMessage>, String>) {
         self.gossip.dial_finished(now, id, result, &mut self.effects);
         self.settle(now);
     }
 
-    /// Does what is due. To be called at [`next_tick`](Self::next_tick) or earlier.
+    /// Runs all timers that are due. Must be called no later than [`next_tick`](Self::next_tick).
     pub fn tick(&mut self, now: Duration) {
         self.gossip.tick(now, &mut self.layer, &mut self.effects);
         self.run_timers(now);
@@ -185,19 +187,19 @@ impl Serf {
         self.settle(now);
     }
 
-    /// When something is due although nothing comes.
+    /// Returns the time at which the next timer expires.
     pub fn next_tick(&self) -> Duration {
         let others = [self.life.deadline(), self.next_query_deadline(), self.prunes.values().min().copied()];
         let regular = self.gossip.next_tick().min(self.timers.next());
         others.into_iter().flatten().fold(regular, Duration::min)
     }
 
-    /// What is to be done, in this order.
+    /// Removes and returns the pending outputs. The caller must execute them in order.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Joins the pool of the node at this address. [`Output::JoinFinished`] tells what came of it.
+    /// Starts joining a cluster through the node at `to`. The result is reported as [`Output::JoinFinished`].
     pub fn join(&mut self, now: Duration, to: SocketAddr) -> DialId {
         let id = self.gossip.join(now, to, &mut self.layer, &mut self.effects);
         self.joins.insert(id, Purpose::Join);
@@ -205,11 +207,11 @@ impl Serf {
         id
     }
 
-    /// Says something else of this node.
+    /// Replaces this node's tags and broadcasts the change.
     ///
     /// # Errors
     ///
-    /// If the tags are too large; those from before stay.
+    /// Fails and keeps the current tags if the new tags are too large.
     pub fn set_tags(&mut self, now: Duration, tags: Tags) -> Result<(), SendError> {
         let meta = meta(&tags)?;
         self.config.tags = tags;
@@ -222,38 +224,39 @@ impl Serf {
         Ok(())
     }
 
-    /// Who is in the pool, as far as this node knows; this node is one of them.
+    /// Returns all known members of the cluster, including the local node.
     pub fn members(&self) -> &BTreeMap<Text, Member> {
         self.layer.members.all()
     }
 
-    /// The layers around each message, with the keys of now.
+    /// Returns the message codec, which holds the current encryption keys.
     pub fn codec(&self) -> &Codec {
         &self.config.codec
     }
 
-    /// The layers around what goes to this address.
+    /// Returns the codec for messages to the given peer. The codec has no keys if the peer must be sent plaintext.
     pub fn codec_for(&self, to: SocketAddr) -> Codec {
         if self.gets_plain(to) { self.config.codec.without_keys() } else { self.config.codec.clone() }
     }
 
-    /// While a pool changes over to encryption, only those get it encrypted who say that they have keys, too.
+    /// Returns `true` if encryption must be skipped for the peer at `to`. While a cluster migrates to encryption, only
+    /// peers with the `HAS_KEYS` tag receive encrypted messages.
     fn gets_plain(&self, to: SocketAddr) -> bool {
         let has_keys = |member: &Member| member.addr == to && member.tags.contains_key(&Text::from(HAS_KEYS));
         self.config.codec.takes_plain && !self.members().values().any(has_keys)
     }
 
-    /// What happened so far.
+    /// Returns the statistics collected since the node started.
     pub fn counters(&self) -> Counters {
         Counters { gossip: *self.gossip.counters(), ..self.counters }
     }
 
-    /// How bad this node is doing: 0 is well. From the layer below.
+    /// Returns the local node's health score. Zero means healthy, and higher is worse.
     pub fn health_score(&self) -> u32 {
         self.gossip.health_score()
     }
 
-    /// Carries out what the layer below wants, until there is nothing more.
+    /// Processes the gossip layer's pending outputs until none remain.
     fn settle(&mut self, now: Duration) {
         loop {
             for effect in std::mem::take(&mut self.effects) {
@@ -308,11 +311,11 @@ impl Serf {
                 }
                 self.outputs.push(Output::JoinFinished { id, result });
             }
-            Some(Purpose::Reconnect) | None => debug!(?result, "looked for a failed member"),
+            Some(Purpose::Reconnect) | None => debug!(?result, "finished an attempt to reconnect to a failed member"),
         }
     }
 
-    /// A message of this layer came. What is new goes on to others, byte for byte.
+    /// Handles an encoded Serf message. New intents, events and queries are rebroadcast unmodified.
     fn user_message(&mut self, now: Duration, raw: Bytes) {
         let retell = match Message::decode(&raw) {
             Ok(Message::Join(intent)) => self.hear_join(now, &intent).then_some(Kind::Intent),
@@ -329,7 +332,7 @@ impl Serf {
             }
             Ok(_) | Err(_) => {
                 self.counters.messages_refused += 1;
-                debug!("a message of Serf's layer that does not belong here");
+                debug!("dropped a malformed or unexpected Serf message");
                 None
             }
         };
@@ -338,14 +341,15 @@ impl Serf {
         }
     }
 
-    /// Merges what another node knows.
+    /// Merges the Serf state that a peer sent during a full state sync.
     fn merge(&mut self, now: Duration, join: bool, state: &[u8]) {
         let Ok(Message::PushPull(state)) = Message::decode(state) else {
             self.counters.messages_refused += 1;
-            debug!("a state of Serf's layer that can't be read");
+            debug!("ignoring a peer's Serf state because it cannot be decoded");
             return;
         };
-        // One less: no message has that time yet.
+        // Subtract one from each remote clock, because a clock holds the timestamp of the next message rather than the
+        // last one sent.
         self.believe(|layer| &mut layer.clock, state.time.saturating_sub(1));
         self.believe(|layer| &mut layer.event_clock, state.event_time.saturating_sub(1));
         self.believe(|layer| &mut layer.query_clock, state.query_time.saturating_sub(1));
@@ -362,7 +366,10 @@ impl Serf {
         }
     }
 
-    /// Those that left go first: their times are made up, one later than when they last joined, since leaving came after.
+    /// Merges a peer's member statuses by replaying them as leave and join intents.
+    ///
+    /// Members that have left are handled first. Each gets a synthetic leave intent whose timestamp is one past its
+    /// recorded time, so that the leave supersedes the join.
     fn merge_statuses(&mut self, now: Duration, state: &PushPull) {
         let left: BTreeSet<&Text> = state.left_members.iter().collect();
         for node in &left {
@@ -373,8 +380,9 @@ impl Serf {
         let (me, is_alive) = (&self.config.gossip.name, self.life == Life::Alive);
         let last_word = self.layer.members.time(me);
         if is_alive && state.status_times.get(me).is_some_and(|time| *time > last_word) {
-            // Somebody said something of this node, or an earlier run of it did. That it leaves, perhaps: a state does not
-            // tell, but those who heard it wait for it to go.
+            // Announce this node again, because the peer has seen a newer intent about it, perhaps from before a
+            // restart. The sync does not include the intent's type. If it was a leave intent, peers would keep listing
+            // this node as leaving.
             self.object(now);
         }
         for (node, time) in &state.status_times {
@@ -385,12 +393,13 @@ impl Serf {
         }
     }
 
-    /// Sees the time of somebody's message, and says whether to go on with it.
+    /// Advances the selected Lamport clock past a received timestamp. Returns `false` if the timestamp is implausibly
+    /// high and the message should be dropped.
     fn believe(&mut self, clock: impl FnOnce(&mut Layer) -> &mut Clock, time: LamportTime) -> bool {
         let believed = clock(&mut self.layer).witness(time);
         if !believed {
             self.counters.times_refused += 1;
-            debug!(time, "a time that can't be true");
+            debug!(time, "rejected an implausibly high Lamport timestamp");
         }
         believed
     }

@@ -1,4 +1,4 @@
-//! What comes out of [`Serf`](super::Serf).
+//! Actions and events produced by the [`Serf`](super::Serf) state machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,121 +13,122 @@ use crate::wire::keyring::Keyring;
 use crate::wire::memberlist::StreamMessage;
 use crate::wire::serf::{self as wire, LamportTime, Tags, UserEvent};
 
-/// What the shell is to do, or to pass on.
+/// An I/O action for the caller to perform, or a notification for the application.
 #[derive(Debug)]
 pub enum Output {
-    /// Send it. It may get lost.
+    /// Send a datagram on a best-effort basis.
     Datagram {
-        /// To whom.
+        /// Destination address.
         to: SocketAddr,
-        /// With all layers.
+        /// The fully encoded datagram, ready to send.
         bytes: Bytes,
     },
-    /// Open a stream, send this, and bring the answer, if one is awaited, to
+    /// Open a connection, send the message, and read the response if one is expected. Report the result to
     /// [`dial_finished`](super::Serf::dial_finished).
     Dial {
-        /// What the answer is for.
+        /// Connection ID to pass to `Serf::dial_finished`.
         id: DialId,
-        /// To whom.
+        /// Address to connect to.
         to: SocketAddr,
-        /// The request.
+        /// The request to send.
         message: StreamMessage,
-        /// Whether there will be an answer.
+        /// Whether to wait for a response.
         awaits_answer: bool,
-        /// How long all of it may take.
+        /// Overall timeout for connecting, sending the request and reading the response.
         timeout: Duration,
     },
-    /// Something happened.
+    /// A cluster event to deliver to the application.
     Event(Event),
-    /// A [`join`](super::Serf::join) came to an end.
+    /// A [`join`](super::Serf::join) has succeeded or failed.
     JoinFinished {
-        /// Which one.
+        /// The ID returned by `Serf::join`.
         id: DialId,
-        /// How many nodes were contacted, or why none.
+        /// The number of nodes in the peer's response, or the reason the join failed.
         result: Result<usize, String>,
     },
-    /// Word of a query that this node asked.
+    /// A query sent by this node received an ack or a response, or has finished.
     QueryAnswer {
-        /// Which query.
+        /// The ID returned by `Serf::query`.
         id: QueryId,
-        /// What is known now.
+        /// The ack, response or completion notice for the query.
         answer: QueryAnswer,
     },
-    /// A query about keys came to an end.
+    /// A cluster-wide keyring command has finished.
     KeysFinished {
-        /// Which query.
+        /// The ID returned by `Serf::key_command`.
         id: QueryId,
-        /// What the nodes said.
+        /// The aggregated responses of the nodes.
         report: KeyReport,
     },
-    /// This node has left, as far as that is in its hands: it may stop.
+    /// The local node has completed its graceful leave and can be shut down.
     Left,
-    /// Another node has this node's name, and a majority takes that one for the right one: this node has to stop.
+    /// The local node must stop, because another node has the same name and the local node lost the resulting vote.
     NameTaken,
-    /// Another node has this node's name. Said each time that it is heard of, if the node does not [yield](super::Config::yields_name).
+    /// Another node uses the local node's name. Emitted each time the conflict is seen, if
+    /// [`yields_name`](super::Config::yields_name) is `false`.
     Namesake(Namesake),
-    /// Keys came or went: they are to be kept for the next start.
+    /// The keyring has changed. The application should persist it for the next start.
     KeyringChanged(Keyring),
 }
 
-/// Another node that has the name of this one.
+/// Another node that uses the same name as the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namesake {
-    /// Where it is.
+    /// The conflicting node's gossip address.
     pub addr: SocketAddr,
-    /// What it says of itself.
+    /// The conflicting node's tags.
     pub tags: Tags,
 }
 
-/// What happened in the pool.
+/// A membership change, user event or query observed in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A member is there, for the first time or again.
+    /// A member joined or rejoined the cluster.
     Joined(Member),
-    /// It says something else of itself; or it said that it would leave, and stays.
+    /// A member's tags or address changed, or its pending leave was cancelled.
     Updated(Member),
-    /// It is about to leave.
+    /// A member announced that it is about to leave.
     Leaving(Member),
-    /// It left.
+    /// A member left the cluster.
     Left(Member),
-    /// It disappeared.
+    /// A member stopped responding and was declared failed.
     Failed(Member),
-    /// It was gone for so long that it is forgotten, or somebody wanted it to be.
+    /// A member was removed from the member list, because it failed or left long ago or was explicitly pruned.
     Reaped(Member),
-    /// An event that somebody sent to all.
+    /// A node broadcast a user event.
     User(UserEvent),
-    /// A query that somebody asked, and that this node is meant by; see [`respond`](super::Serf::respond).
+    /// A query for this node was received. Use [`respond`](super::Serf::respond) to reply.
     Query(Query),
 }
 
-/// A query that can be answered.
+/// An incoming query that the application can respond to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
-    /// What is asked, and by whom.
+    /// The received query, including its name, payload and sender.
     pub query: wire::Query,
-    /// Until when an answer is of use.
+    /// Deadline for sending a response.
     pub deadline: Duration,
 }
 
-/// Tells the queries of this node from each other.
+/// Identifies a query sent by the local node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueryId {
     pub(super) time: LamportTime,
     pub(super) id: u32,
 }
 
-/// Word of a query that this node asked.
+/// A progress update for a query sent by the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QueryAnswer {
-    /// It reached this node.
+    /// The named node acknowledged receiving the query.
     Ack(Text),
-    /// This node answers.
+    /// A node responded to the query.
     Response {
-        /// Who answers.
+        /// Name of the responding node.
         from: Text,
-        /// The answer.
+        /// The response payload.
         payload: Bytes,
     },
-    /// No more will come: the time is over.
+    /// The query's deadline has passed, and no more responses will be delivered.
     Finished,
 }

@@ -1,7 +1,7 @@
-//! Queries: something that is told to all, and answered by those that it is meant for.
+//! Queries are broadcast to the whole cluster, and nodes that match the query's filters respond.
 //!
-//! An answer goes straight to the asker in a datagram, and over a few others too if the asker wants that: one of the ways may
-//! lose it.
+//! Each response is sent directly to the querying node in a datagram. To tolerate packet loss, a query can request that
+//! responses are also relayed through other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,52 +22,53 @@ use super::{SendError, Serf};
 use crate::wire::Text;
 use crate::wire::serf::{self as wire, Filter, Message, QueryResponse, Relay, Tags};
 
-/// What a query may have, and what an answer may have, encoded: it has to fit into a packet.
+/// Maximum encoded size of a query or query response, in bytes. Each must fit in a single packet.
 pub const QUERY_BYTES_MAX: usize = 1024;
 
-/// Queries of this node that are under way at once.
+/// Maximum number of queries that this node can have in flight.
 const ASKED_MAX: usize = 1024;
 
-/// How many rounds of gossip an answer is waited for, times the logarithm of the pool: the query takes a few to arrive.
+/// Default query timeout, in gossip rounds. The timeout is scaled by the logarithm of the cluster size, because a query
+/// takes longer to spread in a larger cluster.
 const TIMEOUT_ROUNDS: u32 = 16;
 
-/// memberlist's protocol from which on a node passes answers on.
+/// First memberlist protocol version that supports relaying query responses.
 const RELAY_PROTOCOL: u8 = 5;
 
-/// What a compiled expression of another node may take, in bytes.
+/// Maximum compiled size of the regular expression in a query filter, in bytes.
 const EXPRESSION_BYTES_MAX: usize = 64 * 1024;
 
-/// How a query is asked.
+/// Options for sending a query.
 #[derive(Debug, Clone, Default)]
 pub struct QueryOptions {
-    /// Who is meant: those that match all of them.
+    /// Filters that select the target nodes. A node only handles the query if it matches every filter.
     pub filters: Vec<Filter>,
-    /// Whether each of them is to say at once that the query arrived.
+    /// Whether each target node should acknowledge the query as soon as it arrives.
     pub ack: bool,
-    /// Over how many others each answer goes as well.
+    /// Number of other nodes that relay a copy of each response, to protect against packet loss.
     pub relay_factor: u8,
-    /// How long answers are waited for; if none, as long as gossip may take.
+    /// Time to wait for responses. If `None`, the timeout is derived from the gossip interval and the cluster size.
     pub timeout: Option<Duration>,
 }
 
-/// Whom the answers of a query are for.
+/// The component that started a query and receives its responses.
 #[derive(Debug)]
 pub(super) enum AskedBy {
-    /// The shell.
+    /// The query was started by the application.
     User,
-    /// The vote on a name.
+    /// The query collects votes to resolve a node name conflict.
     Conflict,
-    /// The keys.
+    /// The query runs a keyring command and collects the results in a report.
     Keys(KeyReport),
 }
 
-/// A query of this node that is under way.
+/// State of an in-flight query sent by this node.
 #[derive(Debug)]
 pub(super) struct Asked {
     deadline: Duration,
     acks: BTreeSet<Text>,
     responses: BTreeMap<Text, Bytes>,
-    /// How many may answer: names can be made up.
+    /// Maximum number of acks and responses to accept. The limit bounds memory use if a peer forges sender names.
     answers_max: usize,
     by: AskedBy,
 }
@@ -77,7 +78,7 @@ impl Asked {
         &mut self.by
     }
 
-    /// Whether this node is heard for the first time.
+    /// Records an ack or response. Returns `false` if it is a duplicate or the response limit has been reached.
     fn is_first(&mut self, response: &QueryResponse) -> bool {
         if self.acks.len() + self.responses.len() >= self.answers_max {
             return false;
@@ -94,11 +95,11 @@ impl Asked {
 }
 
 impl Serf {
-    /// Asks. Answers come as [`Output::QueryAnswer`], the last of which is [`QueryAnswer::Finished`].
+    /// Broadcasts a query. Responses are emitted as [`Output::QueryAnswer`], ending with [`QueryAnswer::Finished`].
     ///
     /// # Errors
     ///
-    /// If it is too large, or too many are under way; nothing was sent.
+    /// Fails without sending anything if the query is too large or too many queries are in flight.
     pub fn query(
         &mut self,
         now: Duration,
@@ -111,11 +112,11 @@ impl Serf {
         Ok(id)
     }
 
-    /// Answers a query.
+    /// Sends a response to a received query.
     ///
     /// # Errors
     ///
-    /// If the answer is too large, or too late; nothing was sent.
+    /// Fails if the response is too large or the query's deadline has passed.
     pub fn respond(&mut self, now: Duration, query: &Query, payload: Bytes) -> Result<(), SendError> {
         if now > query.deadline {
             return Err(SendError::TooLate);
@@ -125,9 +126,9 @@ impl Serf {
         Ok(())
     }
 
-    /// How long the answers to a query are waited for unless it says otherwise.
+    /// Returns the default query timeout for the current cluster size.
     pub fn query_timeout(&self) -> Duration {
-        // As many as are there: the dead don't answer.
+        // Scale the timeout by the number of live members only, because dead members do not respond.
         let alive = self.layer.members.alive().max(1);
         let digits = alive.ilog10() + 1;
         self.config.gossip.gossip_interval * TIMEOUT_ROUNDS * digits
@@ -147,7 +148,7 @@ impl Serf {
         let timeout = options.timeout.unwrap_or_else(|| self.query_timeout());
         let query = wire::Query {
             time: self.layer.query_clock.time(),
-            // HashiCorp's Serf has no larger ones.
+            // Limit the query ID to 31 bits, as HashiCorp's Serf does.
             id: self.rng.random_range(0..1 << 31),
             addr: self.config.gossip.addr,
             port: self.config.gossip.port,
@@ -176,7 +177,7 @@ impl Serf {
         Ok(id)
     }
 
-    /// Hears a query, and says whether others should.
+    /// Handles an incoming query. Returns `true` if the query should be rebroadcast.
     pub(super) fn hear_query(&mut self, now: Duration, query: wire::Query) -> bool {
         if !self.believe(|layer| &mut layer.query_clock, query.time) {
             return false;
@@ -193,7 +194,7 @@ impl Serf {
         if query.flags & wire::Query::ACK != 0
             && let Err(error) = self.send_response(now, &query, QueryResponse::ACK, Bytes::new())
         {
-            debug!(%error, "word of a query is not sent");
+            debug!(%error, "failed to acknowledge a query");
         }
         if query.name.as_bytes().starts_with(INTERNAL_PREFIX) {
             self.internal_query(now, &query);
@@ -205,7 +206,7 @@ impl Serf {
         retell
     }
 
-    /// Sends an answer, or the word that the query arrived.
+    /// Sends an ack or a response to the node that started the query.
     pub(super) fn send_response(
         &mut self,
         now: Duration,
@@ -226,7 +227,8 @@ impl Serf {
         self.send_over_others(query, message)
     }
 
-    /// Sends an answer over some others, if there are enough of them for that to be worth it.
+    /// Relays copies of a response through up to `relay_factor` random members. Does nothing if the cluster is too
+    /// small.
     fn send_over_others(&mut self, query: &wire::Query, message: Bytes) -> Result<(), SendError> {
         let factor = usize::from(query.relay_factor);
         if factor == 0 || self.layer.members.all().len() <= factor {
@@ -246,11 +248,11 @@ impl Serf {
         Ok(())
     }
 
-    /// Hears an answer to a query of this node.
+    /// Handles an ack or a response to a query that this node sent.
     pub(super) fn hear_response(&mut self, now: Duration, response: &QueryResponse) {
         let id = QueryId { time: response.time, id: response.id };
         let Some(asked) = self.asked.get_mut(&id) else {
-            // Late, or of nobody's query.
+            // Ignore the response, because the query has already finished or never existed.
             return;
         };
         if now >= asked.deadline || !asked.is_first(response) {
@@ -277,7 +279,7 @@ impl Serf {
         }
     }
 
-    /// Passes an answer of somebody else on.
+    /// Forwards another node's query response to its destination.
     pub(super) fn relay(&mut self, now: Duration, relay: Relay) {
         self.counters.relayed += 1;
         let to = SocketAddr::new(relay.addr, relay.port);
@@ -288,7 +290,7 @@ impl Serf {
         }
     }
 
-    /// Ends the queries whose time is over.
+    /// Finishes all queries whose deadline has passed.
     pub(super) fn finish_queries(&mut self, now: Duration) {
         let over: Vec<QueryId> =
             self.asked.iter().filter(|(_, asked)| now >= asked.deadline).map(|(id, _)| *id).collect();
@@ -308,14 +310,14 @@ impl Serf {
         }
     }
 
-    /// When the next query ends.
+    /// Returns the earliest deadline of all in-flight queries.
     pub(super) fn next_query_deadline(&self) -> Option<Duration> {
         self.asked.values().map(|asked| asked.deadline).min()
     }
 }
 
-/// Whether a node is meant by a filter. A tag that it does not have is empty; an expression that can't be read matches
-/// nobody.
+/// Returns `true` if a node with the given name and tags matches `filter`. A missing tag is treated as an empty string.
+/// An invalid regular expression never matches.
 fn matches(filter: &Filter, name: &Text, tags: &Tags) -> bool {
     match filter {
         Filter::Nodes(names) => names.contains(name),
@@ -340,26 +342,29 @@ mod tests {
     }
 
     #[test]
-    fn filters() {
+    fn filters_match_names_and_tags() {
         let tags = Tags::from([("role".into(), "web-1".into()), ("bad".into(), Bytes::from_static(b"\xff").into())]);
         let is_meant = |filter| matches(&filter, &"a".into(), &tags);
         assert!(is_meant(Filter::Nodes(vec!["b".into(), "a".into()])));
         assert!(!is_meant(Filter::Nodes(vec!["b".into()])));
-        assert!(is_meant(tag("role", "eb")), "anywhere in the value");
+        assert!(is_meant(tag("role", "eb")), "the pattern should match anywhere in the value");
         assert!(is_meant(tag("role", r"^web-\d+$")));
         assert!(!is_meant(tag("role", "^web$")));
         assert!(is_meant(tag("missing", "^$")));
         assert!(!is_meant(tag("bad", ".*")));
     }
 
-    /// Expressions come from others: none may take long, or much.
+    /// Regular expressions in filters come from untrusted peers, so evaluating them must take bounded time and memory.
     #[test]
-    fn an_expression_that_is_wrong_or_huge_matches_nobody() {
+    fn invalid_or_oversized_regex_never_matches() {
         let tags = Tags::from([("role".into(), "a".repeat(200).into())]);
         let is_meant = |expr: &str| matches(&tag("role", expr), &"a".into(), &tags);
         assert!(!is_meant("("));
         assert!(!is_meant("((a{0,1000}){0,1000}){0,1000}"));
         assert!(!is_meant(&"(".repeat(100_000)));
-        assert!(!is_meant(&format!("{}$", "(a*)*".repeat(100)).replace('$', "b$")), "in linear time");
+        assert!(
+            !is_meant(&format!("{}$", "(a*)*".repeat(100)).replace('$', "b$")),
+            "matching should fail in linear time"
+        );
     }
 }

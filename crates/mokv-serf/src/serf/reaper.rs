@@ -1,4 +1,4 @@
-//! Who is forgotten, and who is looked for.
+//! Periodic maintenance that removes expired members and reconnects to failed ones.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use super::members::Status;
 use super::{Purpose, Serf};
 use crate::wire::Text;
 
-/// How often it is looked whether gossip carries what is said.
+/// Interval between checks for a backlog in the broadcast queues.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// When each of the regular things is due.
+/// The next deadline of each periodic maintenance task.
 #[derive(Debug)]
 pub(super) struct Timers {
     pub(super) reap: Duration,
@@ -31,7 +31,7 @@ impl Timers {
 }
 
 impl Serf {
-    /// Does what is due.
+    /// Runs the periodic maintenance tasks that are due.
     pub(super) fn run_timers(&mut self, now: Duration) {
         if now >= self.timers.reap {
             self.timers.reap = now + self.config.reap_interval;
@@ -48,7 +48,8 @@ impl Serf {
         self.prune_due(now);
     }
 
-    /// Forgets a member that somebody wants to be forgotten. One that is on its way out is given the time to go.
+    /// Removes a member in response to a prune request. If the member is still leaving, the removal is delayed so that
+    /// the leave can complete.
     pub(super) fn prune(&mut self, now: Duration, name: &Text) {
         match self.layer.members.all().get(name).map(|member| member.status) {
             Some(Status::Leaving) => {
@@ -67,7 +68,8 @@ impl Serf {
         let due: Vec<Text> = self.prunes.iter().filter(|(_, due)| now >= **due).map(|(name, _)| name.clone()).collect();
         for name in due {
             self.prunes.remove(&name);
-            // Unless it objected meanwhile.
+            // Check the status again before removing the member, because it may have refuted the forced leave in the
+            // meantime.
             let gone = self
                 .layer
                 .members
@@ -89,8 +91,10 @@ impl Serf {
         self.layer.members.reap_intents(now, self.config.recent_intent_timeout);
     }
 
-    /// Tries to reach a failed member: after a partition somebody has to be the first. With as many failed as alive ones
-    /// everybody tries; with fewer, so many of the pool that each failed one is tried about once a round.
+    /// Tries to reconnect to a random failed member, so that the cluster recovers after a network partition.
+    ///
+    /// Each node makes an attempt with probability `failed / alive`, capped at 1. Across the cluster, each failed
+    /// member is thus contacted about once per interval.
     fn reconnect(&mut self, now: Duration) {
         let members = &self.layer.members;
         let failed = members.with(Status::Failed).count();

@@ -1,32 +1,34 @@
-//! What happened lately, so that it is told once: gossip brings everything many times.
+//! Deduplicates recent events and queries, because gossip delivers each message several times.
 
 use std::collections::BTreeMap;
 
 use crate::wire::serf::LamportTime;
 
-/// How many times are remembered. Whatever is older counts as told.
+/// Size of the deduplication window, in Lamport clock ticks. Older messages are treated as already delivered.
 const TIMES_MAX: u64 = 512;
 
-/// What is remembered, in bytes: names and payloads come from others, and many of them may carry the same time.
+/// Maximum size of the deduplication buffer, in bytes. A byte limit is needed because peers can send any number of
+/// events with the same timestamp.
 const BYTES_MAX: usize = 1 << 20;
 
-/// What an entry takes beside its content.
+/// Estimated memory overhead per entry, in bytes.
 const ENTRY_BYTES: usize = 64;
 
-/// Something that is told once.
+/// An event or query that can be stored in the deduplication buffer.
 pub(super) trait Entry: PartialEq {
-    /// What it takes, in bytes.
+    /// Returns the size of the entry's contents, in bytes.
     fn bytes(&self) -> usize;
 }
 
-/// The last things that happened, by their Lamport time.
+/// A deduplication buffer of recently seen messages, indexed by Lamport time.
 ///
-/// Invariants: everything in it is at or after `min`; `bytes` is the sum of what is in it, at most [`BYTES_MAX`].
+/// Invariants: no entry is older than `min`. The `bytes` field is the total size of all entries and never exceeds
+/// [`BYTES_MAX`].
 #[derive(Debug)]
 pub(super) struct Recent<T> {
     entries: BTreeMap<LamportTime, Vec<T>>,
     bytes: usize,
-    /// What is before this is old.
+    /// Oldest Lamport time that is still accepted.
     min: LamportTime,
 }
 
@@ -35,7 +37,7 @@ impl<T: Entry> Recent<T> {
         Self { entries: BTreeMap::new(), bytes: 0, min: 0 }
     }
 
-    /// From now on, whatever is before `time` counts as told.
+    /// Evicts all entries older than `time`, and rejects such entries from now on.
     pub(super) fn ignore_before(&mut self, time: LamportTime) {
         while let Some(oldest) = self.entries.first_entry()
             && *oldest.key() < time
@@ -46,10 +48,11 @@ impl<T: Entry> Recent<T> {
         self.min = self.min.max(time);
     }
 
-    /// Whether this is new; if so, it is remembered. `clock` has witnessed `time`.
+    /// Records an entry and returns `true` if it is new and should be delivered. `clock` must already have advanced
+    /// past `time`.
     ///
-    /// When there is too much to remember, what is older than this is forgotten and counts as told from then on: something
-    /// that is told twice would be worse than something old that is not told.
+    /// If the buffer is full, older entries are evicted and their timestamps are rejected from then on. This can drop a
+    /// late message, but never delivers a message twice.
     pub(super) fn admit(&mut self, clock: LamportTime, time: LamportTime, entry: T) -> bool {
         debug_assert!(clock > time || clock == LamportTime::MAX);
         self.ignore_before(clock.saturating_sub(TIMES_MAX));
@@ -74,7 +77,7 @@ impl<T: Entry> Recent<T> {
         true
     }
 
-    /// All of it, oldest first.
+    /// Iterates over the entries grouped by Lamport time, oldest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (LamportTime, &[T])> {
         self.entries.iter().map(|(time, told)| (*time, told.as_slice()))
     }
@@ -105,17 +108,17 @@ mod tests {
     }
 
     #[test]
-    fn each_is_told_once() {
+    fn duplicates_are_rejected() {
         let (mut recent, mut clock) = (Recent::new(), Clock::new());
         assert!(admit(&mut recent, &mut clock, 5, 1));
         assert!(!admit(&mut recent, &mut clock, 5, 1));
-        assert!(admit(&mut recent, &mut clock, 5, 2), "another one at that time");
-        assert!(admit(&mut recent, &mut clock, 6, 1), "the same at another time");
-        assert!(admit(&mut recent, &mut clock, 4, 1), "late, but not old");
+        assert!(admit(&mut recent, &mut clock, 5, 2), "a different entry with the same time should be admitted");
+        assert!(admit(&mut recent, &mut clock, 6, 1), "the same entry with a different time should be admitted");
+        assert!(admit(&mut recent, &mut clock, 4, 1), "a late entry within the window should be admitted");
     }
 
     #[test]
-    fn what_is_512_behind_is_old() {
+    fn entries_older_than_window_are_rejected() {
         let (mut recent, mut clock) = (Recent::new(), Clock::new());
         assert!(admit(&mut recent, &mut clock, 1000, 1));
         assert!(!admit(&mut recent, &mut clock, 1001 - 513, 1));
@@ -123,33 +126,33 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_ignores_what_was_before_it() {
+    fn entries_before_cutoff_are_rejected() {
         let (mut recent, mut clock) = (Recent::new(), Clock::new());
         assert!(admit(&mut recent, &mut clock, 10, 1));
         recent.ignore_before(20);
         assert!(!admit(&mut recent, &mut clock, 19, 1));
         assert!(admit(&mut recent, &mut clock, 20, 1));
         recent.ignore_before(5);
-        assert!(!admit(&mut recent, &mut clock, 19, 1), "never back");
+        assert!(!admit(&mut recent, &mut clock, 19, 1), "the cutoff should never move backwards");
     }
 
     #[test]
-    fn what_is_too_much_is_forgotten_and_never_told_again() {
+    fn evicted_entries_are_not_admitted_again() {
         let (mut recent, mut clock) = (Recent::new(), Clock::new());
         let half = BYTES_MAX / 2;
         assert!(admit(&mut recent, &mut clock, 1, half - 100));
         assert!(admit(&mut recent, &mut clock, 2, half - 100));
         assert!(admit(&mut recent, &mut clock, 3, half - 100));
         assert!(!admit(&mut recent, &mut clock, 1, half - 100));
-        assert!(!admit(&mut recent, &mut clock, 4, BYTES_MAX), "alone too much");
+        assert!(!admit(&mut recent, &mut clock, 4, BYTES_MAX), "an oversized entry should be rejected");
         assert!(admit(&mut recent, &mut clock, 4, 7));
     }
 
     proptest! {
-        /// Nothing is told twice, whatever the order; nothing is missed that is less than 512 behind and small; and the
-        /// books on the bytes are right.
+        /// Every small entry within the deduplication window is admitted exactly once, regardless of arrival order. The
+        /// buffer's byte count stays accurate throughout.
         #[test]
-        fn told_once_and_nothing_recent_missed(
+        fn recent_entries_are_admitted_exactly_once(
             events in prop::collection::vec((0..2000_u64, 0..4_usize), 0..400),
         ) {
             let (mut recent, mut clock) = (Recent::new(), Clock::new());
@@ -165,7 +168,7 @@ mod tests {
         }
 
         #[test]
-        fn the_bound_holds_for_large_ones(
+        fn byte_limit_holds_for_large_entries(
             events in prop::collection::vec((0..600_u64, 0..BYTES_MAX / 3), 0..100),
         ) {
             let (mut recent, mut clock) = (Recent::new(), Clock::new());

@@ -1,8 +1,10 @@
-//! The layers around messages (memberlist's net.go, label.go).
+//! Wraps messages for transmission and unwraps received ones, following memberlist's `net.go` and `label.go`.
 //!
-//! From the outside, in a datagram: label, encryption, checksum, compression, compound of several messages. In a stream:
-//! label, encryption, compression ([`StreamDecoder`]). Each may be absent, and none occurs twice: honest nodes do not nest
-//! them, and what would unfold without end is refused.
+//! From the outside in, the layers of a datagram are label, encryption, checksum, compression and compound message. A
+//! TCP stream only has label, encryption and compression (see [`StreamDecoder`]).
+//!
+//! Every layer is optional and may appear at most once. Well-behaved nodes never repeat a layer, and rejecting repeats
+//! prevents unbounded nesting.
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -15,71 +17,74 @@ use super::memberlist::{Message, StreamMessage};
 use super::msgpack::DecodeError;
 use super::stream::{Side, StreamDecoder};
 
-/// The first byte of a label. No message has this type.
+/// Marker byte that starts a label header. The value is distinct from all message types.
 pub(super) const LABEL: u8 = 0xf4;
 
-/// The longest label: its length takes one byte.
+/// Maximum length of a label. The length is encoded as a single byte.
 const LABEL_BYTES_MAX: usize = 255;
 
-/// What a datagram may be decompressed to: no datagram is longer.
+/// Maximum size of a datagram after decompression, in bytes. No uncompressed UDP datagram can be larger.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 
-/// Why bytes of another node are not used.
+/// Error returned when data from a peer cannot be verified, decrypted or decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// It has another label than ours, or only one of us has one.
-    #[error("the label is not ours")]
+    /// The message's cluster label is missing, unexpected or different from the local label.
+    #[error("the message's cluster label does not match this node's label")]
     Label,
-    /// It is not encrypted, as it would have to be.
-    #[error("it is not encrypted")]
+    /// The message is not encrypted, but this node requires encryption.
+    #[error("the message is not encrypted, but this node requires gossip encryption")]
     Plaintext,
-    /// It is encrypted, and there are no keys.
-    #[error("it is encrypted, and there is no key")]
+    /// The message is encrypted, but this node has no keys.
+    #[error("the message is encrypted, but this node has no gossip key")]
     Encrypted,
-    /// None of the keys fits, or it was altered.
-    #[error("no key decrypts it")]
+    /// The message was encrypted with an unknown key or was modified in transit.
+    #[error("none of the installed gossip keys can decrypt the message")]
     Decryption,
-    /// It was altered.
-    #[error("the checksum is wrong")]
+    /// The message's checksum does not match its contents.
+    #[error("the message has an invalid checksum")]
     Checksum,
-    /// It cannot be decompressed.
-    #[error("it cannot be decompressed")]
+    /// The compressed data is corrupt or uses an unsupported algorithm.
+    #[error("the message cannot be decompressed")]
     Compression,
-    /// It is no message.
+    /// The data is not a valid message.
     #[error(transparent)]
     Decode(#[from] DecodeError),
 }
 
-/// How nodes of a cluster wrap their messages. All of them have to agree on the label and share a key; whether to compress is
-/// each node's choice. A plain value, cheap to clone.
+/// Applies labeling, compression and encryption to gossip messages. Cloning a codec is cheap.
+///
+/// All nodes in a cluster must use the same label and share a key. Compression can be configured per node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Codec {
-    /// Keeps clusters apart that might meet; none if it is empty. Only the first 255 bytes count.
+    /// Label that keeps separate clusters from accepting each other's messages. An empty value means no label. Only the
+    /// first 255 bytes are used.
     pub label: Bytes,
-    /// Whether to compress what is sent.
+    /// Whether to compress outgoing messages.
     pub compression: bool,
-    /// What to encrypt with. With keys, what is not encrypted is refused, unless it `takes_plain`.
+    /// The encryption keys. If present, plaintext messages are rejected unless `takes_plain` is set.
     pub keyring: Option<Keyring>,
-    /// Understand also what is not encrypted, though there are keys: while a pool changes over.
+    /// Whether to accept plaintext messages even though keys are configured. Used while a cluster migrates to
+    /// encryption.
     pub takes_plain: bool,
 }
 
 impl Codec {
-    /// The most messages that fit into one datagram, whose number takes one byte.
+    /// Maximum number of messages in one datagram. The count is encoded as a single byte.
     pub const MESSAGES_MAX: usize = 255;
 
-    /// How many bytes of a datagram the label and the encryption take. The checksum takes 5 more, and a compound 2 and 2 for
-    /// each message.
+    /// Returns the number of bytes that the label and encryption add to a datagram. This excludes the checksum (5
+    /// bytes) and the compound header (2 bytes, plus 2 per message).
     pub fn overhead(&self) -> usize {
         let label = if self.label.is_empty() { 0 } else { 2 + self.label().len() };
         label + if self.keyring.is_some() { encryption::OVERHEAD } else { 0 }
     }
 
-    /// A datagram with these encoded messages: at most [`MESSAGES_MAX`](Self::MESSAGES_MAX), and at most 64 KiB each. More
-    /// than that would not fit into a datagram; what exceeds it is left out.
+    /// Builds a datagram from encoded messages. When several messages are combined, any that are 64 KiB or larger, or
+    /// beyond the first [`MESSAGES_MAX`](Self::MESSAGES_MAX), are dropped.
     ///
-    /// The numbers have to come from a generator that was seeded by the operating system: if two datagrams were encrypted
-    /// with one nonce, the key could be computed from them.
+    /// `rng` generates the nonce and must be seeded by the operating system. Reusing a nonce breaks the security of
+    /// AES-GCM.
     pub fn seal(&self, messages: &[Bytes], crc: bool, rng: &mut StdRng) -> Bytes {
         let mut packet = match messages {
             [message] => message.clone(),
@@ -106,7 +111,8 @@ impl Codec {
         datagram.into()
     }
 
-    /// The messages in a datagram. Of several, those that cannot be decoded are left out; if none can be, that is an error.
+    /// Decodes the messages in a datagram. Malformed messages are skipped, and only cause an error if no message can be
+    /// decoded.
     pub fn open(&self, datagram: &[u8]) -> Result<Vec<Message>, OpenError> {
         let label = self.label_header();
         let body = datagram.strip_prefix(&*label).ok_or(OpenError::Label)?;
@@ -116,7 +122,8 @@ impl Codec {
         match &self.keyring {
             Some(keyring) => match decrypt(body, self.label(), keyring) {
                 Ok(plain) => open_packet(&plain),
-                // The first byte does not tell: some messages begin as what is encrypted does.
+                // Retry as plaintext after decryption fails. The first byte cannot distinguish the two formats, because
+                // some message types have the same value as an encryption version.
                 Err(error) if self.takes_plain => open_packet(body).map_err(|_| error),
                 Err(error) => Err(error),
             },
@@ -124,7 +131,7 @@ impl Codec {
         }
     }
 
-    /// A message as one side of a TCP connection sends it. About the numbers, see [`seal`](Self::seal).
+    /// Encodes a message for sending over TCP. See [`seal`](Self::seal) for the requirements on `rng`.
     pub fn seal_stream(&self, message: &StreamMessage, side: Side, rng: &mut StdRng) -> Bytes {
         let mut plain = message.encode();
         if self.compression {
@@ -145,25 +152,26 @@ impl Codec {
         bytes.into()
     }
 
-    /// The layers around the answer to a question over a stream: who asked without encryption may not understand any.
+    /// Returns the codec for responding to a TCP request. If plaintext is allowed, a plaintext request gets a plaintext
+    /// response, because the peer may have no keys.
     #[must_use]
     pub fn for_answer(&self, question: &StreamDecoder) -> Self {
         if self.takes_plain && !question.was_encrypted() { self.without_keys() } else { self.clone() }
     }
 
-    /// The same without keys.
+    /// Returns a copy of this codec with encryption disabled.
     #[must_use]
     pub fn without_keys(&self) -> Self {
         Self { keyring: None, takes_plain: false, ..self.clone() }
     }
 
-    /// Decodes what one side of a TCP connection sends.
+    /// Creates a decoder for the data sent by the given side of a TCP connection.
     pub fn stream(&self, side_of_sender: Side) -> StreamDecoder {
         StreamDecoder::new(self.clone(), side_of_sender)
     }
 
-    /// What the encryption of a stream vouches for besides the message: its header, and the label, which an answer does not
-    /// repeat.
+    /// Returns the AES-GCM associated data for a TCP message, which is the header followed by the label. The label is
+    /// authenticated even in responses, which do not transmit it.
     pub(super) fn stream_associated(&self, header: &[u8; STREAM_HEADER_BYTES]) -> Vec<u8> {
         [header, self.label()].concat()
     }
@@ -172,7 +180,8 @@ impl Codec {
         &self.label[..self.label.len().min(LABEL_BYTES_MAX)]
     }
 
-    /// What a datagram, and what the initiator of a stream sends, begins with. Nothing without a label.
+    /// Returns the label header that starts every datagram and outbound connection. The header is empty if no label is
+    /// configured.
     pub(super) fn label_header(&self) -> Vec<u8> {
         match self.label() {
             [] => Vec::new(),
@@ -181,11 +190,11 @@ impl Codec {
     }
 }
 
-/// A type and the length of what is encrypted.
+/// Size of the header of an encrypted TCP message: one type byte and a 4-byte length.
 pub(super) const STREAM_HEADER_BYTES: usize = 5;
 
 fn stream_header(length: usize) -> [u8; STREAM_HEADER_BYTES] {
-    let length = u32::try_from(length).expect("a message that is sent is far below 4 GiB");
+    let length = u32::try_from(length).expect("an outgoing message should be smaller than 4 GiB");
     let [a, b, c, d] = length.to_be_bytes();
     [ENCRYPTED, a, b, c, d]
 }
@@ -200,7 +209,7 @@ fn compound(messages: &[Bytes]) -> Bytes {
     packet.into()
 }
 
-/// The messages in what is left without label and encryption.
+/// Decodes the messages in a packet whose label and encryption have already been removed.
 fn open_packet(packet: &[u8]) -> Result<Vec<Message>, OpenError> {
     let packet = match packet {
         [CHECKSUM, a, b, c, d, checked @ ..] => {
@@ -225,7 +234,7 @@ fn open_parts(packet: &[u8]) -> Result<Vec<Message>, OpenError> {
     let (mut messages, mut first_error) = (Vec::new(), None);
     for length in lengths.chunks_exact(2) {
         let length = u16::from_be_bytes([length[0], length[1]]).into();
-        // What follows a part that was cut off is lost with it.
+        // If this part is truncated, discard it along with the rest of the packet.
         let (part, after) = rest.split_at_checked(length).unwrap_or((&[], &[]));
         rest = after;
         match Message::decode(part) {

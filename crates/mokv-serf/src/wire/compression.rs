@@ -1,6 +1,7 @@
-//! The layer of compression (memberlist's util.go): a struct with the algorithm, which is always LZW, and the bytes.
+//! Message compression, compatible with memberlist's `util.go`.
 //!
-//! LZW as Go has it: least significant bit first, 8-bit literals, codes of 9 to 12 bits, as in GIF.
+//! A compressed message is a struct that holds an algorithm ID and the compressed bytes. The only algorithm is the LZW
+//! variant used by Go and GIF, with LSB-first bit order, 8-bit literals and codes of 9 to 12 bits.
 
 use std::borrow::Cow;
 
@@ -14,19 +15,19 @@ use super::msgpack::{DecodeError, Writer};
 const LZW: u8 = 0;
 const LITERAL_BITS: u8 = 8;
 
-/// How much is decompressed before it is looked whether that is too much.
+/// Number of bytes to decompress between checks of the output size limit.
 const CHUNK_BYTES: usize = 4096;
 
-/// The type and the bytes, compressed: they may have become longer.
+/// Compresses `bytes` into a message of type `COMPRESSED`. The result can be larger than the input.
 pub(super) fn compress(bytes: &[u8]) -> Bytes {
     let compressed = weezl::encode::Encoder::new(BitOrder::Lsb, LITERAL_BITS)
         .encode(bytes)
-        .expect("each byte is a literal of 8 bits");
+        .expect("LZW encoding with 8-bit literals cannot fail");
     Writer::new(COMPRESSED).map(2).key("Algo").uint(LZW).key("Buf").bytes(&compressed).finish()
 }
 
-/// What is in a compressed message, of which this is all but the type, with the number of bytes that it took. Neither the
-/// compressed nor the decompressed bytes may be more than a maximum.
+/// Decompresses a message whose type byte has been removed. Returns the decompressed data and the number of input bytes
+/// consumed. Fails if the compressed or decompressed data exceeds `bytes_max`.
 pub(super) fn decompress(body: &[u8], bytes_max: usize) -> Result<(Vec<u8>, usize), OpenError> {
     let (mut algorithm, mut compressed) = (0, Cow::Borrowed(&[][..]));
     let mut reader = struct_reader(body);
@@ -57,7 +58,7 @@ fn decode_lzw(mut compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, OpenEr
         match step.status {
             Ok(LzwStatus::Done) => return Ok(bytes),
             Ok(LzwStatus::Ok) if step.consumed_in + step.consumed_out > 0 => {}
-            // No end code in what there is, or a code that cannot be.
+            // Reject the LZW data, because it lacks an end code or contains an invalid code.
             Ok(_) | Err(_) => return Err(OpenError::Compression),
         }
     }

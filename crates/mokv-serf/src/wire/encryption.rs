@@ -1,7 +1,8 @@
-//! The layer of encryption (memberlist's security.go): a version, a nonce, the ciphertext of AES-GCM, its tag.
+//! AES-GCM message encryption, compatible with memberlist's `security.go`. An encrypted message consists of a version
+//! byte, a nonce, the ciphertext and an authentication tag.
 //!
-//! Version 1 is what is written. Version 0, which pads the plaintext to blocks of 16 bytes, is what nodes send whose
-//! memberlist speaks protocol 1; it is only read.
+//! This module always writes version 1. It can also read version 0, which pads the plaintext to 16-byte blocks and is
+//! sent by nodes that use memberlist protocol 1.
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -15,10 +16,10 @@ const NONCE_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
 const BLOCK_BYTES: usize = 16;
 
-/// How much longer a plaintext becomes.
+/// Number of bytes that encryption adds to a message.
 pub(super) const OVERHEAD: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
-/// Appends the plaintext, encrypted.
+/// Encrypts `plaintext` with the primary key and a random nonce, and appends the result to `out`.
 pub(super) fn encrypt(out: &mut Vec<u8>, plaintext: &[u8], associated: &[u8], keyring: &Keyring, rng: &mut StdRng) {
     let mut nonce = [0; NONCE_BYTES];
     rng.fill_bytes(&mut nonce);
@@ -30,7 +31,7 @@ pub(super) fn encrypt(out: &mut Vec<u8>, plaintext: &[u8], associated: &[u8], ke
     out.extend_from_slice(&tag);
 }
 
-/// The plaintext of all of these bytes.
+/// Authenticates and decrypts a complete encrypted message.
 pub(super) fn decrypt(bytes: &[u8], associated: &[u8], keyring: &Keyring) -> Result<Vec<u8>, OpenError> {
     let (&version, rest) = bytes.split_first().ok_or(OpenError::Plaintext)?;
     if version > VERSION {
@@ -45,7 +46,7 @@ pub(super) fn decrypt(bytes: &[u8], associated: &[u8], keyring: &Keyring) -> Res
     Ok(plaintext)
 }
 
-/// PKCS7: each byte of the padding is its length, 1 to 16.
+/// Returns the length of `plaintext` without its PKCS#7 padding, or `None` if the padding is invalid.
 fn unpadded_length(plaintext: &[u8]) -> Option<usize> {
     let &padding = plaintext.last()?;
     let length = plaintext.len().checked_sub(padding.into())?;
@@ -57,7 +58,7 @@ fn unpadded_length(plaintext: &[u8]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// As a node of protocol 1 encrypts.
+    /// Encrypts already padded data in the legacy format of memberlist protocol 1.
     fn encrypt_padded(padded: &[u8], keyring: &Keyring) -> Vec<u8> {
         let (nonce, mut data) = ([5; NONCE_BYTES], padded.to_vec());
         let tag = keyring.encrypt(&nonce, b"", &mut data);
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_padding_of_version_0_is_taken_off() {
+    fn version_0_padding_is_removed() {
         let keyring = Keyring::new([[1; 16]]).expect("a key");
         let decrypted = |padded: &[u8]| decrypt(&encrypt_padded(padded, &keyring), b"", &keyring);
         assert_eq!(decrypted(&[&b"message"[..], &[9; 9]].concat()), Ok(b"message".to_vec()));
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_short_or_of_another_version_is_refused() {
+    fn short_input_and_unknown_version_are_rejected() {
         let keyring = Keyring::new([[1; 16]]).expect("a key");
         assert_eq!(decrypt(b"", b"", &keyring), Err(OpenError::Plaintext));
         assert_eq!(decrypt(&[2; 40], b"", &keyring), Err(OpenError::Plaintext));

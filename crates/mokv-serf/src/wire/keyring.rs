@@ -1,7 +1,7 @@
-//! The keys that gossip is encrypted with (memberlist's keyring.go).
+//! The gossip encryption keys, modeled on memberlist's `keyring.go`.
 //!
-//! One of them, the primary, encrypts; all of them are tried to decrypt, since a message does not say which one it needs.
-//! That is how a cluster changes its key without a pause: install the new one everywhere, use it, remove the old one.
+//! The primary key encrypts outgoing messages. Messages carry no key ID, so decryption tries every key. This allows key
+//! rotation without downtime: install the new key on all nodes, make it the primary key, and then remove the old key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,39 +16,38 @@ use zeroize::Zeroizing;
 
 type Aes192Gcm = AesGcm<Aes192, U12>;
 
-/// Why keys are not as they should be. Nothing has been changed.
+/// Error returned by a keyring operation. A failed operation leaves the keyring unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
-    /// Without a key nothing can be encrypted.
+    /// No keys were provided.
     #[error("a keyring needs at least one key")]
     Empty,
-    /// AES knows three lengths.
-    #[error("a key has 16, 24 or 32 bytes, not {0}")]
+    /// The key does not have a valid AES key length.
+    #[error("the key must be 16, 24 or 32 bytes long, not {0}")]
     Length(usize),
-    /// Text that is not base64.
-    #[error("a key is not written in base64")]
+    /// The key is not valid base64.
+    #[error("the key is not valid base64")]
     Base64,
-    /// A file that is not a JSON array of strings.
-    #[error("a keyring file holds a JSON array of keys: {0}")]
+    /// The keyring file is not a JSON array of strings.
+    #[error("the keyring file must contain a JSON array of keys: {0}")]
     File(String),
-    /// It has to be installed before it can be used.
+    /// The key must be installed before it can become the primary key.
     #[error("the key is not in the keyring")]
     NotInstalled,
-    /// Another one has to be used before it can be removed.
-    #[error("the primary key can't be removed")]
+    /// The primary key cannot be removed. Switch to another primary key first.
+    #[error("cannot remove the primary key; switch to another key first")]
     Primary,
 }
 
-/// Some keys, of which the first one is the primary. Cheap to clone.
-///
-/// Invariants: there is at least one key, and none is there twice.
+/// A list of encryption keys, of which the first is the primary key. The list is never empty and has no duplicates.
+/// Cloning a keyring is cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keyring {
     keys: Vec<Arc<Key>>,
 }
 
 impl Keyring {
-    /// These keys, the primary first. One that is repeated counts once.
+    /// Creates a keyring that uses the first of `keys` as its primary key. Duplicate keys are ignored.
     pub fn new<K: AsRef<[u8]>>(keys: impl IntoIterator<Item = K>) -> Result<Self, KeyringError> {
         let mut keyring = Self { keys: Vec::new() };
         for key in keys {
@@ -57,21 +56,21 @@ impl Keyring {
         if keyring.keys.is_empty() { Err(KeyringError::Empty) } else { Ok(keyring) }
     }
 
-    /// The keys in a file that Serf wrote, or [`to_file`](Self::to_file).
+    /// Parses the contents of a keyring file written by HashiCorp's Serf or by [`to_file`](Self::to_file).
     pub fn from_file(text: &str) -> Result<Self, KeyringError> {
         let keys: Vec<String> = serde_json::from_str(text).map_err(|error| KeyringError::File(error.to_string()))?;
         let keys: Result<Vec<_>, _> = keys.iter().map(|key| key_from_text(key)).collect();
         Self::new(keys?)
     }
 
-    /// What Serf writes into its keyring file: a JSON array of keys in base64, the primary first. Only the owner of the
-    /// process should be able to read it.
+    /// Serializes the keyring in Serf's file format, a JSON array of base64-encoded keys with the primary key first.
+    /// The file contains secrets and should be readable only by its owner.
     pub fn to_file(&self) -> String {
         let keys: Vec<String> = self.keys().map(|key| format!("  \"{}\"", key_to_text(key))).collect();
         format!("[\n{}\n]", keys.join(",\n"))
     }
 
-    /// Adds a key, after the others. One that is there stays where it is.
+    /// Appends a key to the keyring. Does nothing if the key is already installed.
     pub fn install(&mut self, key: &[u8]) -> Result<(), KeyringError> {
         let key = Key::new(key)?;
         if !self.keys.iter().any(|known| **known == key) {
@@ -80,7 +79,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Makes a key the primary.
+    /// Makes an installed key the primary key.
     pub fn use_key(&mut self, key: &[u8]) -> Result<(), KeyringError> {
         let at = self.keys.iter().position(|known| *known.bytes == key).ok_or(KeyringError::NotInstalled)?;
         let key = self.keys.remove(at);
@@ -88,7 +87,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Forgets a key. One that is not there already is forgotten.
+    /// Removes a key, or does nothing if the key is not installed. Fails if the key is the primary key.
     pub fn remove(&mut self, key: &[u8]) -> Result<(), KeyringError> {
         if self.primary() == key {
             return Err(KeyringError::Primary);
@@ -97,22 +96,22 @@ impl Keyring {
         Ok(())
     }
 
-    /// The keys, the primary first.
+    /// Returns all keys, starting with the primary key.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.keys.iter().map(|key| key.bytes.as_slice())
     }
 
-    /// The one that encrypts.
+    /// Returns the primary key, which encrypts outgoing messages.
     pub fn primary(&self) -> &[u8] {
         &self.keys[0].bytes
     }
 
-    /// Encrypts with the primary key, in place.
+    /// Encrypts `data` in place with the primary key and returns the authentication tag.
     pub(super) fn encrypt(&self, nonce: &[u8; 12], associated: &[u8], data: &mut [u8]) -> [u8; 16] {
         self.keys[0].encrypt(nonce, associated, data)
     }
 
-    /// Decrypts with the key that fits, if one does.
+    /// Tries to decrypt `ciphertext` with each key in turn. Returns `None` if no key works.
     pub(super) fn decrypt(
         &self,
         nonce: &[u8; 12],
@@ -127,24 +126,24 @@ impl Keyring {
     }
 }
 
-/// How many there are, and no more.
+/// Prints only the number of keys, so that secrets do not leak into logs.
 impl fmt::Debug for Keyring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Keyring({} keys)", self.keys.len())
     }
 }
 
-/// A key, in the form that flags, files and answers have.
+/// Encodes a key as base64, the format used in flags, keyring files and query responses.
 pub fn key_to_text(key: &[u8]) -> String {
     BASE64.encode(key)
 }
 
-/// The key that a text stands for. Its length is not looked at.
+/// Decodes a base64-encoded key without validating its length.
 pub fn key_from_text(text: &str) -> Result<Vec<u8>, KeyringError> {
     BASE64.decode(text).map_err(|_| KeyringError::Base64)
 }
 
-/// A key, and what AES makes of it, which is done once. Both are overwritten when nobody has the key any more.
+/// A raw key and its precomputed AES cipher. Both are zeroed on drop.
 struct Key {
     bytes: Zeroizing<Vec<u8>>,
     cipher: Cipher,
@@ -183,10 +182,11 @@ impl Key {
             Cipher::Aes192(cipher) => cipher.encrypt_inout_detached(nonce, associated, data),
             Cipher::Aes256(cipher) => cipher.encrypt_inout_detached(nonce, associated, data),
         };
-        tag.expect("AES-GCM encrypts up to 64 GiB").into()
+        tag.expect("the message should be below the 64 GiB limit of AES-GCM").into()
     }
 
-    /// Whether it was encrypted with this key. If not, the data are as they were or worthless.
+    /// Decrypts `data` in place. Returns `false` if authentication fails, in which case the contents of `data` are
+    /// unspecified.
     fn decrypt(&self, nonce: &[u8; 12], associated: &[u8], data: &mut [u8], tag: &[u8; 16]) -> bool {
         let (nonce, data, tag) = (&Nonce::from(*nonce), InOutBuf::from(data), &Tag::from(*tag));
         let result = match &self.cipher {

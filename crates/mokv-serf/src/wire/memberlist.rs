@@ -1,4 +1,4 @@
-//! The messages of memberlist, the layer that knows who is there.
+//! Message types of the memberlist protocol, which handles membership and failure detection.
 
 use std::net::IpAddr;
 
@@ -8,195 +8,197 @@ use super::Text;
 
 pub(super) mod codec;
 
-/// The most meta data that a node may have (memberlist.go `MetaMaxSize`).
+/// Maximum size of a node's metadata, in bytes. Matches `MetaMaxSize` in HashiCorp's `memberlist.go`.
 pub const META_BYTES_MAX: usize = 512;
 
-/// The versions that a node speaks: of memberlist's protocol, and of that of the layer above it ("delegate").
+/// The protocol versions that a node supports. The `protocol` fields refer to memberlist, and the `delegate` fields
+/// refer to Serf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
-    /// The lowest protocol.
+    /// Lowest supported memberlist protocol version.
     pub protocol_min: u8,
-    /// The highest protocol.
+    /// Highest supported memberlist protocol version.
     pub protocol_max: u8,
-    /// The protocol that it speaks.
+    /// The memberlist protocol version in use.
     pub protocol: u8,
-    /// The lowest version of the layer above.
+    /// Lowest supported Serf protocol version.
     pub delegate_min: u8,
-    /// The highest version of the layer above.
+    /// Highest supported Serf protocol version.
     pub delegate_max: u8,
-    /// The version of the layer above that it speaks.
+    /// The Serf protocol version in use.
     pub delegate: u8,
 }
 
-/// Where an answer goes, if not to the sender.
+/// The sender of a ping, with an optional reply address that overrides the datagram's source address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Source {
-    /// The address; none if the sender's counts.
+    /// IP address to reply to. If `None`, the reply goes to the datagram's source address.
     pub addr: Option<IpAddr>,
-    /// The port; 0 if the sender's counts.
+    /// Port to reply to. If 0, the reply goes to the datagram's source address.
     pub port: u16,
-    /// The name.
+    /// Name of the sending node.
     pub node: Text,
 }
 
-/// Are you there?
+/// A request that checks whether a node is alive. The node responds with an `Ack`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ping {
-    /// Chosen by the sender.
+    /// Sequence number chosen by the sender and echoed in the ack.
     pub seq_no: u32,
-    /// Who is meant; empty if it does not matter.
+    /// Name of the target node. If empty, any node may respond.
     pub node: Text,
-    /// Who asks.
+    /// Name and reply address of the sender.
     pub source: Source,
 }
 
-/// Is that node there, of which I hear nothing?
+/// A request to ping a third node that the sender cannot reach directly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndirectPing {
-    /// Chosen by the sender.
+    /// Sequence number chosen by the sender and echoed in the ack or nack.
     pub seq_no: u32,
-    /// Where the node is.
+    /// IP address of the node to ping.
     pub target: IpAddr,
-    /// Its port; 0 for the receiver's own port.
+    /// Port of the node to ping. If 0, the receiver uses its own gossip port number.
     pub port: u16,
-    /// Its name.
+    /// Name of the node to ping.
     pub node: Text,
-    /// Whether the receiver is to say that it heard nothing either.
+    /// Whether the receiver should send a nack if the target does not respond.
     pub nack: bool,
-    /// Who asks.
+    /// Name and reply address of the requesting node.
     pub source: Source,
 }
 
-/// I am here, or that node is.
+/// The response to a successful direct or indirect ping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
-    /// The one of the ping.
+    /// Sequence number of the ping being acknowledged.
     pub seq_no: u32,
-    /// Network coordinates, in Serf's case. Not looked at.
+    /// Opaque payload. HashiCorp's Serf sends network coordinates here, which this crate ignores.
     pub payload: Bytes,
 }
 
-/// I am here, but hear nothing of that node.
+/// The response to an indirect ping whose target did not respond in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Nack {
-    /// The one of the indirect ping.
+    /// Sequence number of the indirect ping that timed out.
     pub seq_no: u32,
 }
 
-/// A node does not answer.
+/// A report that a node did not respond to a probe and may have failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suspect {
-    /// The node's incarnation that is suspected.
+    /// Incarnation number of the suspected node.
     pub incarnation: u32,
-    /// The node.
+    /// Name of the suspected node.
     pub node: Text,
-    /// Who says so.
+    /// Name of the node that reports the suspicion.
     pub from: Text,
 }
 
-/// A node is there, with these properties.
+/// An announcement that a node is alive, with its address and metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alive {
-    /// Raised by the node itself when it has news, or refutes what is said of it.
+    /// Version number of the node's state. The node increments it to publish a change or to refute a false failure
+    /// report.
     pub incarnation: u32,
-    /// The node.
+    /// Name of the announced node.
     pub node: Text,
-    /// Where it is.
+    /// The node's advertised IP address.
     pub addr: IpAddr,
-    /// Its port.
+    /// The node's gossip port.
     pub port: u16,
-    /// The tags, as the layer above encodes them.
+    /// Opaque metadata, which Serf uses for the node's encoded tags.
     pub meta: Bytes,
-    /// What it speaks; none if it did not say.
+    /// Protocol versions that the node supports, or `None` if the message omits them.
     pub versions: Option<Versions>,
 }
 
-/// A node is gone. If it says so itself, it has left.
+/// A report that a node has failed. A node also sends this message about itself when it leaves gracefully.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dead {
-    /// The node's incarnation.
+    /// Incarnation number of the node that failed or left.
     pub incarnation: u32,
-    /// The node.
+    /// Name of the node that failed or left.
     pub node: Text,
-    /// Who says so.
+    /// Name of the reporting node.
     pub from: Text,
 }
 
-/// How a node is doing, as somebody sees it.
+/// The state of a node according to the failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
-    /// It answers.
+    /// The node is considered reachable.
     Alive,
-    /// It does not answer, and has not had the time to object.
+    /// The node failed a probe, but still has time to prove that it is alive.
     Suspect,
-    /// It is gone.
+    /// The node has been declared failed.
     Dead,
-    /// It said good-bye.
+    /// The node left the cluster gracefully.
     Left,
 }
 
-/// A node, as an exchange of whole states has it.
+/// The entry for one node in a full state sync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeState {
-    /// The node.
+    /// The node's unique name.
     pub name: Text,
-    /// Where it is.
+    /// The node's advertised IP address.
     pub addr: IpAddr,
-    /// Its port.
+    /// The node's gossip port.
     pub port: u16,
-    /// The tags, as the layer above encodes them.
+    /// Opaque metadata, which Serf uses for the node's encoded tags.
     pub meta: Bytes,
-    /// Its incarnation.
+    /// The node's latest incarnation number known to the sender.
     pub incarnation: u32,
-    /// How it is doing.
+    /// The node's liveness state, as seen by the sender.
     pub state: Liveness,
-    /// What it speaks; none if nobody said.
+    /// Protocol versions that the node supports, or `None` if the message omits them.
     pub versions: Option<Versions>,
 }
 
-/// All that a node knows, for another one that tells what it knows.
+/// A node's complete view of the cluster. In a full state sync, two nodes send this message to each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PushPull {
-    /// Whether the sender is new.
+    /// Whether the state sync is part of a join.
     pub join: bool,
-    /// The nodes.
+    /// All nodes known to the sender.
     pub nodes: Vec<NodeState>,
-    /// A message of the layer above ([`serf::Message::PushPull`](super::serf::Message::PushPull)).
+    /// The state of the Serf layer, as an encoded [`serf::Message::PushPull`](super::serf::Message::PushPull).
     pub user_state: Bytes,
 }
 
-/// A message in a datagram, without its layers.
+/// A decoded memberlist message that is sent over UDP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// See [`Ping`].
+    /// Checks whether the receiver is alive.
     Ping(Ping),
-    /// See [`IndirectPing`].
+    /// Requests that the receiver ping a third node.
     IndirectPing(IndirectPing),
-    /// See [`Ack`].
+    /// Acknowledges a direct or indirect ping.
     Ack(Ack),
-    /// See [`Nack`].
+    /// Reports that an indirect ping timed out.
     Nack(Nack),
-    /// See [`Suspect`].
+    /// Reports that a node may have failed.
     Suspect(Suspect),
-    /// See [`Alive`].
+    /// Announces that a node is alive.
     Alive(Alive),
-    /// See [`Dead`].
+    /// Reports that a node has failed or left.
     Dead(Dead),
-    /// A message of the layer above, encoded.
+    /// Carries an encoded Serf message.
     User(Bytes),
 }
 
-/// A message in a TCP connection, without its layers.
+/// A decoded memberlist message that is sent over TCP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamMessage {
-    /// See [`PushPull`]: the question and the answer.
+    /// The request or response of a full state sync.
     PushPull(PushPull),
-    /// A ping where datagrams do not arrive.
+    /// A fallback ping, sent over TCP after a UDP ping has timed out.
     Ping(Ping),
-    /// Its answer.
+    /// The response to a TCP ping.
     Ack(Ack),
-    /// A message of the layer above, encoded. Not answered.
+    /// An encoded Serf message. The receiver sends no response.
     User(Bytes),
-    /// The other side could not understand, and says why.
+    /// An error response that explains why the request could not be decoded.
     Error(Text),
 }

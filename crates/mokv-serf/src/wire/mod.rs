@@ -1,10 +1,10 @@
-//! Messages as they are on the wire.
+//! The wire format of the gossip protocol.
 //!
-//! [`memberlist`] and [`serf`] have the messages, `msgpack` the encoding that both are written in, [`Codec`] the layers
-//! around them in a datagram, [`StreamDecoder`] those in a TCP connection, [`keyring`] the keys of the encryption.
+//! [`memberlist`] and [`serf`] define the message types, which are encoded as MessagePack. [`Codec`] applies labels,
+//! compression and encryption, [`StreamDecoder`] decodes TCP streams, and [`keyring`] holds the encryption keys.
 //!
-//! Everything that is read here was written by strangers. Nothing panics, nesting and lengths are bounded, and memory is
-//! taken for what is there, not for what is claimed.
+//! All input is untrusted. The decoders never panic, they limit nesting and lengths, and they never preallocate memory
+//! based on a declared length.
 
 mod codec;
 mod compression;

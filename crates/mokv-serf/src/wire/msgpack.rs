@@ -1,12 +1,14 @@
-//! MessagePack as go-msgpack writes it, the encoding of both layers' messages.
+//! A MessagePack encoder and decoder compatible with go-msgpack.
 //!
-//! Written is what go-msgpack 0.5.5 writes (memberlist until 0.5.0): the old specification, which knows neither `str8` nor
-//! `bin`, the shortest form of each integer, structs as maps with sorted keys; a caller adds the keys in that order. Read is
-//! whatever go-msgpack and newer writers may send: any width of integer that fits, strings as bytes and bytes as strings or
-//! arrays of integers, keys in any order, unknown keys.
+//! The writer matches go-msgpack 0.5.5, which memberlist used until 0.5.0. It follows the old specification without
+//! `str8` and `bin`, and uses the shortest encoding for each integer. Structs are written as maps, and the caller must
+//! add the keys in sorted order.
 //!
-//! What is read comes from strangers. A [`Reader`] never allocates by what a length claims, goes into unknown values without
-//! recursion, and gives up after a number of values and at a length that no honest message reaches.
+//! The reader also accepts the output of newer encoders. Integers may have any width, keys may be unknown or unordered,
+//! and byte strings may be encoded as `str`, `bin` or integer arrays.
+//!
+//! Input is untrusted. A [`Reader`] never preallocates based on a declared length, skips unknown values without
+//! recursion, and limits the number and size of values.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,38 +17,38 @@ use bytes::Bytes;
 
 use super::Text;
 
-/// The longest string or bytes within a message. All of them have to fit into a datagram at some point in their life.
+/// Maximum length of a string or byte field. Every valid field must be small enough to be sent in a UDP datagram.
 pub(super) const FIELD_BYTES_MAX: usize = 64 * 1024;
 
-/// Why bytes are no message.
+/// Error returned when a message cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// There is less than what was announced. More bytes of a stream may mend it.
-    #[error("the message ends too early")]
+    /// The input ends in the middle of a message. On a stream, decoding may succeed once more data arrives.
+    #[error("the message is truncated")]
     Truncated,
-    /// The first byte of a message, or its use here.
-    #[error("no message of type {0} is known here")]
+    /// The message type is unknown or is not allowed in this context.
+    #[error("unknown or unexpected message type {0}")]
     UnknownType(u8),
-    /// A value of the wrong kind, by its first byte.
-    #[error("a value begins with {found:#04x} where there should be {wanted}")]
+    /// A value has the wrong MessagePack type.
+    #[error("expected {wanted}, but found MessagePack marker {found:#04x}")]
     Unexpected {
-        /// The first byte.
+        /// The MessagePack marker byte that was found.
         found: u8,
-        /// What should be there.
+        /// Description of the expected type.
         wanted: &'static str,
     },
-    /// A number that does not fit its field.
-    #[error("the number is out of range")]
+    /// An integer is out of range for its field.
+    #[error("an integer in the message is out of range")]
     OutOfRange,
-    /// An address that is neither 4 nor 16 bytes long, or missing.
-    #[error("{0} bytes are no address")]
+    /// An IP address is missing, or is neither 4 nor 16 bytes long.
+    #[error("an IP address must be 4 or 16 bytes long, not {0}")]
     Address(usize),
-    /// Something is longer, or there are more of something, than any honest message has.
+    /// A length or element count exceeds the decoder's limits.
     #[error("the message is too large")]
     TooLarge,
 }
 
-/// Writes values one after the other.
+/// A builder that appends MessagePack values to a buffer.
 pub(super) struct Writer(Vec<u8>);
 
 impl Writer {
@@ -54,7 +56,7 @@ impl Writer {
         Self(vec![message_type])
     }
 
-    /// Bytes as they are, without a length.
+    /// Appends raw bytes without a type marker or length prefix.
     pub(super) fn raw(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
@@ -81,7 +83,7 @@ impl Writer {
         self
     }
 
-    /// A signed number: one that is not negative is written as if it were unsigned.
+    /// Writes a signed integer. Non-negative values use the unsigned encoding.
     pub(super) fn int(mut self, value: i64) -> Self {
         match value {
             0.. => return self.uint(value as u64),
@@ -98,13 +100,14 @@ impl Writer {
         self.uint(length as u64)
     }
 
-    /// A string.
+    /// Writes `text` as a MessagePack string.
     pub(super) fn text(mut self, text: &Text) -> Self {
         self.string(text.as_bytes());
         self
     }
 
-    /// Bytes. What is empty is nil: Go's nil slice, as in all that was seen of the real one.
+    /// Writes a byte string. An empty slice is written as nil, which matches the traffic captured from HashiCorp's
+    /// Serf.
     pub(super) fn bytes(mut self, bytes: &[u8]) -> Self {
         if bytes.is_empty() {
             return self.nil();
@@ -113,7 +116,8 @@ impl Writer {
         self
     }
 
-    /// The 4 or 16 bytes of an address. One of IPv4 never takes 16: Go compares the bytes.
+    /// Writes an IP address as 4 or 16 bytes. IPv4 addresses always use 4 bytes, because the Go implementation compares
+    /// addresses byte by byte.
     pub(super) fn addr(self, addr: IpAddr) -> Self {
         match addr.to_canonical() {
             IpAddr::V4(addr) => self.bytes(&addr.octets()),
@@ -126,7 +130,7 @@ impl Writer {
         self
     }
 
-    /// The number of pairs that follow.
+    /// Writes the header of a map with `length` key-value pairs.
     pub(super) fn map(mut self, length: usize) -> Self {
         self.container(length, 0x80, 0xde);
         self
@@ -137,7 +141,7 @@ impl Writer {
         self
     }
 
-    /// Each item, by a function that continues the writing.
+    /// Writes all items by calling `write` on each one.
     pub(super) fn each<T>(self, items: impl IntoIterator<Item = T>, write: impl Fn(Self, T) -> Self) -> Self {
         items.into_iter().fold(self, write)
     }
@@ -169,7 +173,7 @@ impl Writer {
     }
 }
 
-/// What the first bytes of a value announce. Lengths are claims.
+/// The decoded header of a MessagePack value. Lengths come from the peer and have not been validated.
 enum Head {
     Nil,
     Bool(bool),
@@ -182,7 +186,7 @@ enum Head {
     Extension(usize),
 }
 
-/// Reads values one after the other.
+/// Reads MessagePack values sequentially from a byte slice.
 pub(super) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -190,22 +194,22 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads at most so many values, those within others included.
+    /// Creates a reader that decodes at most `values_max` values, including nested values.
     pub(super) fn new(bytes: &'a [u8], values_max: usize) -> Self {
         Self { bytes, at: 0, values_left: values_max }
     }
 
-    /// How many bytes have been read.
+    /// Returns the number of bytes consumed so far.
     pub(super) fn position(&self) -> usize {
         self.at
     }
 
-    /// What has not been read.
+    /// Returns the remaining unread bytes.
     pub(super) fn rest(&self) -> &'a [u8] {
         &self.bytes[self.at..]
     }
 
-    /// A struct: calls for each key, with the reader at its value, which is to be read or [skipped](Self::skip).
+    /// Reads a struct, calling `field` for each key. The callback must read or [skip](Self::skip) the key's value.
     pub(super) fn fields(
         &mut self,
         mut field: impl FnMut(&[u8], &mut Self) -> Result<(), DecodeError>,
@@ -217,7 +221,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// An array: calls for each element, with the reader at it.
+    /// Reads an array, calling `element` to decode each element.
     pub(super) fn elements(
         &mut self,
         mut element: impl FnMut(&mut Self) -> Result<(), DecodeError>,
@@ -234,7 +238,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The number of pairs that follow.
+    /// Reads a map header and returns the number of key-value pairs. Nil is treated as an empty map.
     pub(super) fn map(&mut self) -> Result<usize, DecodeError> {
         let found = self.peek()?;
         match self.head()? {
@@ -244,7 +248,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether nil comes next; then it has been read.
+    /// Consumes the next value and returns `true` if it is nil. Any other value is left unread.
     pub(super) fn nil(&mut self) -> Result<bool, DecodeError> {
         if self.peek()? != 0xc0 {
             return Ok(false);
@@ -263,7 +267,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A number that is not negative, of any width that fits.
+    /// Reads a non-negative integer of any encoded width. Fails if the value does not fit in `T`.
     pub(super) fn uint<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
         let found = self.peek()?;
         let value = match self.head()? {
@@ -289,12 +293,13 @@ impl<'a> Reader<'a> {
         Ok(Text::from(self.owned_bytes()?))
     }
 
-    /// Copied, so that what is kept of a message does not keep all of it.
+    /// Reads a byte string into a new allocation, so that holding on to the result does not keep the whole message in
+    /// memory.
     pub(super) fn owned_bytes(&mut self) -> Result<Bytes, DecodeError> {
         Ok(self.bytes(FIELD_BYTES_MAX)?.into_owned().into())
     }
 
-    /// Bytes or a string, up to a length.
+    /// Reads a string or byte array of at most `bytes_max` bytes.
     pub(super) fn bytes(&mut self, bytes_max: usize) -> Result<Cow<'a, [u8]>, DecodeError> {
         let found = self.peek()?;
         match self.head()? {
@@ -312,7 +317,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An address, in the shorter form if it has one; none if there are no bytes.
+    /// Reads an IP address, converting an IPv4-mapped address to plain IPv4. Returns `None` if the field is empty.
     pub(super) fn addr(&mut self) -> Result<Option<IpAddr>, DecodeError> {
         let bytes = self.bytes(FIELD_BYTES_MAX)?;
         if let Ok(octets) = <[u8; 4]>::try_from(&*bytes) {
@@ -325,14 +330,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Passes over one value, with all that is within it.
+    /// Skips the next value, including all values nested inside it.
     pub(super) fn skip(&mut self) -> Result<(), DecodeError> {
         let mut pending: usize = 1;
         while pending > 0 {
             pending -= 1;
             match self.head()? {
                 Head::Bytes(length) | Head::Extension(length) => drop(self.take(length)?),
-                // Two counts of 32 bits add up to less than 64 bits hold, and the number of values is bounded.
+                // Add the container's elements to the values left to skip. A huge declared length is harmless, because
+                // the reader limits the total number of values.
                 Head::Array(length) => pending = pending.saturating_add(length),
                 Head::Map(length) => pending = pending.saturating_add(length.saturating_mul(2)),
                 Head::Nil | Head::Bool(_) | Head::Uint(_) | Head::Negative(_) | Head::Float => {}
@@ -372,7 +378,7 @@ impl<'a> Reader<'a> {
             0xd1 => signed(i16::from_be_bytes(self.number()?).into()),
             0xd2 => signed(i32::from_be_bytes(self.number()?).into()),
             0xd3 => signed(i64::from_be_bytes(self.number()?)),
-            // One byte of type, and 1, 2, 4, 8 or 16 of data.
+            // A `fixext` value has one type byte followed by 1, 2, 4, 8 or 16 data bytes.
             0xd4..=0xd8 => Head::Extension(1 + (1 << (marker - 0xd4))),
             0xdc => Head::Array(self.length_16()?),
             0xdd => Head::Array(self.length_32()?),
@@ -412,7 +418,7 @@ fn signed(value: i64) -> Head {
     u64::try_from(value).map_or(Head::Negative(value), Head::Uint)
 }
 
-/// No field is one: floats occur in network coordinates, which nobody looks at.
+/// Discards the bytes of a float. Floats only occur in Serf's network coordinates, which this crate ignores.
 fn drop_float<const N: usize>(_: [u8; N]) -> Head {
     Head::Float
 }
@@ -421,7 +427,7 @@ fn drop_float<const N: usize>(_: [u8; N]) -> Head {
 mod tests {
     use super::*;
 
-    /// Behind a byte for the type.
+    /// Returns the bytes produced by `write`, without the leading message type byte.
     fn written(write: impl FnOnce(Writer) -> Writer) -> Vec<u8> {
         write(Writer::new(0)).finish()[1..].to_vec()
     }
@@ -486,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_values_are_read_than_allowed() {
+    fn reader_enforces_value_limit() {
         let mut reader = Reader::new(b"\x93\x01\x02\x03", 4);
         assert_eq!(reader.skip(), Ok(()));
         assert_eq!(Reader::new(b"\x93\x01\x02\x03", 3).skip(), Err(DecodeError::TooLarge));

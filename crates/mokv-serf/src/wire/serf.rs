@@ -1,4 +1,4 @@
-//! The messages of Serf, the layer above memberlist. Each travels in a user message.
+//! Message types of the Serf protocol. Serf messages are carried as the payload of memberlist user messages.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,207 +12,208 @@ mod tags;
 
 pub use tags::{decode_tags, encode_tags};
 
-/// A Lamport time.
+/// A logical timestamp from a Lamport clock.
 pub type LamportTime = u64;
 
-/// What a node says of itself.
+/// Key-value metadata that a node advertises to the cluster.
 pub type Tags = BTreeMap<Text, Text>;
 
-/// A node is about to leave, or somebody wants it to be taken for one that has.
+/// An announcement that a node is leaving, sent by the node itself or by a peer that forces it to leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaveIntent {
-    /// When.
+    /// Lamport time of the leave announcement.
     pub time: LamportTime,
-    /// The node.
+    /// Name of the leaving node.
     pub node: Text,
-    /// Whether it is to be forgotten altogether.
+    /// Whether to remove the node from the member list instead of keeping it with the status `Left`.
     pub prune: bool,
 }
 
-/// A node has joined.
+/// An announcement that a node has joined the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinIntent {
-    /// When.
+    /// Lamport time of the join announcement.
     pub time: LamportTime,
-    /// The node.
+    /// Name of the joining node.
     pub node: Text,
 }
 
-/// Events that happened at one time.
+/// A group of user events with the same Lamport time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventsAt {
-    /// When.
+    /// Lamport time shared by all events in the group.
     pub time: LamportTime,
-    /// Their names and payloads.
+    /// The name and payload of each event.
     pub events: Vec<(Text, Bytes)>,
 }
 
-/// What Serf adds to an exchange of whole states.
+/// The Serf state that two nodes exchange during a full state sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PushPull {
-    /// The clock of intents.
+    /// The sender's Lamport clock for join and leave intents.
     pub time: LamportTime,
-    /// When each node last joined or left.
+    /// Lamport time of each node's latest join or leave, keyed by node name.
     pub status_times: BTreeMap<Text, LamportTime>,
-    /// Nodes that have left.
+    /// Names of the nodes that have left the cluster.
     pub left_members: Vec<Text>,
-    /// The clock of events.
+    /// The sender's Lamport clock for user events.
     pub event_time: LamportTime,
-    /// Recent events. Empty slots are left out.
+    /// Recent user events, grouped by Lamport time. Times without events are omitted.
     pub events: Vec<EventsAt>,
-    /// The clock of queries.
+    /// The sender's Lamport clock for queries.
     pub query_time: LamportTime,
 }
 
-/// Something for all nodes.
+/// An application-defined event that is broadcast to all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserEvent {
-    /// When.
+    /// Lamport time at which the event was sent.
     pub time: LamportTime,
-    /// Its name.
+    /// Application-defined name of the event.
     pub name: Text,
-    /// What comes with it.
+    /// Application-defined data attached to the event.
     pub payload: Bytes,
-    /// Whether of several with this name only the last one need be told.
+    /// Whether receivers may deliver only the latest of several events with the same name.
     pub coalesce: bool,
 }
 
-/// Which nodes a query is for.
+/// A filter that selects the nodes that should respond to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Filter {
-    /// These.
+    /// Matches nodes whose name is in the list.
     Nodes(Vec<Text>),
-    /// Those with a tag that matches a regular expression.
+    /// Matches nodes whose value for a tag matches a regular expression.
     Tag {
-        /// The tag.
+        /// Name of the tag to check.
         tag: Text,
-        /// The expression; it may match anywhere in the value.
+        /// Regular expression that may match anywhere in the tag's value.
         expr: Text,
     },
-    /// One that is not understood, as it was. No node matches it, but the query is passed on.
+    /// The raw bytes of an unrecognized filter. The filter matches no node, but the query is still rebroadcast.
     Unknown(Bytes),
 }
 
-/// Something that nodes answer.
+/// A request that is broadcast to the cluster and collects responses from matching nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
-    /// When.
+    /// Lamport time at which the query was sent.
     pub time: LamportTime,
-    /// With the time, what tells it from others.
+    /// Random ID that distinguishes queries with the same Lamport time.
     pub id: u32,
-    /// Where answers go.
+    /// IP address to send responses to.
     pub addr: IpAddr,
-    /// The port there.
+    /// Port to send responses to.
     pub port: u16,
-    /// Who asks.
+    /// Name of the node that sent the query.
     pub source_node: Text,
-    /// All of them have to match.
+    /// Filters that select the target nodes. A node must match every filter.
     pub filters: Vec<Filter>,
-    /// See [`Query::ACK`] and [`Query::NO_BROADCAST`].
+    /// Bitwise combination of [`Query::ACK`] and [`Query::NO_BROADCAST`].
     pub flags: u32,
-    /// Over how many other nodes each answer goes as well.
+    /// Number of other nodes that relay a copy of each response, to protect against packet loss.
     pub relay_factor: u8,
-    /// How long answers are waited for, in nanoseconds.
+    /// Time for which the sender accepts responses, in nanoseconds.
     pub timeout: i64,
-    /// Its name; those that begin with `_serf_` are Serf's own.
+    /// Name of the query. Names that start with `_serf_` are reserved for built-in queries.
     pub name: Text,
-    /// What comes with it.
+    /// Application-defined data attached to the query.
     pub payload: Bytes,
 }
 
 impl Query {
-    /// Flag: each node is to say that it received the query.
+    /// Flag that requests an acknowledgement from each target node.
     pub const ACK: u32 = 1;
-    /// Flag: the query is not passed on.
+    /// Flag that prevents receivers from rebroadcasting the query.
     pub const NO_BROADCAST: u32 = 2;
 }
 
-/// An answer to a query, or the word that it arrived.
+/// A response to a query, or an acknowledgement that the query was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueryResponse {
-    /// The query's time.
+    /// Lamport time of the original query.
     pub time: LamportTime,
-    /// The query's id.
+    /// ID of the original query.
     pub id: u32,
-    /// Who answers.
+    /// Name of the responding node.
     pub from: Text,
-    /// See [`QueryResponse::ACK`].
+    /// Bit flags. [`QueryResponse::ACK`] is the only defined flag.
     pub flags: u32,
-    /// The answer.
+    /// The response data. Empty for an acknowledgement.
     pub payload: Bytes,
 }
 
 impl QueryResponse {
-    /// Flag: only the word that the query arrived.
+    /// Flag that marks the message as an acknowledgement of receipt rather than a response.
     pub const ACK: u32 = 1;
 }
 
-/// A member, as the answer to a conflict of names has it.
+/// The description of a member in the response to a name conflict query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its name.
+    /// The member's node name.
     pub name: Text,
-    /// Where it is.
+    /// The member's advertised IP address.
     pub addr: IpAddr,
-    /// Its port.
+    /// The member's gossip port.
     pub port: u16,
-    /// Its tags.
+    /// Key-value tags that the member advertises.
     pub tags: Tags,
-    /// 1 alive, 2 leaving, 3 left, 4 failed.
+    /// The member's status code: 1 = alive, 2 = leaving, 3 = left, 4 = failed.
     pub status: u8,
-    /// memberlist's protocol: lowest, highest, spoken.
+    /// The minimum, maximum and current memberlist protocol version, in that order.
     pub protocol: [u8; 3],
-    /// Serf's protocol: lowest, highest, spoken.
+    /// The minimum, maximum and current Serf protocol version, in that order.
     pub delegate: [u8; 3],
 }
 
-/// The answer to a query about keys.
+/// A node's response to a keyring command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyResponse {
-    /// Whether it worked.
+    /// Whether the keyring command succeeded.
     pub result: bool,
-    /// If not, why.
+    /// The error message if the command failed, or a notice if the key list was truncated.
     pub message: Text,
-    /// The keys in use, in base64.
+    /// The installed keys, encoded as base64.
     pub keys: Vec<Text>,
-    /// The one that is encrypted with.
+    /// The base64-encoded primary key, which the node uses for encryption.
     pub primary_key: Text,
 }
 
-/// A message that another node is to send on.
+/// A request to forward a message to another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relay {
-    /// Where to.
+    /// IP address of the final destination.
     pub addr: IpAddr,
-    /// The port there.
+    /// Port of the final destination.
     pub port: u16,
-    /// To whom.
+    /// Name of the destination node.
     pub node: Text,
-    /// A Serf message, encoded.
+    /// The encoded Serf message to forward.
     pub message: Bytes,
 }
 
-/// A message.
+/// A decoded message of the Serf protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// See [`LeaveIntent`].
+    /// Announces that a node is leaving.
     Leave(LeaveIntent),
-    /// See [`JoinIntent`].
+    /// Announces that a node has joined.
     Join(JoinIntent),
-    /// See [`PushPull`]. Only in an exchange of whole states.
+    /// Carries the sender's Serf state. Only sent during a full state sync.
     PushPull(PushPull),
-    /// See [`UserEvent`].
+    /// Broadcasts an application-defined event.
     UserEvent(UserEvent),
-    /// See [`Query`].
+    /// Requests a response from all nodes that match the query's filters.
     Query(Query),
-    /// See [`QueryResponse`].
+    /// Acknowledges or responds to a query.
     QueryResponse(QueryResponse),
-    /// What a node knows of a name that two nodes have. Only in a [`QueryResponse`].
+    /// The member that the sender knows under a disputed node name, if any. Only sent as the payload of a
+    /// [`QueryResponse`].
     ConflictResponse(Option<Member>),
-    /// A key to install, use or remove. Only in a [`Query`].
+    /// The encryption key to install, use or remove. Only sent as the payload of a [`Query`].
     KeyRequest(Bytes),
-    /// See [`KeyResponse`]. Only in a [`QueryResponse`].
+    /// The result of a keyring command. Only sent as the payload of a [`QueryResponse`].
     KeyResponse(KeyResponse),
-    /// See [`Relay`].
+    /// Requests that the receiver forward a message to another node.
     Relay(Relay),
 }

@@ -1,7 +1,7 @@
-//! Messages in a TCP connection (memberlist's net.go `readStream`, label.go, security.go).
+//! Decodes messages from a TCP stream, following memberlist's `net.go` (`readStream`), `label.go` and `security.go`.
 //!
-//! They follow each other without frames, and the end of one shows only in what it says; unless it is encrypted, when its
-//! length stands before it.
+//! Encrypted messages have a length prefix. Plaintext messages have no framing, so the decoder must parse a message to
+//! find its end.
 
 use std::mem;
 
@@ -17,34 +17,36 @@ use super::memberlist::codec::{
 use super::memberlist::{NodeState, PushPull, StreamMessage};
 use super::msgpack::{DecodeError, Reader};
 
-/// The longest message, with all that comes with it: what Go decompresses at most.
+/// Maximum total size of a TCP message, in bytes. Matches the decompression limit of the Go implementation.
 const MESSAGE_BYTES_MAX: usize = 40 * 1024 * 1024;
 
-/// The longest encrypted message, the longest state or message of the layer above: Go's limits.
+/// Maximum size of an encrypted message, a user message or the user state in a state sync, in bytes. Matches the limits
+/// of the Go implementation.
 const BODY_BYTES_MAX: usize = 20 * 1024 * 1024;
 
-/// The most nodes in a message. Go takes a million; in memory each takes some 200 bytes, and connections are many.
+/// Maximum number of nodes in one state sync message. This is lower than the Go implementation's limit of about a
+/// million, because each node takes about 200 bytes of memory and many connections can be open at once.
 const NODES_MAX: usize = 64 * 1024;
 
-/// A side of a TCP connection.
+/// The role of an endpoint in a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// The one that connected. It sends the label first.
+    /// The endpoint that opened the connection. Only this endpoint sends the label header.
     Initiator,
-    /// The one that was connected to.
+    /// The endpoint that accepted the connection.
     Acceptor,
 }
 
-/// Takes what one side of a TCP connection sends, in pieces of any size, and gives its messages.
+/// An incremental decoder for one direction of a TCP connection. Input may arrive in chunks of any size.
 ///
-/// It holds what it was given and not yet turned into messages, and never reserves memory by what a message claims. A message
-/// has to end within 40 MiB. After an error there is no way to tell where the next message would begin: it stays.
+/// The decoder buffers incomplete messages of up to 40 MiB and never preallocates based on a declared length. Errors
+/// are permanent, because the start of the next message cannot be found after a decoding failure.
 #[derive(Debug)]
 pub struct StreamDecoder {
     codec: Codec,
     label_due: bool,
     buffer: BytesMut,
-    /// A message without layers of which only the beginning is there.
+    /// The partially decoded message, if any. Only used for messages that are neither encrypted nor compressed.
     pending: Option<Pending>,
     failed: Option<OpenError>,
     was_encrypted: bool,
@@ -56,20 +58,21 @@ impl StreamDecoder {
         Self { codec, label_due, buffer: BytesMut::new(), pending: None, failed: None, was_encrypted: false }
     }
 
-    /// Whether a message came encrypted. Its sender understands an answer that is.
+    /// Returns `true` if an encrypted message was received, which means that the peer can decrypt the response.
     pub fn was_encrypted(&self) -> bool {
         self.was_encrypted
     }
 
-    /// Takes the next bytes. What can be had from them should be [had](Self::next) before there are more.
+    /// Appends received bytes to the buffer. Call [`next`](Self::next) to drain complete messages before pushing more
+    /// data.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.failed.is_none() {
             self.buffer.extend_from_slice(bytes);
         }
     }
 
-    /// The next message, if all of it is there.
-    #[expect(clippy::should_implement_trait, reason = "after none there may be another one")]
+    /// Returns the next complete message, or `None` if more data is needed.
+    #[expect(clippy::should_implement_trait, reason = "unlike in an iterator, `None` means that more input is needed")]
     pub fn next(&mut self) -> Result<Option<StreamMessage>, OpenError> {
         if let Some(error) = self.failed {
             return Err(error);
@@ -102,7 +105,7 @@ impl StreamDecoder {
         }
     }
 
-    /// Whether all of it was there.
+    /// Verifies and consumes the label header. Returns `false` if more data is needed.
     fn take_label(&mut self) -> Result<bool, OpenError> {
         let ours = self.codec.label_header();
         let length = ours.len().min(self.buffer.len());
@@ -152,14 +155,15 @@ impl StreamDecoder {
     }
 }
 
-/// The message that all of these bytes are.
+/// Decodes a complete message from decrypted or decompressed bytes. Fails if the message is truncated.
 fn assemble(plain: Vec<u8>) -> Result<StreamMessage, OpenError> {
     let message = advance(&mut None, &mut BytesMut::from(&*plain))?;
     message.ok_or(OpenError::Decode(DecodeError::Truncated))
 }
 
-/// The message without layers that the buffer begins with, or continues; none if more is to come. What has been read is gone
-/// from the buffer: with the next piece no more is read again than one struct, which has a bounded number of values.
+/// Starts or resumes decoding a plaintext message from `buffer`. Returns `None` if more data is needed.
+///
+/// Decoded bytes are removed from the buffer, so the next call has to reparse at most one struct of bounded size.
 fn advance(pending: &mut Option<Pending>, buffer: &mut BytesMut) -> Result<Option<StreamMessage>, DecodeError> {
     match try_advance(pending, buffer) {
         Ok(message) => {
@@ -187,12 +191,12 @@ enum Begun {
     Pending(Pending),
 }
 
-/// A message whose beginning has been read.
+/// A message whose header has been decoded but whose body is still incomplete.
 #[derive(Debug)]
 enum Pending {
-    /// So many nodes are to follow, and then the state of the layer above.
+    /// A push/pull message that still needs `nodes_left` node entries, followed by the user state.
     PushPull { join: bool, nodes: Vec<NodeState>, nodes_left: usize, user_state_length: usize, bytes_read: usize },
-    /// A message of the layer above is to follow.
+    /// A user message that still needs its payload of `length` bytes.
     User { length: usize },
 }
 
@@ -227,7 +231,7 @@ fn begin_push_pull(reader: &mut Reader<'_>) -> Result<Begun, DecodeError> {
 }
 
 impl Pending {
-    /// The message, if the rest of it is there.
+    /// Decodes the rest of the message. Fails with `DecodeError::Truncated` if more data is needed.
     fn finish(&mut self, buffer: &mut BytesMut) -> Result<StreamMessage, DecodeError> {
         match self {
             Self::User { length } => Ok(StreamMessage::User(take(buffer, *length)?)),
@@ -245,7 +249,7 @@ impl Pending {
         }
     }
 
-    /// How much is gone from the buffer and still held.
+    /// Returns the number of body bytes that have already been decoded into this partial message.
     fn bytes_read(&self) -> usize {
         match self {
             Self::PushPull { bytes_read, .. } => *bytes_read,
@@ -254,7 +258,7 @@ impl Pending {
     }
 }
 
-/// A struct, and how many bytes it took.
+/// Decodes one struct and returns it together with the number of bytes consumed.
 fn read_struct<T>(
     bytes: &[u8],
     decode: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>,
@@ -264,7 +268,8 @@ fn read_struct<T>(
     Ok((value, reader.position()))
 }
 
-/// Copied, so that what is kept of it does not keep the whole buffer.
+/// Removes and returns the first `length` bytes of `buffer`. The bytes are copied so that the result does not keep the
+/// whole buffer allocated.
 fn take(buffer: &mut BytesMut, length: usize) -> Result<Bytes, DecodeError> {
     let taken = Bytes::copy_from_slice(buffer.get(..length).ok_or(DecodeError::Truncated)?);
     buffer.advance(length);

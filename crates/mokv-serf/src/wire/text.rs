@@ -1,25 +1,26 @@
-//! Strings of other nodes.
+//! A string type for text received from peers, which may not be valid UTF-8.
 
 use std::fmt;
 
 use bytes::Bytes;
 
-/// A string that should be UTF-8 and need not be: what is not must come back as it was. Cheap to clone.
+/// A cheaply cloneable byte string that usually contains UTF-8. Invalid UTF-8 is preserved, so that strings from peers
+/// can be forwarded unchanged.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text(Bytes);
 
 impl Text {
-    /// The bytes.
+    /// Returns the raw bytes of the text.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The string, if it is one.
+    /// Returns the text as a string slice, or `None` if it is not valid UTF-8.
     pub fn as_str(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }
 
-    /// Whether there is nothing in it.
+    /// Returns `true` if the text has a length of zero.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

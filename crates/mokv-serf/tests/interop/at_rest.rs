@@ -1,4 +1,4 @@
-//! Nothing happens where nothing happens.
+//! Checks that an idle cluster of mokv-serf and HashiCorp agents stays healthy and logs no warnings.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,13 +10,15 @@ use crate::eventually;
 use crate::ours::{Ours, Recipe};
 use crate::theirs::{Theirs, here};
 
-/// Long enough for each to have probed each some fifteen times, and for two exchanges of whole states.
+/// Time for which the idle cluster is observed. This covers about 15 probes of each peer by each node, and two full
+/// state syncs.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Three of ours and two of theirs, each mode at the same time.
+/// Runs idle clusters of three mokv-serf agents and two HashiCorp agents. Three combinations of encryption and
+/// compression are tested in parallel.
 #[test]
-fn a_pool_of_five_is_quiet() {
-    if !here("a_pool_of_five_is_quiet") {
+fn idle_mixed_cluster_stays_healthy() {
+    if !here("idle_mixed_cluster_stays_healthy") {
         return;
     }
     let modes = [(None, true), (Some(KEY_1), true), (None, false)];
@@ -38,7 +40,7 @@ fn pool_is_quiet(key: Option<&'static str>, compression: bool) {
     }
     let theirs = ["a", "b"].map(|name| Theirs::start(name, &args));
     let ours = ["m", "n", "o"].map(|name| Recipe { key, compression, ..Recipe::new() }.start(name));
-    // Some by us, some by them.
+    // Start joins from both implementations, so that both directions are covered.
     ours[0].join(theirs[0].addr);
     ours[1].join(ours[0].addr);
     theirs[1].run("join", &[&ours[1].addr.to_string()]);
@@ -53,7 +55,7 @@ fn pool_is_quiet(key: Option<&'static str>, compression: bool) {
         assert_all_is_well(&theirs, &ours);
         thread::sleep(Duration::from_millis(500));
     }
-    eventually("no probe is under way for long", || {
+    eventually("each node has sent more than 30 probes", || {
         let scores: Vec<_> = ours.iter().map(|node| counters(node).probes).collect();
         if scores.iter().all(|probes| *probes > 30) { Ok(()) } else { Err(scores) }
     });
@@ -79,5 +81,5 @@ fn assert_all_is_well(theirs: &[Theirs], ours: &[Ours]) {
 }
 
 fn counters(node: &Ours) -> mokv_serf::gossip::Counters {
-    node.run(node.agent.counters()).expect("it runs").gossip
+    node.run(node.agent.counters()).expect("the node should be running").gossip
 }

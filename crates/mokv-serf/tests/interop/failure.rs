@@ -1,4 +1,4 @@
-//! Those that disappear, and those that only seem to.
+//! Tests failure detection against HashiCorp's Serf, using crashes, pauses and restarts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,39 +16,39 @@ use crate::theirs::{Theirs, here};
 use crate::{eventually, pair};
 
 #[test]
-fn we_fail_and_are_forced_out() {
-    if !here("we_fail_and_are_forced_out") {
+fn failed_rust_agent_can_be_forced_to_leave() {
+    if !here("failed_rust_agent_can_be_forced_to_leave") {
         return;
     }
     let (theirs, mut ours) = pair();
     ours.kill();
     let killed = Instant::now();
     theirs.sees("m", "failed");
-    eprintln!("interop: taken for failed after {:?}", killed.elapsed());
+    eprintln!("interop: marked as failed after {:?}", killed.elapsed());
     theirs.run("force-leave", &["m"]);
     theirs.sees("m", "left");
     theirs.run("force-leave", &["-prune", "m"]);
-    eventually("it is forgotten", || theirs.member("m").map_or(Ok(()), Err));
+    eventually("the member is removed", || theirs.member("m").map_or(Ok(()), Err));
 }
 
 #[test]
-fn they_fail_and_are_forced_out() {
-    if !here("they_fail_and_are_forced_out") {
+fn failed_go_agent_can_be_forced_to_leave() {
+    if !here("failed_go_agent_can_be_forced_to_leave") {
         return;
     }
     let (mut theirs, ours) = pair();
     theirs.kill();
     ours.sees("a", Status::Failed);
-    ours.run(ours.agent.force_leave("a".into(), false)).expect("it runs");
+    ours.run(ours.agent.force_leave("a".into(), false)).expect("the node should be running");
     ours.sees("a", Status::Left);
-    ours.run(ours.agent.force_leave("a".into(), true)).expect("it runs");
-    eventually("it is forgotten", || ours.member("a").map_or(Ok(()), Err));
+    ours.run(ours.agent.force_leave("a".into(), true)).expect("the node should be running");
+    eventually("the member is removed", || ours.member("a").map_or(Ok(()), Err));
 }
 
-/// A node that was away for a moment refutes what is said of it.
+/// An agent that is suspected during a short pause refutes the suspicion when it resumes.
 #[test]
-fn we_pause_and_object() {
-    if !here("we_pause_and_object") {
+fn paused_rust_agent_refutes_suspicion() {
+    if !here("paused_rust_agent_refutes_suspicion") {
         return;
     }
     let (theirs, ours) = pair();
@@ -57,33 +57,33 @@ fn we_pause_and_object() {
     theirs.logs("Suspect m has failed, no acks received");
     thread::sleep(Duration::from_secs(1));
     drop(pause);
-    eventually("we object", || {
+    eventually("the agent refutes the suspicion", || {
         let now = refutations(&ours);
         if now > before { Ok(()) } else { Err(now) }
     });
-    // Three times as long as the suspicion had to go on.
+    // Check that the node stays alive well past the point at which the suspicion would have timed out.
     let until = Instant::now() + Duration::from_secs(6);
     while Instant::now() < until {
         assert_eq!(theirs.member("m").expect("a member").status, "alive");
         thread::sleep(Duration::from_millis(200));
     }
-    assert!(!theirs.log().contains("EventMemberFailed"), "taken for failed");
+    assert!(!theirs.log().contains("EventMemberFailed"), "the node was wrongly marked as failed");
 }
 
 fn refutations(ours: &Ours) -> u64 {
-    ours.run(ours.agent.counters()).expect("it runs").gossip.refutations
+    ours.run(ours.agent.counters()).expect("the node should be running").gossip.refutations
 }
 
 #[test]
-fn they_pause_and_object() {
-    if !here("they_pause_and_object") {
+fn paused_go_agent_refutes_suspicion() {
+    if !here("paused_go_agent_refutes_suspicion") {
         return;
     }
     let (theirs, ours) = pair();
     theirs.signal(Signal::STOP);
-    eventually("they are suspected", || {
-        let counters = ours.run(ours.agent.counters()).expect("it runs").gossip;
-        if counters.suspicions > 0 { Ok(()) } else { Err("they are not") }
+    eventually("the Go agent is suspected", || {
+        let counters = ours.run(ours.agent.counters()).expect("the node should be running").gossip;
+        if counters.suspicions > 0 { Ok(()) } else { Err("no suspicion yet") }
     });
     theirs.signal(Signal::CONT);
     theirs.logs("Refuting a suspect message");
@@ -96,8 +96,8 @@ fn they_pause_and_object() {
 }
 
 #[test]
-fn we_come_back_after_a_kill() {
-    if !here("we_come_back_after_a_kill") {
+fn rust_agent_rejoins_after_crash() {
+    if !here("rust_agent_rejoins_after_crash") {
         return;
     }
     let (theirs, mut ours) = pair();
@@ -109,30 +109,31 @@ fn we_come_back_after_a_kill() {
     again.sees("a", Status::Alive);
 }
 
-/// Before anybody has noticed that it was away: its new life has to overrule the old one, of which the others know more.
+/// An agent restarts before its crash is detected. Its new tags must replace the old ones, even though peers remember a
+/// higher incarnation from before the restart.
 #[test]
-fn we_come_back_at_once() {
-    if !here("we_come_back_at_once") {
+fn rust_agent_restarts_before_crash_is_detected() {
+    if !here("rust_agent_restarts_before_crash_is_detected") {
         return;
     }
     let (theirs, mut ours) = pair();
-    ours.run(ours.agent.set_tags([("life".into(), "first".into())].into())).expect("tags that fit");
-    eventually("the first life is known", || {
+    ours.run(ours.agent.set_tags([("life".into(), "first".into())].into())).expect("the tags should fit");
+    eventually("the peer sees the tags from before the restart", || {
         let listed = theirs.sees("m", "alive");
         if listed.tags.get("life").is_some_and(|life| life == "first") { Ok(()) } else { Err(listed) }
     });
     ours.kill();
     let again = Recipe::at(ours.addr).start("m");
     again.join(theirs.addr);
-    eventually("the second life is known", || {
+    eventually("the peer sees the tags from after the restart", || {
         let listed = theirs.sees("m", "alive");
         if listed.tags.contains_key("rpc_addr") { Ok(()) } else { Err(listed) }
     });
 }
 
 #[test]
-fn they_come_back_after_a_kill() {
-    if !here("they_come_back_after_a_kill") {
+fn go_agent_rejoins_after_crash() {
+    if !here("go_agent_rejoins_after_crash") {
         return;
     }
     let (mut theirs, ours) = pair();
@@ -149,10 +150,10 @@ fn they_come_back_after_a_kill() {
     assert_eq!(joined.len(), 2);
 }
 
-/// Nobody tells either of the other: we look for those that we miss.
+/// The agent reconnects to a restarted HashiCorp agent automatically, without an explicit join.
 #[test]
-fn we_find_them_again() {
-    if !here("we_find_them_again") {
+fn rust_agent_reconnects_to_failed_peer() {
+    if !here("rust_agent_reconnects_to_failed_peer") {
         return;
     }
     let mut theirs = Theirs::start("a", &[]);
@@ -165,10 +166,10 @@ fn we_find_them_again() {
     ours.sees("a", Status::Alive);
 }
 
-/// A node of theirs that remembers whom it knew.
+/// A restarted HashiCorp agent rejoins the cluster using the peers recorded in its snapshot file.
 #[test]
-fn they_find_us_again() {
-    if !here("they_find_us_again") {
+fn go_agent_rejoins_from_snapshot() {
+    if !here("go_agent_rejoins_from_snapshot") {
         return;
     }
     let dir = tempfile::tempdir().expect("directory");
@@ -177,9 +178,10 @@ fn they_find_us_again() {
     let ours = Recipe::new().start("m");
     ours.join(theirs.addr);
     theirs.run("event", &["deploy", "v1"]);
-    eventually("the event arrives", || if ours.events_named("deploy") == 1 { Ok(()) } else { Err("it does not") });
-    eventually("it writes down whom it knows", || {
-        // It writes with the next line what waited for half a second.
+    eventually("the event arrives", || if ours.events_named("deploy") == 1 { Ok(()) } else { Err("not yet") });
+    eventually("the snapshot file lists the peer", || {
+        // Send an event to trigger a flush. Serf only flushes its snapshot file when it appends a line, and at most
+        // every 500 ms.
         theirs.run("event", &["tick"]);
         let written = std::fs::read_to_string(dir.path().join("snapshot")).unwrap_or_default();
         if written.contains(&format!("alive: m {}", ours.addr)) { Ok(()) } else { Err(written) }
@@ -190,10 +192,10 @@ fn they_find_us_again() {
     ours.sees("a", Status::Alive);
     again.sees("m", "alive");
     again.run("event", &["deploy", "v2"]);
-    eventually("the next event arrives", || if ours.events_named("deploy") == 2 { Ok(()) } else { Err("it does not") });
+    eventually("the next event arrives", || if ours.events_named("deploy") == 2 { Ok(()) } else { Err("not yet") });
 }
 
-/// A network that loses all datagrams which arrive, and no connection.
+/// A transport that drops all incoming datagrams but handles TCP connections normally.
 struct Deaf(UdpTcp);
 
 impl Transport for Deaf {
@@ -223,8 +225,8 @@ impl Transport for Deaf {
 }
 
 #[test]
-fn connections_help_where_datagrams_get_lost() {
-    if !here("connections_help_where_datagrams_get_lost") {
+fn tcp_pings_keep_node_alive_when_udp_is_blocked() {
+    if !here("tcp_pings_keep_node_alive_when_udp_is_blocked") {
         return;
     }
     let theirs = Theirs::start("a", &[]);
@@ -232,7 +234,7 @@ fn connections_help_where_datagrams_get_lost() {
     ours.join(theirs.addr);
     theirs.sees("m", "alive");
     theirs.logs("Was able to connect to m");
-    eventually("a few probes work that way", || {
+    eventually("three probes succeed over TCP", || {
         let times = theirs.log().matches("Was able to connect to m").count();
         if times >= 3 { Ok(()) } else { Err(times) }
     });

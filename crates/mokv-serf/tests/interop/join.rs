@@ -1,4 +1,4 @@
-//! Coming together.
+//! Tests joins between mokv-serf agents and HashiCorp agents.
 
 use std::net::{Ipv6Addr, SocketAddr};
 
@@ -10,7 +10,7 @@ use crate::eventually;
 use crate::ours::{Ours, Recipe, rpc_addr};
 use crate::theirs::{Theirs, here};
 
-/// Both list both, with all that can be said of a member.
+/// Asserts that each agent lists the other as alive, with the correct address and tags.
 fn know_each_other(ours: &Ours, theirs: &Theirs) {
     let listed = theirs.sees("m", "alive");
     assert_eq!(listed.addr, ours.addr.to_string());
@@ -23,8 +23,8 @@ fn know_each_other(ours: &Ours, theirs: &Theirs) {
 }
 
 #[test]
-fn we_join_them() {
-    if !here("we_join_them") {
+fn rust_agent_joins_go_agent() {
+    if !here("rust_agent_joins_go_agent") {
         return;
     }
     let theirs = Theirs::start("a", &["-tag", "role=db"]);
@@ -32,13 +32,13 @@ fn we_join_them() {
     ours.join(theirs.addr);
     know_each_other(&ours, &theirs);
     let detailed = theirs.run("members", &["-detailed"]);
-    let line = detailed.lines().find(|line| line.starts_with("m ")).expect("a line of m");
+    let line = detailed.lines().find(|line| line.starts_with("m ")).expect("the output should list member m");
     assert!(line.contains("Protocol Version: 5") && line.contains("Available Protocol Range: [2, 5]"), "{line}");
 }
 
 #[test]
-fn they_join_us() {
-    if !here("they_join_us") {
+fn go_agent_joins_rust_agent() {
+    if !here("go_agent_joins_rust_agent") {
         return;
     }
     let theirs = Theirs::start("a", &["-tag", "role=db"]);
@@ -48,10 +48,10 @@ fn they_join_us() {
     know_each_other(&ours, &theirs);
 }
 
-/// Their default is to compress, ours here is not; and the other way round. Each understands either.
+/// The two implementations can communicate when only one of them has compression enabled.
 #[test]
-fn compression_is_up_to_each() {
-    if !here("compression_is_up_to_each") {
+fn compression_settings_may_differ() {
+    if !here("compression_settings_may_differ") {
         return;
     }
     for (args, compression) in [(&["-tag", "role=db"][..], false), (&["-tag", "role=db", "-disable-compression"], true)]
@@ -61,14 +61,14 @@ fn compression_is_up_to_each() {
         ours.join(theirs.addr);
         know_each_other(&ours, &theirs);
         theirs.run("event", &["deploy", &"again and ".repeat(20)]);
-        eventually("the event arrives", || if ours.events_named("deploy") == 1 { Ok(()) } else { Err("it did not") });
+        eventually("the event arrives", || if ours.events_named("deploy") == 1 { Ok(()) } else { Err("not yet") });
     }
 }
 
-/// An older protocol of theirs, whose nodes know nothing of queries.
+/// The agent can join a HashiCorp agent that uses the older Serf protocol version 4.
 #[test]
-fn protocol_4_is_understood() {
-    if !here("protocol_4_is_understood") {
+fn protocol_4_is_supported() {
+    if !here("protocol_4_is_supported") {
         return;
     }
     let theirs = Theirs::start("a", &["-tag", "role=db", "-protocol=4"]);
@@ -77,14 +77,14 @@ fn protocol_4_is_understood() {
     know_each_other(&ours, &theirs);
 }
 
-/// There is one address of loopback only, so ports tell the nodes apart.
+/// IPv6 has only one loopback address, so the nodes in this test use different ports.
 #[test]
-fn ipv6_is_spoken() {
+fn ipv6_is_supported() {
     let Some([one, other]) = ipv6_addrs() else {
-        eprintln!("interop: SKIPPED: ipv6_is_spoken: there is no IPv6 here");
+        eprintln!("interop: SKIPPED: ipv6_is_supported: IPv6 is not available");
         return;
     };
-    if !here("ipv6_is_spoken") {
+    if !here("ipv6_is_supported") {
         return;
     }
     let theirs = Theirs::start_at(one, "a", &["-tag", "role=db"]);
@@ -95,7 +95,7 @@ fn ipv6_is_spoken() {
     assert!(said.contains("Successfully contacted all live nodes"), "{said}");
 }
 
-/// Two that are free for both protocols.
+/// Returns two IPv6 loopback socket addresses that are free for both TCP and UDP, or `None` if IPv6 is unavailable.
 fn ipv6_addrs() -> Option<[SocketAddr; 2]> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().expect("runtime");
     runtime.block_on(async {
@@ -106,10 +106,10 @@ fn ipv6_addrs() -> Option<[SocketAddr; 2]> {
 }
 
 #[test]
-fn a_join_that_reaches_nobody_says_why() {
+fn failed_join_reports_address_and_reason() {
     let ours = Recipe::new().start("m");
     let nobody = crate::theirs::fresh_addr();
-    let error = ours.run(ours.agent.join(&[nobody])).expect_err("nobody is there");
+    let error = ours.run(ours.agent.join(&[nobody])).expect_err("joining an unused address should fail");
     assert_eq!(error.failures.len(), 1);
     assert!(error.to_string().contains("refused") && error.to_string().contains(&nobody.to_string()), "{error}");
     assert_eq!(ours.agent.members().borrow().keys().collect::<Vec<_>>(), [&Text::from("m")]);

@@ -1,4 +1,4 @@
-//! Saying good-bye.
+//! Tests graceful leaves in clusters of mokv-serf and HashiCorp agents.
 
 use mokv_serf::serf::{Event, Status};
 
@@ -7,25 +7,25 @@ use crate::pair;
 use crate::theirs::{Theirs, here};
 
 #[test]
-fn our_leave_is_seen_as_one_and_we_come_back() {
-    if !here("our_leave_is_seen_as_one_and_we_come_back") {
+fn rust_agent_leaves_and_rejoins() {
+    if !here("rust_agent_leaves_and_rejoins") {
         return;
     }
     let (theirs, mut ours) = pair();
     ours.run(ours.agent.leave());
     ours.kill();
     theirs.sees("m", "left");
-    assert!(!theirs.log().contains("EventMemberFailed"), "taken for failed");
+    assert!(!theirs.log().contains("EventMemberFailed"), "the node was wrongly marked as failed");
 
     let again = Recipe::at(ours.addr).start("m");
     again.join(theirs.addr);
     theirs.sees("m", "alive");
 }
 
-/// The address of a node that left is nobody's any more.
+/// A node that left gracefully can rejoin under the same name from a different address.
 #[test]
-fn we_come_back_elsewhere() {
-    if !here("we_come_back_elsewhere") {
+fn rust_agent_rejoins_from_new_address() {
+    if !here("rust_agent_rejoins_from_new_address") {
         return;
     }
     let (theirs, mut ours) = pair();
@@ -40,8 +40,8 @@ fn we_come_back_elsewhere() {
 }
 
 #[test]
-fn their_leave_is_seen_as_one() {
-    if !here("their_leave_is_seen_as_one") {
+fn go_agent_leaves_and_rejoins() {
+    if !here("go_agent_leaves_and_rejoins") {
         return;
     }
     let mut theirs = Theirs::start("a", &[]);

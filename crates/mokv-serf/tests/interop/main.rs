@@ -1,16 +1,16 @@
-//! Ours and HashiCorp's in one pool: `serf` is Debian's package of that name.
+//! Interoperability tests between this crate's Rust agent and HashiCorp's Go agent, from Debian's `serf` package.
 //!
-//! Without it the tests are skipped, which they say loudly; under `MOKV_SERF_STRICT=1` they fail instead. All run on loopback,
-//! each node at an address of its own.
+//! If `serf` is not installed, the tests are skipped with a warning. Set `MOKV_SERF_STRICT=1` to make them fail
+//! instead. Each node uses its own loopback address.
 
 #![cfg(target_os = "linux")]
-// Real processes run in real time.
+// Allow the real clock and real threads, because these tests drive external processes.
 #![allow(missing_docs, clippy::print_stderr, clippy::disallowed_methods)]
 
 mod ours;
 mod theirs;
 
-// Takes longest, and tests start in the order of their names.
+// Tests start in alphabetical order, so the slowest module is named to sort first.
 mod at_rest;
 mod encryption;
 mod failure;
@@ -26,12 +26,12 @@ use std::time::{Duration, Instant};
 use ours::{Ours, Recipe};
 use theirs::Theirs;
 
-/// More than anything takes here that is worth waiting for.
+/// Timeout for any condition that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Theirs, called "a", and ours, called "m", which has joined.
+/// Starts a two-node cluster with a HashiCorp agent named "a" and a mokv-serf agent named "m".
 pub(crate) fn pair() -> (Theirs, Ours) {
     let theirs = Theirs::start("a", &[]);
     let ours = Recipe::new().start("m");
@@ -40,14 +40,16 @@ pub(crate) fn pair() -> (Theirs, Ours) {
     (theirs, ours)
 }
 
-/// Repeats until it succeeds.
+/// Retries `attempt` until it succeeds, and panics on timeout.
 #[track_caller]
 pub(crate) fn eventually<T, E: Debug>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         match attempt() {
             Ok(outcome) => return outcome,
-            Err(error) if Instant::now() > deadline => panic!("not in {PATIENCE:?}: {what}: {error:#?}"),
+            Err(error) if Instant::now() > deadline => {
+                panic!("timed out after {PATIENCE:?} waiting until {what}: {error:#?}")
+            }
             Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }

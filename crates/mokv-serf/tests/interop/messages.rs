@@ -1,4 +1,4 @@
-//! What Serf adds to membership: tags, events, queries.
+//! Tests tags, user events and queries against HashiCorp's Serf.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ fn tags_change_on_either_side() {
         if member.tags == [("role".into(), "web".into())].into() { Ok(()) } else { Err(member) }
     });
 
-    ours.run(ours.agent.set_tags([("zone".into(), "east".into())].into())).expect("tags that fit");
+    ours.run(ours.agent.set_tags([("zone".into(), "east".into())].into())).expect("the tags should fit");
     eventually("our tag arrives", || {
         let listed = theirs.sees("m", "alive");
         if listed.tags == [("zone".to_owned(), "east".to_owned())].into() { Ok(()) } else { Err(listed) }
@@ -29,20 +29,20 @@ fn tags_change_on_either_side() {
 }
 
 #[test]
-fn events_are_told_once() {
-    if !here("events_are_told_once") {
+fn events_are_delivered_once() {
+    if !here("events_are_delivered_once") {
         return;
     }
     let (theirs, ours) = pair();
     theirs.run("event", &["deploy", "v1"]);
-    eventually("their event arrives", || if ours.events_named("deploy") > 0 { Ok(()) } else { Err("it does not") });
+    eventually("their event arrives", || if ours.events_named("deploy") > 0 { Ok(()) } else { Err("not yet") });
 
-    ours.run(ours.agent.user_event("restart".into(), Bytes::from_static(b"now"), false)).expect("an event that fits");
+    ours.run(ours.agent.user_event("restart".into(), Bytes::from_static(b"now"), false)).expect("the event should fit");
     theirs.logs("Received event: user-event: restart");
 
-    // A later event has overtaken nothing: what was gossiped of the first is through when the second has gone round.
+    // Send another event and wait for it, to give any duplicates of the earlier events time to arrive.
     theirs.run("event", &["again", "v2"]);
-    eventually("the next event arrives", || if ours.events_named("again") > 0 { Ok(()) } else { Err("it does not") });
+    eventually("the next event arrives", || if ours.events_named("again") > 0 { Ok(()) } else { Err("not yet") });
     assert_eq!(["deploy", "restart", "again"].map(|name| ours.events_named(name)), [1; 3]);
     let payload = ours.happened(|event| match event {
         Event::User(event) if event.name == Text::from("deploy") => Some(event.payload.clone()),
@@ -52,8 +52,8 @@ fn events_are_told_once() {
 }
 
 #[test]
-fn we_are_reachable() {
-    if !here("we_are_reachable") {
+fn rust_agent_passes_reachability_check() {
+    if !here("rust_agent_passes_reachability_check") {
         return;
     }
     let (theirs, _ours) = pair();
@@ -62,8 +62,8 @@ fn we_are_reachable() {
 }
 
 #[test]
-fn their_queries_are_answered() {
-    if !here("their_queries_are_answered") {
+fn rust_agent_responds_to_queries() {
+    if !here("rust_agent_responds_to_queries") {
         return;
     }
     let (theirs, ours) = pair();
@@ -80,17 +80,17 @@ fn their_queries_are_answered() {
     for line in ["Ack from 'm'", "Response from 'm': 0.7", "Ack from 'a'", "Total Acks: 2", "Total Responses: 1"] {
         assert!(said.contains(line), "{line}: {said}");
     }
-    // Those that are not meant don't answer.
+    // Nodes that do not match the query's filter must not acknowledge the query.
     let said = theirs.run("query", &["-timeout=1s", "-node=a", "load", "x"]);
     assert!(said.contains("Total Acks: 1"), "{said}");
     let said = theirs.run("query", &["-timeout=1s", "-tag", "rpc_addr=^127.*8400$", "load", "x"]);
     assert!(said.contains("Total Acks: 1") && said.contains("Ack from 'm'"), "{said}");
 }
 
-/// Their answers come directly, and through a third node where that is asked for.
+/// Each agent's acknowledgement of a query is reported exactly once, with and without relaying.
 #[test]
-fn our_queries_are_answered() {
-    if !here("our_queries_are_answered") {
+fn go_agents_acknowledge_queries() {
+    if !here("go_agents_acknowledge_queries") {
         return;
     }
     let (theirs, ours) = pair();
@@ -101,7 +101,7 @@ fn our_queries_are_answered() {
         let options = QueryOptions { ack: true, relay_factor, ..QueryOptions::default() };
         let acks = ours.run(async {
             let asked = ours.agent.query("load".into(), Bytes::new(), options).await;
-            let mut answers = asked.expect("a query that fits");
+            let mut answers = asked.expect("the query should fit");
             let mut acks = Vec::new();
             while let Some(answer) = answers.recv().await {
                 if let QueryAnswer::Ack(from) = answer {
@@ -115,20 +115,20 @@ fn our_queries_are_answered() {
     }
 }
 
-/// Their answers to each other go through us as well, where that is asked for.
+/// The agent relays query responses between HashiCorp agents if the query has a relay factor.
 #[test]
-fn we_pass_answers_on() {
-    if !here("we_pass_answers_on") {
+fn rust_agent_relays_responses() {
+    if !here("rust_agent_relays_responses") {
         return;
     }
     let (theirs, ours) = pair();
     let other = Theirs::start("b", &[]);
     other.run("join", &[&ours.addr.to_string()]);
     theirs.sees("b", "alive");
-    eventually("an answer is passed on", || {
+    eventually("a response is relayed", || {
         let said = theirs.run("query", &["-timeout=1s", "-relay-factor=2", "load", "x"]);
         assert!(said.contains("Total Acks: 3"), "{said}");
-        let counters = ours.run(ours.agent.counters()).expect("it runs");
+        let counters = ours.run(ours.agent.counters()).expect("the node should be running");
         if counters.relayed > 0 { Ok(()) } else { Err(counters.relayed) }
     });
 }

@@ -1,4 +1,4 @@
-//! A member of ours, with a thread of its own: it can be stopped and killed as a process can.
+//! Runs a mokv-serf agent on a dedicated thread, so that tests can pause or kill it like a process.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -17,12 +17,12 @@ use tokio::sync::oneshot;
 use crate::eventually;
 use crate::theirs::fresh_addr;
 
-/// How one of ours is started.
+/// Options for starting a mokv-serf agent in a test.
 pub(crate) struct Recipe {
     pub(crate) addr: SocketAddr,
     pub(crate) key: Option<&'static str>,
     pub(crate) compression: bool,
-    /// How often it looks for those that failed.
+    /// Overrides the interval between attempts to reconnect to failed members.
     pub(crate) reconnect_interval: Option<Duration>,
     pub(crate) wrap: fn(UdpTcp) -> Arc<dyn Transport>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Ours {
     pub(crate) name: Text,
     pub(crate) addr: SocketAddr,
     pub(crate) agent: Agent,
-    /// All that happened.
+    /// All events that the agent has emitted so far.
     events: Arc<Mutex<Vec<Event>>>,
     runtime: Handle,
     end: Option<oneshot::Sender<()>>,
@@ -85,23 +85,23 @@ impl Ours {
                 let agent = Agent::spawn(config, transport, rand::random(), |task| {
                     tokio::spawn(task);
                 });
-                let agent = agent.expect("tags that fit");
+                let agent = agent.expect("the tags should fit");
                 tokio::spawn(note(agent.events(), seen));
-                started.send(agent).expect("somebody waits");
-                // Killed when it is told, or when nobody is left to tell.
+                started.send(agent).expect("the test should be waiting");
+                // Keep the runtime alive until the test kills or drops the agent.
                 let _ = ended.await;
             });
         });
-        let agent = start.recv().expect("it starts");
+        let agent = start.recv().expect("the agent should start");
         Self { name: name.into(), addr, agent, events, runtime: handle, end: Some(end), thread: Some(thread) }
     }
 
-    /// Waits for something that the agent is to do.
+    /// Runs a future to completion in the context of the agent's runtime.
     pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// Starts something beside the agent.
+    /// Spawns a task on the agent's runtime.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
         self.runtime.spawn(task)
     }
@@ -111,28 +111,28 @@ impl Ours {
         assert_eq!(self.run(self.agent.join(&[to])), Ok(1));
     }
 
-    /// As SIGKILL does: no good-bye, sockets closed.
+    /// Simulates SIGKILL by closing the agent's sockets without leaving the cluster.
     pub(crate) fn kill(&mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take() {
-            thread.join().expect("the thread of a member");
+            thread.join().expect("the agent thread should not panic");
         }
     }
 
-    /// As SIGSTOP does, until the result is dropped: what arrives waits with the system.
+    /// Simulates SIGSTOP until the returned guard is dropped. Incoming data queues up in the kernel in the meantime.
     pub(crate) fn pause(&self) -> mpsc::Sender<()> {
         let (go_on, wait) = mpsc::channel::<()>();
         let (paused, is_paused) = mpsc::channel();
         self.runtime.spawn(async move {
-            paused.send(()).expect("somebody waits");
-            // Blocks the only thread there is. Ends when the sender is dropped.
+            paused.send(()).expect("the test should be waiting");
+            // Block the runtime's only thread until the test drops the sender.
             let _ = wait.recv();
         });
-        is_paused.recv().expect("it pauses");
+        is_paused.recv().expect("the agent should pause");
         go_on
     }
 
-    /// Why it does not run any more, if it does not.
+    /// Returns the reason why the agent stopped, or `None` if it is still running.
     pub(crate) fn stopped(&self) -> Option<Stopped> {
         self.run(async {
             tokio::select! {
@@ -147,7 +147,7 @@ impl Ours {
         self.agent.members().borrow().get(&Text::from(name)).cloned()
     }
 
-    /// Waits until it lists a member with this status.
+    /// Waits until the agent lists the named member with the given status.
     pub(crate) fn sees(&self, name: &str, status: Status) -> Member {
         eventually(&format!("{} sees {name} {status:?}", self.name), || {
             let members = self.agent.members().borrow().clone();
@@ -155,18 +155,18 @@ impl Ours {
         })
     }
 
-    /// What happened so far, except what `filter` turns down.
+    /// Applies `filter` to every recorded event and collects the `Some` results.
     pub(crate) fn happened<T>(&self, filter: impl FnMut(&Event) -> Option<T>) -> Vec<T> {
         self.events.lock().expect("events").iter().filter_map(filter).collect()
     }
 
-    /// How often it heard of an event with this name.
+    /// Returns the number of user events received with the given name.
     pub(crate) fn events_named(&self, name: &str) -> usize {
         let named = |event: &Event| matches!(event, Event::User(event) if event.name == Text::from(name)).then_some(());
         self.happened(named).len()
     }
 
-    /// Who was taken for failed at some time.
+    /// Returns the names of all members that the agent has ever marked as failed.
     pub(crate) fn failed(&self) -> Vec<Text> {
         self.happened(|event| match event {
             Event::Failed(member) => Some(member.name.clone()),
@@ -175,7 +175,7 @@ impl Ours {
     }
 }
 
-/// What a member of ours says in its tag.
+/// Returns the value of the `rpc_addr` tag for the test agent at `addr`.
 pub(crate) fn rpc_addr(addr: SocketAddr) -> String {
     format!("{}:8400", addr.ip())
 }
@@ -194,7 +194,7 @@ impl Drop for Ours {
             eprintln!("--- {} saw: {events:#?}", self.name);
         }
         if let Some(thread) = self.thread.take() {
-            // It says itself what is wrong with it.
+            // Ignore a panic in the agent thread, because the panic message has already been printed.
             drop(thread.join());
         }
     }

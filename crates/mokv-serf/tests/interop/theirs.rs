@@ -1,4 +1,4 @@
-//! HashiCorp's `serf`, as a process.
+//! Runs HashiCorp's `serf` agent as a child process.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,28 +14,31 @@ use tempfile::TempDir;
 
 use crate::eventually;
 
-/// Where Debian's package puts it, and the search path finds it.
+/// Name of HashiCorp's Serf executable, which is looked up in `PATH`.
 const PROGRAM: &str = "serf";
 
-/// The port of gossip, at an address that each node has for itself.
+/// Gossip port of the test nodes. The nodes can share a port number because each has its own loopback address.
 const PORT: u16 = 7946;
 
 const RPC_PORT: u16 = 7373;
 
-/// Whether `test` can run here. If not, that was said loudly, or fails under `MOKV_SERF_STRICT=1`.
+/// Returns `true` if `serf` is installed. If not, prints that `test` is skipped, or panics if `MOKV_SERF_STRICT=1` is
+/// set.
 #[must_use]
 pub(crate) fn here(test: &str) -> bool {
     if Command::new(PROGRAM).arg("version").output().is_ok_and(|output| output.status.success()) {
         return true;
     }
     let line = format!("SKIPPED: {test}: no serf: apt-get install serf");
-    // Past the test harness, which swallows what passing tests print. Nobody to tell is no reason to fail.
+    // Write directly to stderr, because the test harness hides `eprintln!` output from passing tests. A failed write
+    // should not fail the test.
     drop(writeln!(io::stderr(), "interop: {line}"));
     assert!(std::env::var_os("MOKV_SERF_STRICT").is_none_or(|strict| strict != "1"), "{line}");
     false
 }
 
-/// An address of loopback that no other node of this process has, nor those of most others.
+/// Returns a loopback address that is unique within this process. The address includes part of the process ID, so
+/// collisions with other test processes are unlikely.
 pub(crate) fn fresh_addr() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -44,17 +47,18 @@ pub(crate) fn fresh_addr() -> SocketAddr {
     SocketAddr::new(Ipv4Addr::new(127, 64 | (high & 0x3f), low, host).into(), PORT)
 }
 
-/// What `serf members` says of one.
+/// One entry in the output of `serf members`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Listed {
     pub(crate) addr: String,
     pub(crate) status: String,
     pub(crate) tags: BTreeMap<String, String>,
-    /// Lowest, highest, spoken.
+    /// The minimum, maximum and current protocol version, in that order.
     pub(crate) protocol: [u64; 3],
 }
 
-/// A running `serf agent`. Dropped, it is killed; if its test fails, it says what it logged.
+/// A running `serf agent` process. Dropping this value kills the process, and prints the end of its log if the test has
+/// failed.
 pub(crate) struct Theirs {
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
@@ -69,11 +73,11 @@ impl Theirs {
         Self::start_at(fresh_addr(), name, args)
     }
 
-    /// Returns when its gossip and its commands work.
+    /// Starts a `serf agent` at `addr` and waits until it responds to commands.
     pub(crate) fn start_at(addr: SocketAddr, name: &str, args: &[&str]) -> Self {
         let rpc_addr = match addr {
             SocketAddr::V4(addr) => SocketAddr::new((*addr.ip()).into(), RPC_PORT),
-            // There is one address only: commands take another way.
+            // Use a unique IPv4 address for RPC, because all IPv6 nodes share one loopback address.
             SocketAddr::V6(_) => SocketAddr::new(fresh_addr().ip(), RPC_PORT),
         };
         let dir = tempfile::tempdir().expect("directory");
@@ -107,18 +111,19 @@ impl Theirs {
         kill_process(self.pid(), signal).expect("signal");
     }
 
-    /// SIGKILL, and the end of the process.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         self.child.kill().expect("kill");
         self.child.wait().expect("wait");
     }
 
-    /// Waits until the process ends by itself.
+    /// Waits for the process to exit on its own and returns the exit status.
     pub(crate) fn exit(&mut self) -> ExitStatus {
-        eventually("serf ends", || self.child.try_wait().expect("wait").ok_or("it runs"))
+        eventually("serf ends", || self.child.try_wait().expect("wait").ok_or("still running"))
     }
 
-    /// Runs a command of `serf` on this node. What it prints, if it succeeds; all that it says, if not.
+    /// Runs a `serf` subcommand against this agent. Returns stdout on success, or the exit status and all output on
+    /// failure.
     pub(crate) fn try_run(&self, command: &str, args: &[&str]) -> Result<String, String> {
         let output = Command::new(PROGRAM)
             .arg(command)
@@ -135,13 +140,13 @@ impl Theirs {
         }
     }
 
-    /// Runs a command that has to succeed.
+    /// Runs a `serf` subcommand and returns its stdout. Panics if the command fails.
     #[track_caller]
     pub(crate) fn run(&self, command: &str, args: &[&str]) -> String {
         self.try_run(command, args).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// All that it lists.
+    /// Returns the parsed output of `serf members`, keyed by node name.
     pub(crate) fn members(&self) -> Result<BTreeMap<String, Listed>, String> {
         let said = self.try_run("members", &["-format=json"])?;
         let said: Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
@@ -156,12 +161,12 @@ impl Theirs {
         Ok(said["members"].as_array().expect("members").iter().map(member).collect())
     }
 
-    /// What it lists of a member, if it does.
+    /// Returns the `serf members` entry for the named member, if there is one.
     pub(crate) fn member(&self, name: &str) -> Option<Listed> {
         self.members().ok()?.remove(name)
     }
 
-    /// Waits until it lists a member with this status.
+    /// Waits until the agent lists the named member with the given status.
     pub(crate) fn sees(&self, name: &str, status: &str) -> Listed {
         eventually(&format!("{} sees {name} {status}", self.name), || {
             let members = self.members()?;
@@ -169,19 +174,19 @@ impl Theirs {
         })
     }
 
-    /// What it logged so far.
+    /// Returns the current contents of the agent's log file.
     pub(crate) fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).expect("log")).into_owned()
     }
 
-    /// Waits until it has logged a line with this in it.
+    /// Waits until the agent's log contains the given text.
     pub(crate) fn logs(&self, what: &str) {
         eventually(&format!("{} logs {what}", self.name), || {
-            if self.log().contains(what) { Ok(()) } else { Err("it does not") }
+            if self.log().contains(what) { Ok(()) } else { Err("not yet") }
         });
     }
 
-    /// The lines that it logged as a warning or an error.
+    /// Returns all warning and error lines in the agent's log.
     pub(crate) fn complaints(&self) -> Vec<String> {
         let complains = |line: &&str| line.contains("[WARN]") || line.contains("[ERR]");
         self.log().lines().filter(complains).map(str::to_owned).collect()
@@ -190,7 +195,7 @@ impl Theirs {
 
 impl Drop for Theirs {
     fn drop(&mut self) {
-        // It may have ended.
+        // Ignore errors, because the process may already have exited.
         drop(self.child.kill());
         drop(self.child.wait());
         if std::thread::panicking() {

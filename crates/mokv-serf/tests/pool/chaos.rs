@@ -1,4 +1,5 @@
-//! Everything at once, as a seed says; then peace, in which all have to agree on what is so.
+//! Injects random faults into a simulated cluster, then heals the network and checks that all nodes agree on the
+//! membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,11 +11,12 @@ use rand::RngExt;
 
 use crate::pool::{Pool, codecs, secs, seeds};
 
-/// How the others may see each node that is gone.
+/// Tracks the statuses that peers are allowed to report for each stopped node.
 #[derive(Default)]
 struct Gone {
     seen: BTreeMap<usize, Vec<Status>>,
-    /// Those that left at some time. Who never knew that it was back takes it for left although it crashed.
+    /// Nodes that have left at least once. If such a node rejoins and then crashes, peers that missed the rejoin still
+    /// list it as left.
     left: BTreeSet<usize>,
 }
 
@@ -24,7 +26,8 @@ impl Gone {
         self.seen.insert(i, seen);
     }
 
-    /// Whoever is cut off does not hear a goodbye.
+    /// Records that node `i` left. If `is_heard` is `false`, partitioned peers may have missed the leave and may list
+    /// the node as failed.
     fn left(&mut self, i: usize, is_heard: bool) {
         self.left.insert(i);
         self.seen.insert(i, if is_heard { vec![Status::Left] } else { vec![Status::Failed, Status::Left] });
@@ -32,7 +35,7 @@ impl Gone {
 }
 
 #[test]
-fn after_any_history_all_agree() {
+fn membership_converges_after_random_faults() {
     for seed in seeds(30) {
         let mut pool = Pool::new(seed);
         let codecs = codecs();
@@ -49,7 +52,7 @@ fn after_any_history_all_agree() {
         }
         pool.loss = 0.0;
         pool.cuts.clear();
-        // Until the last join has timed out.
+        // Wait for all pending joins to finish or time out.
         pool.run(secs(12));
         rejoin(&mut pool, size);
         pool.wait_for(secs(600), "all to agree", |pool| {
@@ -57,20 +60,21 @@ fn after_any_history_all_agree() {
                 (0..size).all(|i| match (node.status(&Pool::name(i)), gone.seen.get(&i)) {
                     (seen, None) => seen == Some(Status::Alive),
                     (Some(status), Some(seen)) => seen.contains(&status),
-                    // A node that came back need not know who went while it was away.
+                    // A restarted node may never learn about nodes that stopped while it was down.
                     (None, Some(_)) => true,
                 })
             })
         });
         pool.run(secs(60));
         let names = pool.names();
-        assert!(pool.agrees(Status::Alive, &names), "and stay so");
+        assert!(pool.agrees(Status::Alive, &names), "all nodes should stay alive");
         once(&pool);
     }
 }
 
-/// Whoever joins tries until it has, which is not Serf's business; nor can it help a node whose acquaintances all left
-/// while it was cut off.
+/// Joins any isolated nodes back to the cluster, as an application would.
+///
+/// Serf does not retry failed joins. It also cannot reconnect a node whose known peers all left during a partition.
 fn rejoin(pool: &mut Pool, size: usize) {
     let running: Vec<usize> = (0..size).filter(|i| pool.is_running(*i)).collect();
     let knows = |a: usize, b: usize| {
@@ -104,7 +108,7 @@ fn disturb(pool: &mut Pool, size: usize, gone: &mut Gone) {
         }
         1 if pool.is_running(i) && gone.seen.len() + 2 < size => {
             pool.act(i, |serf, now| serf.leave(now));
-            pool.wait_for(secs(12), "a goodbye", |pool| pool.node(i).said.left);
+            pool.wait_for(secs(12), "the leave to complete", |pool| pool.node(i).said.left);
             pool.kill(i);
             gone.left(i, pool.cuts.is_empty());
         }
@@ -117,17 +121,17 @@ fn disturb(pool: &mut Pool, size: usize, gone: &mut Gone) {
         5 => pool.cuts.clear(),
         6 if pool.is_running(i) => {
             let tags = Tags::from([("at".into(), format!("{:?}", pool.now).into())]);
-            pool.act(i, |serf, now| serf.set_tags(now, tags)).expect("small");
+            pool.act(i, |serf, now| serf.set_tags(now, tags)).expect("within size limit");
         }
         7 if pool.is_running(i) => {
             let name = format!("e{:?}", pool.now).into();
-            pool.act(i, |serf, now| serf.user_event(now, name, Bytes::new(), false)).expect("small");
+            pool.act(i, |serf, now| serf.user_event(now, name, Bytes::new(), false)).expect("within size limit");
         }
         _ => {}
     }
 }
 
-/// No node told an event twice.
+/// Asserts that no node delivered the same user event twice.
 fn once(pool: &Pool) {
     for node in pool.nodes() {
         let mut told = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Two nodes of one name.
+//! Tests for conflicts between two nodes that use the same name.
 
 use mokv_serf::serf::{Config, Status};
 use mokv_serf::wire::serf::decode_tags;
@@ -6,12 +6,12 @@ use mokv_serf::wire::serf::decode_tags;
 use crate::pool::{Pool, secs, seeds};
 
 #[test]
-fn of_two_nodes_of_one_name_the_known_one_stays() {
+fn existing_node_wins_name_conflict() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 4);
         pool.start_as(4, "n1");
         pool.join(4, 0);
-        pool.wait("the newcomer to be told", |pool| pool.node(4).said.name_taken);
+        pool.wait("the new node to lose the vote", |pool| pool.node(4).said.name_taken);
         pool.kill(4);
         pool.run(secs(30));
         for i in 0..4 {
@@ -23,19 +23,20 @@ fn of_two_nodes_of_one_name_the_known_one_stays() {
     }
 }
 
-/// Nobody else can say who is meant.
+/// If the two conflicting nodes are the only members, neither receives a vote and both must stop.
 #[test]
-fn two_that_are_alone_and_have_one_name_both_go() {
+fn both_nodes_lose_name_conflict_without_voters() {
     let mut pool = Pool::new(0);
     pool.start(0);
     pool.start_as(1, "n0");
     pool.join(0, 1);
-    pool.wait("both to be told", |pool| pool.nodes().all(|node| node.said.name_taken));
+    pool.wait("both nodes to lose the vote", |pool| pool.nodes().all(|node| node.said.name_taken));
 }
 
-/// Nodes that say who they are, whatever their names, and that stay when another one has theirs.
+/// Configures a node to identify itself by an `id` tag and to keep running after a name conflict.
 fn with_ids(config: &mut Config) {
-    // One that is started as another is that one, unless it is the last of these pools.
+    // Use the node name as the ID, so that reusing a name counts as a restart. Node 5 gets a different ID in order to
+    // cause a real conflict.
     let id = if config.gossip.addr == Pool::addr(5).ip() { "stranger".into() } else { config.gossip.name.clone() };
     config.tags.insert("id".into(), id);
     config.yields_name = false;
@@ -45,9 +46,9 @@ fn with_ids(config: &mut Config) {
     };
 }
 
-/// As each pod does, and each machine that gets its address anew.
+/// A node can restart at a new address, as Kubernetes pods and machines with dynamic IP addresses do.
 #[test]
-fn a_node_that_comes_back_elsewhere_is_found_at_once() {
+fn node_restarted_at_new_address_is_accepted_immediately() {
     for seed in seeds(10) {
         let mut pool = Pool::new(seed);
         pool.adjust = with_ids;
@@ -61,22 +62,22 @@ fn a_node_that_comes_back_elsewhere_is_found_at_once() {
                 member.is_some_and(|member| (member.addr, member.status) == (Pool::addr(4), Status::Alive))
             })
         };
-        pool.wait_for(secs(2), "all to know where it is", is_found);
-        // What is still said of its old address does not bring that back.
+        pool.wait_for(secs(2), "all nodes to learn the new address", is_found);
+        // Stale gossip must not restore the node's old address.
         pool.run(secs(60));
         assert!(is_found(&pool) && pool.nodes().all(|node| node.said.namesake.is_none()), "seed {seed}");
     }
 }
 
 #[test]
-fn of_two_nodes_of_one_name_both_stay_if_they_do_not_yield() {
+fn name_conflict_stops_no_node_if_yielding_is_disabled() {
     for seed in seeds(10) {
         let mut pool = Pool::new(seed);
         pool.adjust = with_ids;
         pool.form(3);
         pool.start_as(5, "n1");
         pool.join(5, 0);
-        pool.wait("the newcomer to be told who has its name", |pool| pool.node(5).said.namesake == Some(Pool::addr(1)));
+        pool.wait("the new node to report the conflict", |pool| pool.node(5).said.namesake == Some(Pool::addr(1)));
         pool.run(secs(60));
         assert!(pool.nodes().all(|node| !node.said.name_taken), "seed {seed}");
         for i in 0..3 {

@@ -1,4 +1,4 @@
-//! Events reach all, once.
+//! Tests that each user event is delivered exactly once on every node.
 
 use bytes::Bytes;
 use mokv_serf::serf::{EVENT_BYTES_MAX, Event, SendError};
@@ -22,7 +22,7 @@ fn told(node: &Node) -> Vec<(String, Bytes)> {
 }
 
 #[test]
-fn each_event_is_told_once_by_each_node() {
+fn each_node_delivers_each_event_once() {
     for seed in seeds(15) {
         let codecs = codecs();
         let mut pool = Pool::formed_with(seed, 8, codecs[seed as usize % codecs.len()].1.clone());
@@ -32,14 +32,14 @@ fn each_event_is_told_once_by_each_node() {
             let from = pool.rng.random_range(0..8);
             let payload = Bytes::from(format!("v{i}"));
             pool.act(from, |serf, now| serf.user_event(now, "deploy".into(), payload.clone(), i % 2 == 0))
-                .expect("small");
+                .expect("within size limit");
             expected.push(("deploy".to_owned(), payload));
             let pause = pool.rng.random_range(0..200);
             pool.run(std::time::Duration::from_millis(pause));
         }
         expected.sort();
-        // What gossip loses, exchanges of states bring.
-        pool.wait("all to be told", |pool| pool.nodes().all(|node| told(node).len() >= 40));
+        // Events that are lost in gossip eventually arrive through a full state sync.
+        pool.wait("all events to be delivered", |pool| pool.nodes().all(|node| told(node).len() >= 40));
         pool.run(secs(60));
         for node in pool.nodes() {
             assert_eq!(told(node), expected);
@@ -48,25 +48,25 @@ fn each_event_is_told_once_by_each_node() {
 }
 
 #[test]
-fn an_event_that_is_too_large_is_refused() {
+fn oversized_event_is_rejected() {
     let mut pool = Pool::formed(0, 2);
     let payload = Bytes::from(vec![0; EVENT_BYTES_MAX]);
     let refused = pool.act(0, |serf, now| serf.user_event(now, "e".into(), payload, false));
     assert!(matches!(refused, Err(SendError::TooLarge { size, max: EVENT_BYTES_MAX }) if size > EVENT_BYTES_MAX));
     let payload = Bytes::from(vec![0; EVENT_BYTES_MAX - 50]);
     pool.act(0, |serf, now| serf.user_event(now, "e".into(), payload, false)).expect("it fits");
-    pool.wait("it to be told", |pool| told(pool.node(1)).len() == 1);
+    pool.wait("the event to be delivered", |pool| told(pool.node(1)).len() == 1);
 }
 
 #[test]
-fn a_newcomer_is_told_what_was_before_it_only_if_it_wants() {
+fn new_node_receives_old_events_only_if_configured() {
     for wants in [false, true] {
         let mut pool = Pool::formed(0, 3);
         for i in 0..5 {
             let payload = format!("{i}").into();
-            pool.act(0, |serf, now| serf.user_event(now, "old".into(), payload, false)).expect("small");
+            pool.act(0, |serf, now| serf.user_event(now, "old".into(), payload, false)).expect("within size limit");
         }
-        // Until it is old news, which nobody sends any more.
+        // Wait until the events are no longer being retransmitted.
         pool.run(secs(60));
         if wants {
             pool.adjust = |config| config.ignore_old_events = false;
@@ -75,7 +75,7 @@ fn a_newcomer_is_told_what_was_before_it_only_if_it_wants() {
         pool.join(3, 1);
         pool.run(secs(60));
         assert_eq!(told(pool.node(3)).len(), if wants { 5 } else { 0 });
-        pool.act(2, |serf, now| serf.user_event(now, "new".into(), Bytes::new(), false)).expect("small");
+        pool.act(2, |serf, now| serf.user_event(now, "new".into(), Bytes::new(), false)).expect("within size limit");
         pool.wait("the new one", |pool| told(pool.node(3)).iter().any(|(name, _)| name == "new"));
         assert_eq!(told(pool.node(0)).len(), 6);
     }

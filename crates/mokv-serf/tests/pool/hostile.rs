@@ -1,4 +1,4 @@
-//! What others send need not be well meant.
+//! Tests that a cluster tolerates malformed and malicious messages.
 
 use std::time::Duration;
 
@@ -40,14 +40,14 @@ fn garbage_is_counted_and_dropped() {
     }
 }
 
-/// Another key, another label, none where there should be one, and the other way round.
+/// A datagram is dropped if its label or encryption does not match the receiver's configuration.
 #[test]
-fn what_is_for_another_pool_is_counted_and_dropped() {
+fn datagram_for_other_cluster_is_counted_and_dropped() {
     let others = codecs();
     for (i, (name, ours)) in codecs().into_iter().enumerate() {
         let mut pool = Pool::formed_with(0, 2, ours.clone());
         for (j, (other, theirs)) in others.iter().enumerate() {
-            // A pool that compresses is no other pool.
+            // Skip compatible codecs. The first two differ only in compression, which every node can decode.
             if i == j || (i < 2 && j < 2) {
                 continue;
             }
@@ -69,7 +69,8 @@ fn what_is_for_another_pool_is_counted_and_dropped() {
     assert_eq!(pool.node(0).serf.counters().datagrams_refused, 1);
 }
 
-/// One message with a huge time must not keep anybody from being heard ever after; the last times of all are not believed.
+/// A message with a huge Lamport time must not make later messages look stale. Times near the maximum value are
+/// rejected.
 #[test]
 fn huge_times_do_no_lasting_harm() {
     for time in [1 << 63, LamportTime::MAX - (1 << 48), LamportTime::MAX - 1, LamportTime::MAX] {
@@ -86,7 +87,7 @@ fn huge_times_do_no_lasting_harm() {
         }
         pool.run(secs(40));
         let names = pool.names();
-        pool.wait("n2 to object", |pool| pool.agrees(Status::Alive, &names));
+        pool.wait("n2 to refute the leave intent", |pool| pool.agrees(Status::Alive, &names));
         let refused = pool.node(0).serf.counters().times_refused;
         assert_eq!(refused, if believed { 0 } else { 5 }, "{time}");
         for node in pool.nodes() {
@@ -95,9 +96,9 @@ fn huge_times_do_no_lasting_harm() {
             }
         }
 
-        // All goes on: events, queries, goodbyes, a newcomer, somebody who is made to leave.
+        // Check that user events, joins, leaves, failure detection and forced leaves still work.
         pool.forget();
-        pool.act(3, |serf, now| serf.user_event(now, "after".into(), Bytes::new(), false)).expect("small");
+        pool.act(3, |serf, now| serf.user_event(now, "after".into(), Bytes::new(), false)).expect("within size limit");
         pool.wait("an event", |pool| {
             let told = |event: &Event| matches!(event, Event::User(event) if event.name == "after".into());
             pool.nodes().all(|node| node.said.events.iter().filter(|event| told(event)).count() == 1)
@@ -107,13 +108,13 @@ fn huge_times_do_no_lasting_harm() {
         let names = pool.names();
         pool.wait("a newcomer", |pool| pool.agrees(Status::Alive, &names));
         pool.act(1, |serf, now| serf.leave(now));
-        pool.wait("a goodbye", |pool| pool.node(1).said.left);
+        pool.wait("the leave to complete", |pool| pool.node(1).said.left);
         pool.kill(1);
-        pool.wait("a goodbye to be heard", |pool| pool.others_have(1, Some(Status::Left)));
+        pool.wait("peers to see the leave", |pool| pool.others_have(1, Some(Status::Left)));
         pool.kill(2);
         pool.wait("a crash", |pool| pool.others_have(2, Some(Status::Failed)));
         pool.act(0, |serf, now| serf.force_leave(now, &"n2".into(), false));
-        pool.wait("somebody to be made to leave", |pool| pool.others_have(2, Some(Status::Left)));
+        pool.wait("the forced leave to propagate", |pool| pool.others_have(2, Some(Status::Left)));
     }
 }
 
@@ -133,10 +134,9 @@ fn query(time: LamportTime) -> Query {
     }
 }
 
-/// Messages that are well formed and make no sense, from somebody who has the keys: nothing but what Serf's rules allow
-/// comes of them.
+/// Well-formed but meaningless messages from an authenticated peer do not affect the membership, keys or queries.
 #[test]
-fn messages_that_make_no_sense_do_no_harm() {
+fn meaningless_messages_are_harmless() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 4);
         let addr = Pool::addr(0).ip();
@@ -147,7 +147,7 @@ fn messages_that_make_no_sense_do_no_harm() {
             flags: 0,
             payload: Bytes::from_static(b"\x08"),
         };
-        // Answers to nobody's question, straight and over others, to itself, within each other.
+        // Build a response to a nonexistent query and wrap it in 20 nested relay messages.
         let inner = Message::QueryResponse(response("n9")).encode();
         let mut relay = inner;
         for _ in 0..20 {
@@ -182,21 +182,21 @@ fn messages_that_make_no_sense_do_no_harm() {
     }
 }
 
-/// Whoever makes up answers to a query is counted once a name, and not without end.
+/// Forged query responses are deduplicated by sender name, and their total number is limited.
 #[test]
-fn made_up_answers_are_bounded() {
+fn forged_responses_are_bounded() {
     let mut pool = Pool::formed(0, 2);
     let mut asked = None;
     let id = pool
         .act(0, |serf, now| serf.query(now, "q".into(), Bytes::new(), mokv_serf::serf::QueryOptions::default()))
-        .expect("small");
+        .expect("within size limit");
     pool.wait("the query", |pool| pool.node(1).said.events.iter().any(|event| matches!(event, Event::Query(_))));
     for event in &pool.node(1).said.events {
         if let Event::Query(query) = event {
             asked = Some(query.query.clone());
         }
     }
-    let asked = asked.expect("it came");
+    let asked = asked.expect("the query should have arrived");
     for i in 0..1000 {
         let from = format!("made up {}", i / 2).into();
         let answer = QueryResponse { time: asked.time, id: asked.id, from, flags: 0, payload: Bytes::new() };
@@ -207,9 +207,9 @@ fn made_up_answers_are_bounded() {
     assert!((50..100).contains(&answers), "{answers}");
 }
 
-/// Real packets, a bit of which is another: nothing panics, and those of an encrypted pool are dropped, every one.
+/// Flipping one bit in a valid packet never causes a panic. With encryption enabled, every such packet is dropped.
 #[test]
-fn packets_with_a_wrong_bit_do_no_harm() {
+fn bit_flips_are_harmless() {
     for seed in seeds(10) {
         for (name, codec) in codecs() {
             let encrypted = codec.keyring.is_some();
@@ -229,7 +229,7 @@ fn packets_with_a_wrong_bit_do_no_harm() {
             let refused = pool.node(0).serf.counters().datagrams_refused - before;
             assert!(if encrypted { refused == 200 } else { refused > 190 }, "{name}: {refused}");
             let names = pool.names();
-            pool.wait("all to be well", |pool| pool.agrees(Status::Alive, &names));
+            pool.wait("all nodes to be alive", |pool| pool.agrees(Status::Alive, &names));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The keys of a pool change while it runs.
+//! Tests for changing the encryption keys of a running cluster.
 
 use bytes::Bytes;
 use mokv_serf::serf::{Event, HAS_KEYS, KeyCommand, KeyReport, Status};
@@ -18,7 +18,7 @@ fn key(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(key)
 }
 
-/// Has all nodes do it, and says what they said.
+/// Runs a cluster-wide keyring command from node `from` and waits for the report.
 fn command(pool: &mut Pool, from: usize, command: KeyCommand) -> KeyReport {
     pool.forget();
     pool.act(from, |serf, now| serf.key_command(now, command)).expect("sent");
@@ -26,7 +26,8 @@ fn command(pool: &mut Pool, from: usize, command: KeyCommand) -> KeyReport {
     pool.node(from).said.key_reports[0].clone()
 }
 
-/// Now and then gossip misses a node; then it is said again, as an operator would.
+/// Runs a keyring command and retries it up to three times until all nodes respond, because gossip occasionally misses
+/// a node.
 fn command_all(pool: &mut Pool, from: usize, step: &KeyCommand) -> KeyReport {
     let mut report = command(pool, from, step.clone());
     for _ in 0..3 {
@@ -39,7 +40,7 @@ fn command_all(pool: &mut Pool, from: usize, step: &KeyCommand) -> KeyReport {
 }
 
 #[test]
-fn a_pool_changes_over_to_encryption_node_by_node() {
+fn rolling_restart_enables_encryption() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 5);
         pool.adjust = |config| drop(config.tags.insert(HAS_KEYS.into(), "yes".into()));
@@ -49,14 +50,14 @@ fn a_pool_changes_over_to_encryption_node_by_node() {
                 pool.kill(i);
                 pool.start(i);
                 pool.join(i, (i + 1) % 5);
-                pool.wait("all see it again", |pool| pool.agrees(Status::Alive, &pool.names()));
+                pool.wait("all nodes to see the restarted node", |pool| pool.agrees(Status::Alive, &pool.names()));
                 pool.forget();
                 pool.run(secs(20));
                 let failed = |event: &Event| matches!(event, Event::Failed(_));
                 assert!(!pool.nodes().any(|node| node.said.events.iter().any(failed)), "seed {seed}, {i}");
             }
         }
-        // From now on a node without the key is refused.
+        // After the migration, a node without the key can no longer join.
         pool.codec = Codec::default();
         pool.start(5);
         pool.join(5, 0);
@@ -66,7 +67,7 @@ fn a_pool_changes_over_to_encryption_node_by_node() {
 }
 
 #[test]
-fn the_key_is_changed_while_the_pool_runs() {
+fn key_rotates_without_downtime() {
     for seed in seeds(10) {
         let mut pool = Pool::formed_with(seed, 10, encrypted());
         let began = pool.now;
@@ -75,12 +76,12 @@ fn the_key_is_changed_while_the_pool_runs() {
             assert!(report.is_done(), "{step:?}: {report:?}");
             assert_eq!((report.nodes, report.answered), (10, 10));
             for node in pool.nodes() {
-                assert!(!node.said.keyrings.is_empty(), "to be kept");
+                assert!(!node.said.keyrings.is_empty(), "each node should report its changed keyring");
                 assert_eq!(node.said.keyrings.last(), node.serf.codec().keyring.as_ref());
             }
             pool.run(secs(5));
         }
-        assert!(pool.now - began < secs(60), "no need to wait for the time to be over");
+        assert!(pool.now - began < secs(60), "key commands should finish before their timeout");
 
         let report = command_all(&mut pool, 7, &KeyCommand::List);
         let text = "AgICAgICAgICAgICAgICAg==";
@@ -93,7 +94,7 @@ fn the_key_is_changed_while_the_pool_runs() {
             assert_eq!(counters.datagrams_refused, 0);
         }
 
-        // A node that missed it is out; one that has it is in.
+        // A node with only the old key cannot join, but a node with the new key can.
         pool.start(10);
         pool.join(10, 0);
         pool.run(secs(20));
@@ -102,12 +103,12 @@ fn the_key_is_changed_while_the_pool_runs() {
         pool.codec.keyring = Some(Keyring::new([NEW]).expect("a key"));
         pool.start(11);
         pool.join(11, 0);
-        pool.wait("the one with the key", |pool| pool.node(0).status("n11") == Some(Status::Alive));
+        pool.wait("the node with the new key to join", |pool| pool.node(0).status("n11") == Some(Status::Alive));
     }
 }
 
 #[test]
-fn what_cannot_be_done_is_said_by_each_node() {
+fn each_node_reports_failed_key_command() {
     let mut pool = Pool::formed_with(0, 3, encrypted());
     for (step, why) in [
         (KeyCommand::Remove(key(&OLD)), "primary"),
@@ -129,14 +130,14 @@ fn what_cannot_be_done_is_said_by_each_node() {
 }
 
 #[test]
-fn a_node_that_does_not_answer_is_missing_in_the_report() {
+fn report_is_incomplete_if_node_does_not_respond() {
     let mut pool = Pool::formed_with(0, 4, encrypted());
     pool.kill(2);
     let report = command(&mut pool, 0, KeyCommand::List);
     assert_eq!((report.nodes, report.answered, report.is_complete()), (4, 3, false));
 }
 
-/// A keyring and an answer have limits: each key is tried on whatever comes, and the list has to fit into a packet.
+/// A keyring holds at most 64 keys, and the response that lists them is truncated to fit in one packet.
 #[test]
 fn keys_are_bounded() {
     let mut pool = Pool::formed_with(0, 2, encrypted());

@@ -1,6 +1,7 @@
-//! Whole pools under virtual time: each node is a [`Serf`](mokv_serf::serf::Serf), the network between them carries the very
-//! bytes that sockets would, and loses and delays them as a seed says. A failure prints its seed; `MOKV_SERF_SEED=n` runs
-//! only that one, `MOKV_SERF_SEEDS=n` that many.
+//! Tests that run clusters of [`Serf`](mokv_serf::serf::Serf) state machines in virtual time.
+//!
+//! The simulated network carries real wire-format packets, and drops or delays them based on a random seed. A failing
+//! test prints its seed. Set `MOKV_SERF_SEED=n` to replay one seed, or `MOKV_SERF_SEEDS=n` to run `n` seeds.
 
 mod chaos;
 mod conflicts;

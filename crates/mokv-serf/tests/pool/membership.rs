@@ -1,4 +1,4 @@
-//! Who comes, who goes, and what the others make of it.
+//! Tests for how joins, leaves and failures propagate through a cluster.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use rand::RngExt;
 
 use crate::pool::{Pool, codecs, secs, seeds};
 
-/// Each node joins some other one, whichever is up, while datagrams get lost.
+/// The cluster converges when each node joins a random peer, even with packet loss.
 #[test]
 fn nodes_join_in_any_order() {
     for seed in seeds(20) {
@@ -22,14 +22,15 @@ fn nodes_join_in_any_order() {
             pool.start(i);
         }
         for i in 0..size {
-            // Some join one that has not joined itself; together they are connected all the same.
+            // Node 0 joins a peer that has not joined the cluster yet. Every other node joins an earlier one, so all
+            // nodes end up connected.
             let other = if i == 0 { size - 1 } else { pool.rng.random_range(0..i) };
             pool.join(i, other);
             let pause = Duration::from_millis(pool.rng.random_range(0..2000));
             pool.run(pause);
         }
         let names = pool.names();
-        pool.wait("all to know all", |pool| pool.agrees(Status::Alive, &names));
+        pool.wait("the cluster to converge", |pool| pool.agrees(Status::Alive, &names));
         for node in pool.nodes() {
             assert!(node.said.joins.iter().all(Result::is_ok));
             for name in &names {
@@ -41,19 +42,19 @@ fn nodes_join_in_any_order() {
 }
 
 #[test]
-fn a_node_that_leaves_is_left_and_never_failed() {
+fn graceful_leave_is_never_reported_as_failure() {
     for seed in seeds(20) {
         for size in [2, 3, 12] {
             let mut pool = Pool::formed(seed, size);
             pool.loss = if seed % 2 == 0 { 0.0 } else { 0.05 };
             pool.act(1, |serf, now| serf.leave(now));
-            pool.wait_for(secs(12), "the goodbye", |pool| pool.node(1).said.left);
+            pool.wait_for(secs(12), "the leave to complete", |pool| pool.node(1).said.left);
             let gone = pool.kill(1);
-            assert_eq!(gone.heard(Event::Left, "n1"), 1, "of itself");
-            pool.wait("the others to know", |pool| pool.others_have(1, Some(Status::Left)));
+            assert_eq!(gone.heard(Event::Left, "n1"), 1, "the node should report its own leave once");
+            pool.wait("peers to see the leave", |pool| pool.others_have(1, Some(Status::Left)));
             pool.run(secs(60));
             for node in pool.nodes() {
-                // Of some the goodbye comes first: gossip has no order.
+                // A node may skip the `Leaving` event, because the final leave message can overtake the leave intent.
                 assert!(node.heard(Event::Leaving, "n1") <= 1);
                 assert_eq!(node.heard(Event::Left, "n1"), 1);
                 assert_eq!(node.heard(Event::Failed, "n1"), 0);
@@ -63,31 +64,31 @@ fn a_node_that_leaves_is_left_and_never_failed() {
 }
 
 #[test]
-fn a_node_that_leaves_tells_so_before_it_says_goodbye() {
+fn leave_intent_precedes_final_leave_message() {
     let mut pool = Pool::formed(0, 3);
     let began = pool.now;
     pool.act(1, |serf, now| serf.leave(now));
-    pool.wait("the others to hear", |pool| pool.others_have(1, Some(Status::Leaving)));
+    pool.wait("peers to see the leave intent", |pool| pool.others_have(1, Some(Status::Leaving)));
     assert_eq!(pool.node(1).status("n1"), Some(Status::Leaving));
-    pool.wait("the goodbye", |pool| pool.node(1).said.left);
-    assert!(pool.now - began >= secs(1), "it stays for the word to spread");
+    pool.wait("the leave to complete", |pool| pool.node(1).said.left);
+    assert!(pool.now - began >= secs(1), "the node should wait for its leave to propagate");
     assert!(pool.now - began < secs(4));
 }
 
 #[test]
-fn a_node_that_is_alone_or_cut_off_leaves_too() {
+fn leave_completes_when_alone_or_partitioned() {
     let mut pool = Pool::formed(0, 1);
     pool.act(0, |serf, now| serf.leave(now));
-    pool.wait_for(secs(1), "one that is alone to leave", |pool| pool.node(0).said.left);
+    pool.wait_for(secs(1), "the only node to leave", |pool| pool.node(0).said.left);
 
     let mut pool = Pool::formed(0, 3);
     pool.cut(&[0], &[1, 2]);
     pool.act(0, |serf, now| serf.leave(now));
-    pool.wait_for(secs(12), "one that is cut off to leave", |pool| pool.node(0).said.left);
+    pool.wait_for(secs(12), "the partitioned node to leave", |pool| pool.node(0).said.left);
 }
 
 #[test]
-fn a_node_that_crashes_is_failed_and_alive_again_when_it_is_back() {
+fn crashed_node_is_failed_then_alive_after_restart() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 5);
         pool.kill(2);
@@ -96,65 +97,66 @@ fn a_node_that_crashes_is_failed_and_alive_again_when_it_is_back() {
         pool.start(2);
         pool.join(2, 4);
         let names = pool.names();
-        pool.wait("it to be back", |pool| pool.agrees(Status::Alive, &names));
+        pool.wait("the node to rejoin", |pool| pool.agrees(Status::Alive, &names));
         pool.run(secs(60));
-        assert!(pool.agrees(Status::Alive, &names), "and to stay");
+        assert!(pool.agrees(Status::Alive, &names), "all nodes should stay alive");
         for node in pool.nodes().filter(|node| node.serf.members().len() == 5) {
             assert_eq!(node.heard(Event::Failed, "n2"), 0);
         }
     }
 }
 
-/// What was said of the earlier run is newer than anything that the new one has said: it has to object.
+/// A restarted node's Lamport clock is behind the leave intent from its previous run, so the node must refute that
+/// intent.
 #[test]
-fn a_node_that_left_and_is_back_objects_to_its_old_goodbye() {
+fn rejoining_node_refutes_its_old_leave_intent() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 4);
         pool.act(3, |serf, now| serf.leave(now));
-        pool.wait("the goodbye", |pool| pool.node(3).said.left);
+        pool.wait("the leave to complete", |pool| pool.node(3).said.left);
         pool.kill(3);
-        pool.wait("the others to know", |pool| pool.others_have(3, Some(Status::Left)));
+        pool.wait("peers to see the leave", |pool| pool.others_have(3, Some(Status::Left)));
         pool.run(secs(5));
         pool.start(3);
         pool.join(3, 0);
         let names = pool.names();
-        pool.wait("it to be back", |pool| pool.agrees(Status::Alive, &names));
+        pool.wait("the node to rejoin", |pool| pool.agrees(Status::Alive, &names));
         assert!(pool.node(3).serf.counters().intents_refuted >= 1);
         pool.run(secs(90));
-        assert!(pool.agrees(Status::Alive, &names), "and to stay");
+        assert!(pool.agrees(Status::Alive, &names), "all nodes should stay alive");
         let time = |i: usize| pool.node(i).member("n3").expect("known").time;
-        assert_eq!([time(0), time(1), time(2)], [time(3); 3], "all have its last word");
+        assert_eq!([time(0), time(1), time(2)], [time(3); 3], "all nodes should have n3's latest intent");
 
-        // And its next goodbye counts.
+        // A second leave by the restarted node must also be accepted.
         pool.act(3, |serf, now| serf.leave(now));
-        pool.wait("the next goodbye", |pool| pool.others_have(3, Some(Status::Left)));
+        pool.wait("the second leave", |pool| pool.others_have(3, Some(Status::Left)));
     }
 }
 
 #[test]
-fn a_failed_member_that_is_made_to_leave_has_left() {
+fn force_leave_marks_failed_member_as_left() {
     let mut pool = Pool::formed(0, 4);
     pool.kill(3);
     pool.wait("the crash to be seen", |pool| pool.others_have(3, Some(Status::Failed)));
     pool.act(0, |serf, now| serf.force_leave(now, &"n3".into(), false));
-    pool.wait_for(secs(5), "all to take it for left", |pool| pool.others_have(3, Some(Status::Left)));
+    pool.wait_for(secs(5), "all nodes to mark n3 as left", |pool| pool.others_have(3, Some(Status::Left)));
     for node in pool.nodes() {
         assert_eq!(node.heard(Event::Left, "n3"), 1);
     }
 
-    // Back it is alive, as every node that left.
+    // A node that was forced to leave can rejoin like any other node.
     pool.start(3);
     pool.join(3, 1);
     let names = pool.names();
-    pool.wait("it to be back", |pool| pool.agrees(Status::Alive, &names));
+    pool.wait("the node to rejoin", |pool| pool.agrees(Status::Alive, &names));
 }
 
 #[test]
-fn a_member_that_is_pruned_is_forgotten() {
+fn pruned_member_is_removed() {
     let mut pool = Pool::formed(0, 5);
     pool.kill(3);
     pool.act(4, |serf, now| serf.leave(now));
-    pool.wait("the goodbye", |pool| pool.node(4).said.left);
+    pool.wait("the leave to complete", |pool| pool.node(4).said.left);
     pool.kill(4);
     pool.wait("both to be seen", |pool| {
         pool.others_have(3, Some(Status::Failed)) && pool.others_have(4, Some(Status::Left))
@@ -162,26 +164,26 @@ fn a_member_that_is_pruned_is_forgotten() {
     for name in ["n3", "n4"] {
         pool.act(0, |serf, now| serf.force_leave(now, &name.into(), true));
     }
-    pool.wait_for(secs(5), "all to forget them", |pool| pool.others_have(3, None) && pool.others_have(4, None));
+    pool.wait_for(secs(5), "both members to be removed", |pool| pool.others_have(3, None) && pool.others_have(4, None));
     pool.run(secs(90));
-    assert!(pool.others_have(3, None) && pool.others_have(4, None), "for good");
+    assert!(pool.others_have(3, None) && pool.others_have(4, None), "pruned members should not reappear");
     for node in pool.nodes() {
         assert_eq!([node.heard(Event::Reaped, "n3"), node.heard(Event::Reaped, "n4")], [1, 1]);
     }
 }
 
-/// Somebody who is there can't be made to leave by others.
+/// Peers cannot force a live member to leave, because the member refutes the leave intent.
 #[test]
-fn a_member_that_is_alive_objects_to_being_made_to_leave() {
+fn live_member_refutes_force_leave() {
     for seed in seeds(10) {
         for prune in [false, true] {
             let mut pool = Pool::formed(seed, 4);
             pool.act(0, |serf, now| serf.force_leave(now, &"n2".into(), prune));
             assert_eq!(pool.node(0).status("n2"), Some(Status::Leaving));
             let names = pool.names();
-            pool.wait("it to object", |pool| pool.agrees(Status::Alive, &names));
+            pool.wait("the node to refute the leave", |pool| pool.agrees(Status::Alive, &names));
             pool.run(secs(60));
-            assert!(pool.agrees(Status::Alive, &names), "and to stay");
+            assert!(pool.agrees(Status::Alive, &names), "all nodes should stay alive");
             for node in pool.nodes() {
                 assert_eq!(node.heard(Event::Left, "n2") + node.heard(Event::Reaped, "n2"), 0);
             }
@@ -189,9 +191,10 @@ fn a_member_that_is_alive_objects_to_being_made_to_leave() {
     }
 }
 
-/// Whoever heard the other word first takes one of the same time for the newer one.
+/// A member must refute a leave intent with the same timestamp as its own join intent. On a tie, peers keep whichever
+/// intent they received first.
 #[test]
-fn a_member_objects_to_a_word_as_new_as_its_own() {
+fn member_refutes_leave_intent_with_equal_time() {
     let mut pool = Pool::formed(0, 2);
     let time = pool.node(1).member("n1").expect("itself").time;
     for (leave, refuted) in [(time - 1, 0), (time, 1), (time, 1)] {
@@ -202,24 +205,26 @@ fn a_member_objects_to_a_word_as_new_as_its_own() {
     assert!(pool.node(1).member("n1").expect("itself").time > time);
 }
 
-/// It never hears the intent itself, only that the others know something newer of it than its own word.
+/// A member that missed a leave intent about itself still refutes the intent after a state sync reveals the newer
+/// timestamp.
 #[test]
-fn a_member_objects_to_what_gossip_did_not_bring() {
+fn member_refutes_intent_discovered_by_state_sync() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 3);
         pool.cuts.extend([(Pool::addr(0), Pool::addr(1)), (Pool::addr(2), Pool::addr(1))]);
         pool.act(0, |serf, now| serf.force_leave(now, &"n1".into(), false));
-        pool.wait_for(secs(2), "the others to hear", |pool| pool.others_have(1, Some(Status::Leaving)));
+        pool.wait_for(secs(2), "peers to see the leave intent", |pool| pool.others_have(1, Some(Status::Leaving)));
         pool.run(secs(1));
         pool.cuts.clear();
         let names = pool.names();
-        pool.wait("it to object", |pool| pool.agrees(Status::Alive, &names));
+        pool.wait("the node to refute the leave", |pool| pool.agrees(Status::Alive, &names));
     }
 }
 
-/// The others may know from memberlist alone that a node left, so that their time of it is the same.
+/// A state sync changes a member from failed to left even if both nodes have the same timestamp for it. This case
+/// arises when the peer received the final leave message but not the leave intent.
 #[test]
-fn who_left_in_the_eyes_of_others_has_not_failed() {
+fn state_sync_changes_failed_member_to_left() {
     let mut pool = Pool::formed(0, 3);
     pool.kill(2);
     pool.wait("the crash to be seen", |pool| pool.others_have(2, Some(Status::Failed)));
@@ -236,15 +241,15 @@ fn who_left_in_the_eyes_of_others_has_not_failed() {
     assert_eq!(pool.node(0).status("n2"), Some(Status::Left));
 }
 
-/// It is on its way out, and gets the time to go.
+/// Pruning a member that is still leaving is delayed, so that the leave has time to complete.
 #[test]
-fn a_leaving_member_that_is_pruned_is_forgotten_a_little_later() {
+fn pruning_of_leaving_member_is_delayed() {
     let mut pool = Pool::formed(0, 3);
     pool.cut(&[2], &[0, 1]);
     let began = pool.now;
     pool.act(0, |serf, now| serf.force_leave(now, &"n2".into(), true));
-    pool.wait("the others to know", |pool| pool.node(1).status("n2") == Some(Status::Leaving));
-    pool.wait("them to forget it", |pool| pool.node(0).status("n2").is_none());
+    pool.wait("peers to see the leave", |pool| pool.node(1).status("n2") == Some(Status::Leaving));
+    pool.wait("the member to be removed", |pool| pool.node(0).status("n2").is_none());
     assert!(pool.now - began >= secs(6));
     assert_eq!(pool.node(0).heard(Event::Failed, "n2"), 0);
 }
@@ -253,7 +258,7 @@ fn a_leaving_member_that_is_pruned_is_forgotten_a_little_later() {
 fn tags_reach_all() {
     let mut pool = Pool::formed(0, 6);
     let tags = Tags::from([("role".into(), "web".into())]);
-    pool.act(2, |serf, now| serf.set_tags(now, tags.clone())).expect("small");
+    pool.act(2, |serf, now| serf.set_tags(now, tags.clone())).expect("within size limit");
     assert_eq!(pool.node(2).heard(Event::Updated, "n2"), 1);
     pool.wait_for(secs(5), "the tags", |pool| {
         pool.nodes().all(|node| node.member("n2").is_some_and(|member| member.tags == tags))
@@ -269,7 +274,7 @@ fn tags_reach_all() {
 }
 
 #[test]
-fn who_is_gone_for_long_is_forgotten() {
+fn failed_and_left_members_are_reaped() {
     let mut pool = Pool::new(0);
     pool.adjust = |config| {
         config.reconnect_timeout = secs(100);
@@ -278,23 +283,24 @@ fn who_is_gone_for_long_is_forgotten() {
     pool.form(4);
     pool.act(3, |serf, now| serf.leave(now));
     pool.kill(2);
-    pool.wait("the goodbye", |pool| pool.node(3).said.left);
+    pool.wait("the leave to complete", |pool| pool.node(3).said.left);
     pool.kill(3);
     pool.wait("the crash to be seen", |pool| pool.others_have(2, Some(Status::Failed)));
     pool.run(secs(80));
     assert!(pool.others_have(2, Some(Status::Failed)) && pool.others_have(3, Some(Status::Left)));
-    pool.wait_for(secs(40), "the failed one to be forgotten", |pool| pool.others_have(2, None));
+    pool.wait_for(secs(40), "the failed member to be reaped", |pool| pool.others_have(2, None));
     pool.run(secs(100));
     assert!(pool.others_have(3, Some(Status::Left)));
-    pool.wait_for(secs(160), "the other one to be forgotten", |pool| pool.others_have(3, None));
+    pool.wait_for(secs(160), "the departed member to be reaped", |pool| pool.others_have(3, None));
     for node in pool.nodes() {
         assert_eq!([node.heard(Event::Reaped, "n2"), node.heard(Event::Reaped, "n3")], [1, 1]);
     }
 }
 
-/// memberlist forgets a dead node after a while; Serf goes on looking for it.
+/// A cluster recovers from a long partition, because Serf keeps reconnecting to failed members after the gossip layer
+/// has removed them.
 #[test]
-fn halves_of_a_pool_find_each_other_after_a_long_partition() {
+fn cluster_recovers_from_long_partition() {
     for seed in seeds(5) {
         let mut pool = Pool::formed(seed, 6);
         pool.cut(&[0, 1, 2], &[3, 4, 5]);
@@ -308,16 +314,16 @@ fn halves_of_a_pool_find_each_other_after_a_long_partition() {
         pool.wait("the halves to find each other", |pool| pool.agrees(Status::Alive, &names));
         let reconnects: u64 = pool.nodes().map(|node| node.serf.counters().reconnects).sum();
         assert!(reconnects > 0);
-        assert!(pool.nodes().all(|node| node.said.joins.is_empty()), "nobody asked for it");
+        assert!(pool.nodes().all(|node| node.said.joins.is_empty()), "reconnects should not be reported as joins");
     }
 }
 
-/// A leave intent may come before the word that the node is there.
+/// A leave intent that arrives before its node is known is buffered until the intent expires.
 #[test]
-fn an_intent_that_comes_first_is_remembered_for_a_while() {
+fn early_intent_is_buffered_until_it_expires() {
     for (wait, expected) in [(secs(60), Status::Leaving), (secs(400), Status::Alive)] {
         let mut pool = Pool::formed(0, 2);
-        // Nobody objects: the newcomer is not told.
+        // Start the node without joining, so that it does not receive and refute the forged intent.
         pool.start(2);
         let intent = LeaveIntent { time: 100, node: "n2".into(), prune: false };
         pool.forge(0, &Message::Leave(intent));
@@ -327,6 +333,6 @@ fn an_intent_that_comes_first_is_remembered_for_a_while() {
         pool.wait("the newcomer", |pool| pool.node(0).status("n2").is_some());
         assert_eq!(pool.node(0).status("n2"), Some(expected));
         let names = pool.names();
-        pool.wait("it to be alive", |pool| pool.agrees(Status::Alive, &names));
+        pool.wait("the new node to be alive", |pool| pool.agrees(Status::Alive, &names));
     }
 }

@@ -1,4 +1,4 @@
-//! A pool of nodes, the network between them, and what each of them said.
+//! A simulated Serf cluster that routes packets between nodes and records each node's outputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,18 +13,19 @@ use mokv_serf::wire::{Codec, Side, StreamDecoder, Text, serf as wire};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// How long the nodes may need to agree, in a pool of up to 30: a full probe round and a suspicion of each of several, an
-/// exchange of states or two.
+/// Default timeout for a cluster of up to 30 nodes to converge. It allows for a full probe round, several suspicion
+/// timeouts and one or two state syncs.
 pub(crate) const SOON: Duration = secs(120);
 
-/// How many steps may happen at one instant: more is a node that never comes to rest.
+/// Maximum number of simulation steps without the clock advancing. Reaching this limit indicates a livelock.
 const STEPS_AT_ONCE_MAX: usize = 100_000;
 
 pub(crate) const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
-/// The seeds of a test: `count` of them, or so many as are wanted, or the one that is to be replayed.
+/// Returns the seeds to run, which are `0..count` by default. `MOKV_SERF_SEEDS` overrides the count, and
+/// `MOKV_SERF_SEED` selects a single seed.
 pub(crate) fn seeds(count: u64) -> Vec<u64> {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
     match number("MOKV_SERF_SEED") {
@@ -33,7 +34,7 @@ pub(crate) fn seeds(count: u64) -> Vec<u64> {
     }
 }
 
-/// The layers that a pool may have around its messages.
+/// Returns named codecs with different combinations of compression, label and encryption.
 pub(crate) fn codecs() -> [(&'static str, Codec); 5] {
     let keyring = || Some(Keyring::new([[7; 32]]).expect("a key"));
     let plain = Codec::default();
@@ -46,7 +47,7 @@ pub(crate) fn codecs() -> [(&'static str, Codec); 5] {
     ]
 }
 
-/// What a node said so far.
+/// The recorded outputs of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Said {
     pub(crate) events: Vec<Event>,
@@ -56,21 +57,21 @@ pub(crate) struct Said {
     pub(crate) keyrings: Vec<Keyring>,
     pub(crate) left: bool,
     pub(crate) name_taken: bool,
-    /// Where another node is that has its name.
+    /// Address of another node with the same name, if a conflict was reported.
     pub(crate) namesake: Option<SocketAddr>,
 }
 
-/// A running node.
+/// A running node in the simulated cluster.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) serf: Serf,
     pub(crate) said: Said,
-    /// Tells the runs of one address from each other: what was for an earlier one must not reach this one.
+    /// Unique ID of this run of the node. Prevents TCP responses from before a restart from reaching the new instance.
     run: u64,
 }
 
 impl Node {
-    /// The members that it takes for being in that state.
+    /// Returns the names of the members that this node lists with the given status.
     pub(crate) fn with(&self, status: Status) -> Vec<String> {
         let members = self.serf.members().values().filter(|member| member.status == status);
         members.map(|member| member.name.to_string()).collect()
@@ -84,7 +85,7 @@ impl Node {
         self.member(name).map(|member| member.status)
     }
 
-    /// How often it said this of that member.
+    /// Counts the events of the given kind that this node has emitted about the named member.
     pub(crate) fn heard(&self, what: fn(Member) -> Event, name: &str) -> usize {
         let of = |event: &Event| match event {
             Event::Joined(member)
@@ -102,7 +103,7 @@ impl Node {
     }
 }
 
-/// Something on the way.
+/// A message in transit on the simulated network.
 #[derive(Debug)]
 enum Parcel {
     Datagram { from: SocketAddr, to: SocketAddr, bytes: Bytes },
@@ -110,20 +111,20 @@ enum Parcel {
     Answer { to: SocketAddr, run: u64, id: DialId, result: Result<Option<Bytes>, String> },
 }
 
-/// All of it.
+/// A simulated cluster with its nodes, network and virtual clock.
 pub(crate) struct Pool {
     pub(crate) seed: u64,
     pub(crate) now: Duration,
     pub(crate) rng: StdRng,
-    /// The share of datagrams that get lost.
+    /// Probability that a datagram is dropped.
     pub(crate) loss: f64,
-    /// How long a datagram takes at most.
+    /// Maximum one-way network delay.
     pub(crate) delay_max: Duration,
-    /// What every node has.
+    /// Codec used by newly started nodes.
     pub(crate) codec: Codec,
-    /// What a test wants to be otherwise.
+    /// Hook that lets a test modify each node's configuration before the node starts.
     pub(crate) adjust: fn(&mut Config),
-    /// From whom to whom nothing goes.
+    /// Blocked network links, as (source, destination) pairs.
     pub(crate) cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     nodes: BTreeMap<SocketAddr, Node>,
     on_the_way: BTreeMap<(Duration, u64), Parcel>,
@@ -149,7 +150,7 @@ impl Pool {
         }
     }
 
-    /// Nodes `n0`, `n1`, ... that are one pool, have come to rest and have nothing said.
+    /// Creates a converged cluster of nodes named `n0`, `n1`, and so on, with no recorded outputs.
     pub(crate) fn formed(seed: u64, size: usize) -> Self {
         Self::formed_with(seed, size, Codec::default())
     }
@@ -173,16 +174,16 @@ impl Pool {
         self.forget();
     }
 
-    /// Forgets what the nodes said so far.
+    /// Clears the recorded outputs of all nodes.
     pub(crate) fn forget(&mut self) {
         for node in self.nodes.values_mut() {
             node.said = Said::default();
         }
     }
 
-    /// The events that a node told, which it is to forget.
+    /// Removes and returns the recorded events of node `i`.
     pub(crate) fn take_events(&mut self, i: usize) -> Vec<Event> {
-        std::mem::take(&mut self.nodes.get_mut(&Self::addr(i)).expect("it runs").said.events)
+        std::mem::take(&mut self.nodes.get_mut(&Self::addr(i)).expect("the node should be running").said.events)
     }
 
     pub(crate) fn addr(i: usize) -> SocketAddr {
@@ -205,13 +206,13 @@ impl Pool {
         let serf = Serf::new(config, StdRng::from_rng(&mut self.rng), self.now).expect("small tags");
         self.runs += 1;
         let node = Node { serf, said: Said::default(), run: self.runs };
-        assert!(self.nodes.insert(addr, node).is_none(), "{addr} runs already");
+        assert!(self.nodes.insert(addr, node).is_none(), "a node is already running at {addr}");
         self.collect(addr);
     }
 
-    /// Ends a node without a word.
+    /// Stops node `i` without a graceful leave, as if it had crashed.
     pub(crate) fn kill(&mut self, i: usize) -> Node {
-        self.nodes.remove(&Self::addr(i)).expect("it runs")
+        self.nodes.remove(&Self::addr(i)).expect("the node should be running")
     }
 
     pub(crate) fn is_running(&self, i: usize) -> bool {
@@ -231,7 +232,7 @@ impl Pool {
         self.nodes.values()
     }
 
-    /// The names of the nodes that run.
+    /// Returns the sorted names of all running nodes.
     pub(crate) fn names(&self) -> Vec<String> {
         let mut names: Vec<String> = self
             .nodes
@@ -245,26 +246,27 @@ impl Pool {
         names
     }
 
-    /// Does something with a node.
+    /// Calls `action` on node `i` and then processes the node's outputs.
     pub(crate) fn act<T>(&mut self, i: usize, action: impl FnOnce(&mut Serf, Duration) -> T) -> T {
         let addr = Self::addr(i);
-        let result = action(&mut self.nodes.get_mut(&addr).expect("it runs").serf, self.now);
+        let result = action(&mut self.nodes.get_mut(&addr).expect("the node should be running").serf, self.now);
         self.collect(addr);
         result
     }
 
-    /// Whether all running nodes take exactly these for being in that state.
+    /// Returns `true` if, on every running node, the members with the given status are exactly `names`.
     pub(crate) fn agrees(&self, status: Status, names: &[String]) -> bool {
         self.nodes.values().all(|node| node.with(status) == names)
     }
 
-    /// Whether all running nodes but `i` have this of `i`.
+    /// Returns `true` if all other running nodes list node `i` with the given status. `None` means that node `i` is not
+    /// listed.
     pub(crate) fn others_have(&self, i: usize, status: Option<Status>) -> bool {
         let others = self.nodes.iter().filter(|(addr, _)| **addr != Self::addr(i));
         others.map(|(_, node)| node.status(&Self::name(i))).all(|seen| seen == status)
     }
 
-    /// Nothing goes between these two groups.
+    /// Blocks all traffic between two groups of nodes, in both directions.
     pub(crate) fn cut(&mut self, one: &[usize], other: &[usize]) {
         for a in one {
             for b in other {
@@ -274,27 +276,27 @@ impl Pool {
         }
     }
 
-    /// A datagram of nobody who runs.
+    /// Delivers a raw datagram to node `to` from an address outside the cluster.
     pub(crate) fn inject(&mut self, to: usize, bytes: Bytes) {
         let from = "10.9.9.9:7946".parse().expect("an address");
         self.post(self.now, Parcel::Datagram { from, to: Self::addr(to), bytes });
     }
 
-    /// A Serf message of somebody who has the keys.
+    /// Delivers a forged Serf message to node `to`, encoded with the cluster's label and keys.
     pub(crate) fn forge(&mut self, to: usize, message: &wire::Message) {
         let message = memberlist::Message::User(message.encode()).encode();
         let bytes = self.codec.seal(&[message], false, &mut self.rng);
         self.inject(to, bytes);
     }
 
-    /// Runs for so long.
+    /// Runs the simulation for the given amount of virtual time.
     pub(crate) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         let never = self.run_until(end, |_| false);
         assert!(!never);
     }
 
-    /// Runs until this is so; it has to be soon.
+    /// Runs the simulation until `condition` holds. Panics if the default timeout expires first.
     #[track_caller]
     pub(crate) fn wait(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         self.wait_for(SOON, what, condition);
@@ -305,7 +307,7 @@ impl Pool {
         let end = self.now + time;
         assert!(
             self.run_until(end, condition),
-            "waited {time:?} in vain for {what}; the nodes see {:#?}",
+            "timed out after {time:?} waiting for {what}; member lists: {:#?}",
             self.views()
         );
     }
@@ -335,13 +337,13 @@ impl Pool {
             self.now = self.now.max(next);
             steps = if self.now == instant { steps + 1 } else { 0 };
             instant = self.now;
-            assert!(steps < STEPS_AT_ONCE_MAX, "the pool never comes to rest");
+            assert!(steps < STEPS_AT_ONCE_MAX, "livelock: the virtual clock is not advancing");
             if parcel.is_some_and(|at| at <= next) {
-                let (_, parcel) = self.on_the_way.pop_first().expect("there is one");
+                let (_, parcel) = self.on_the_way.pop_first().expect("a message should be due");
                 self.deliver(parcel);
             } else {
-                let (_, addr) = tick.expect("there is one");
-                self.nodes.get_mut(&addr).expect("it runs").serf.tick(self.now);
+                let (_, addr) = tick.expect("a timer should be due");
+                self.nodes.get_mut(&addr).expect("the node should be running").serf.tick(self.now);
                 self.collect(addr);
             }
         }
@@ -356,9 +358,9 @@ impl Pool {
         self.rng.random_range(Duration::from_micros(50)..=self.delay_max)
     }
 
-    /// Takes what a node wants done.
+    /// Drains a node's outputs, sending its packets over the simulated network and recording everything else.
     fn collect(&mut self, addr: SocketAddr) {
-        let node = self.nodes.get_mut(&addr).expect("it runs");
+        let node = self.nodes.get_mut(&addr).expect("the node should be running");
         let run = node.run;
         for output in node.serf.take_outputs() {
             match output {
@@ -381,7 +383,7 @@ impl Pool {
     }
 
     fn note(&mut self, addr: SocketAddr, output: Output) {
-        let said = &mut self.nodes.get_mut(&addr).expect("it runs").said;
+        let said = &mut self.nodes.get_mut(&addr).expect("the node should be running").said;
         match output {
             Output::Event(event) => said.events.push(event),
             Output::JoinFinished { result, .. } => said.joins.push(result),
@@ -391,7 +393,7 @@ impl Pool {
             Output::Left => said.left = true,
             Output::NameTaken => said.name_taken = true,
             Output::Namesake(namesake) => said.namesake = Some(namesake.addr),
-            Output::Datagram { .. } | Output::Dial { .. } => unreachable!("sent"),
+            Output::Datagram { .. } | Output::Dial { .. } => unreachable!("network outputs are handled by `collect`"),
         }
     }
 
@@ -435,7 +437,7 @@ impl Pool {
         }
     }
 
-    /// What the listener of a node does with a connection.
+    /// Simulates a node's TCP listener by handling one request and returning the encoded response.
     fn serve(&mut self, at: SocketAddr, bytes: &[u8]) -> Result<Option<Bytes>, String> {
         let node = self.nodes.get_mut(&at).ok_or("connection refused")?;
         let (message, question) = read(node.serf.codec(), Side::Initiator, bytes)?;
@@ -446,16 +448,17 @@ impl Pool {
     }
 }
 
-/// The message that these bytes are, and who decoded it.
+/// Decodes one TCP message and returns it together with the decoder.
 fn read(codec: &Codec, side_of_sender: Side, bytes: &[u8]) -> Result<(StreamMessage, StreamDecoder), String> {
     let mut stream = codec.stream(side_of_sender);
     stream.push(bytes);
-    let message = stream.next().map_err(|error| error.to_string())?.ok_or_else(|| "cut short".to_owned())?;
+    let message =
+        stream.next().map_err(|error| error.to_string())?.ok_or_else(|| "the message is truncated".to_owned())?;
     Ok((message, stream))
 }
 
 impl Drop for Pool {
-    #[allow(clippy::print_stderr, reason = "this is how a failed test says what it needs to be run again")]
+    #[allow(clippy::print_stderr, reason = "a failing test prints its seed so that it can be replayed")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("MOKV_SERF_SEED={} at {:?}", self.seed, self.now - secs(1000));

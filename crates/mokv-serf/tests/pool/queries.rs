@@ -1,4 +1,4 @@
-//! Queries are answered by those that they are meant for.
+//! Tests for query delivery, filters, timeouts and relayed responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use mokv_serf::wire::serf::{Filter, Tags};
 
 use crate::pool::{Pool, codecs, secs, seeds};
 
-/// Each node answers the queries that it was told, once, with its name.
+/// Makes every node respond to its pending queries, with its own name as the payload.
 fn answer_all(pool: &mut Pool) {
     let size = pool.nodes().count();
     for i in 0..size {
@@ -21,9 +21,11 @@ fn answer_all(pool: &mut Pool) {
     }
 }
 
-/// Asks, has all answer, and says who sent word and who answered what.
+/// Runs a query to completion. Returns the names of the nodes that acknowledged it, and the responses keyed by node
+/// name.
 fn ask(pool: &mut Pool, from: usize, options: QueryOptions) -> (Vec<String>, BTreeMap<String, Bytes>) {
-    let id = pool.act(from, |serf, now| serf.query(now, "load".into(), "x".into(), options)).expect("small");
+    let id =
+        pool.act(from, |serf, now| serf.query(now, "load".into(), "x".into(), options)).expect("within size limit");
     let mut rounds = 0;
     while !finished(pool, from, id) {
         pool.run(Duration::from_millis(200));
@@ -52,7 +54,7 @@ fn finished(pool: &Pool, from: usize, id: QueryId) -> bool {
 }
 
 #[test]
-fn all_answer_and_send_word_if_asked() {
+fn all_nodes_respond_and_ack_if_requested() {
     for (name, codec) in codecs() {
         let mut pool = Pool::formed_with(0, 12, codec);
         let names = pool.names();
@@ -67,11 +69,11 @@ fn all_answer_and_send_word_if_asked() {
 }
 
 #[test]
-fn only_those_that_are_meant_answer() {
+fn only_matching_nodes_respond() {
     let mut pool = Pool::formed(0, 6);
     for i in [1, 4] {
         let tags = Tags::from([("role".into(), format!("web-{i}").into())]);
-        pool.act(i, |serf, now| serf.set_tags(now, tags)).expect("small");
+        pool.act(i, |serf, now| serf.set_tags(now, tags)).expect("within size limit");
     }
     let mut who = |filters| -> Vec<String> {
         let options = QueryOptions { filters, ack: true, ..QueryOptions::default() };
@@ -87,24 +89,25 @@ fn only_those_that_are_meant_answer() {
 }
 
 #[test]
-fn a_query_lasts_as_long_as_it_says() {
+fn query_finishes_at_its_timeout() {
     let mut pool = Pool::formed(0, 12);
     let timeout = pool.node(0).serf.query_timeout();
-    assert_eq!(timeout, Duration::from_millis(200 * 16 * 2), "12 nodes have two digits");
+    assert_eq!(timeout, Duration::from_millis(200 * 16 * 2), "the timeout should double for 10 to 99 nodes");
     for (asked, expected) in [(None, timeout), (Some(secs(1)), secs(1))] {
         let began = pool.now;
         let options = QueryOptions { timeout: asked, ..QueryOptions::default() };
-        let id = pool.act(0, |serf, now| serf.query(now, "q".into(), Bytes::new(), options)).expect("small");
+        let id =
+            pool.act(0, |serf, now| serf.query(now, "q".into(), Bytes::new(), options)).expect("within size limit");
         pool.wait("the end", |pool| finished(pool, 0, id));
         assert_eq!(pool.now - began, expected);
     }
 }
 
 #[test]
-fn an_answer_that_is_late_or_large_is_not_sent() {
+fn late_or_oversized_response_is_rejected() {
     let mut pool = Pool::formed(0, 2);
     let options = QueryOptions { timeout: Some(secs(2)), ..QueryOptions::default() };
-    pool.act(0, |serf, now| serf.query(now, "q".into(), Bytes::new(), options)).expect("small");
+    pool.act(0, |serf, now| serf.query(now, "q".into(), Bytes::new(), options)).expect("within size limit");
     let received = |pool: &Pool| {
         pool.node(1).said.events.iter().find_map(|event| match event {
             Event::Query(query) => Some(query.clone()),
@@ -112,7 +115,7 @@ fn an_answer_that_is_late_or_large_is_not_sent() {
         })
     };
     pool.wait("the query", |pool| received(pool).is_some());
-    let query = received(&pool).expect("it came");
+    let query = received(&pool).expect("the query should have arrived");
     let large = Bytes::from(vec![0; QUERY_BYTES_MAX]);
     let refused = pool.act(1, |serf, now| serf.respond(now, &query, large));
     assert!(matches!(refused, Err(SendError::TooLarge { .. })));
@@ -124,9 +127,9 @@ fn an_answer_that_is_late_or_large_is_not_sent() {
     assert!(matches!(refused, Err(SendError::TooLarge { .. })));
 }
 
-/// The way straight back is cut; with others in between, the answer comes all the same.
+/// A relayed response arrives even if the direct link to the querying node is blocked.
 #[test]
-fn answers_come_over_others_if_asked() {
+fn relayed_response_bypasses_blocked_link() {
     for seed in seeds(10) {
         let mut pool = Pool::formed(seed, 5);
         let way = (Pool::addr(4), Pool::addr(0));
@@ -136,20 +139,20 @@ fn answers_come_over_others_if_asked() {
                 ask(&mut pool, 0, QueryOptions { relay_factor, ack: true, ..QueryOptions::default() });
             assert_eq!(acks, answers.keys().cloned().collect::<Vec<_>>());
             pool.cuts.clear();
-            // Whoever was suspected is not any more.
+            // Let the nodes refute any suspicions caused by the blocked link.
             pool.run(secs(10));
             acks.contains(&"n4".to_owned())
         };
         assert!(!answers(0));
-        // Now and then gossip misses a node.
+        // Try up to three times, because gossip occasionally misses a node.
         assert!((0..3).any(|_| answers(3)));
-        assert!(!answers(5), "not worth it with so few nodes");
+        assert!(!answers(5), "a relay factor as large as the cluster should disable relaying");
     }
 }
 
-/// How much a lossy network costs, and what relays bring back.
+/// With 30% packet loss, most responses still arrive, and relaying increases their number.
 #[test]
-fn most_answers_arrive_while_datagrams_get_lost() {
+fn relaying_compensates_for_packet_loss() {
     let (mut plain, mut relayed) = (0, 0);
     let seeds = seeds(10);
     for seed in &seeds {
@@ -165,15 +168,20 @@ fn most_answers_arrive_while_datagrams_get_lost() {
 }
 
 #[test]
-fn a_ping_is_answered_by_word_alone() {
+fn ping_query_gets_only_acks() {
     let mut pool = Pool::formed(0, 4);
     let options = QueryOptions { ack: true, ..QueryOptions::default() };
-    let id = pool.act(0, |serf, now| serf.query(now, "_serf_ping".into(), Bytes::new(), options)).expect("small");
+    let id = pool
+        .act(0, |serf, now| serf.query(now, "_serf_ping".into(), Bytes::new(), options))
+        .expect("within size limit");
     pool.wait("the end", |pool| finished(pool, 0, id));
     let answers = &pool.node(0).said.answers;
     assert_eq!(answers.iter().filter(|(_, answer)| matches!(answer, QueryAnswer::Ack(_))).count(), 4);
     assert_eq!(answers.len(), 5);
     for node in pool.nodes() {
-        assert!(!node.said.events.iter().any(|event| matches!(event, Event::Query(_))), "it is Serf's own");
+        assert!(
+            !node.said.events.iter().any(|event| matches!(event, Event::Query(_))),
+            "built-in queries should not reach the application"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Without faults, but with losses: all learn of all, of news, of deaths and of leaves.
+//! Tests that joins, updates, crashes and leaves reach every node despite packet loss.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Sizes of pools, shares of datagrams that get lost, and how many seeds of each.
+/// Test cases as (cluster size, packet loss rate, number of seeds).
 const POOLS: [(usize, f64, u64); 8] =
     [(2, 0.0, 5), (3, 0.0, 10), (3, 0.3, 20), (5, 0.1, 20), (10, 0.3, 10), (30, 0.1, 3), (100, 0.0, 1), (100, 0.3, 1)];
 
@@ -19,7 +19,7 @@ fn each_pool(run: impl Fn(Pool, usize, f64)) {
 }
 
 #[test]
-fn a_run_follows_from_its_seed() {
+fn same_seed_produces_same_run() {
     let run = |seed| {
         let mut pool = Pool::of(5, seed, Quality::lossy(0.1));
         pool.kill(2);
@@ -33,26 +33,26 @@ fn a_run_follows_from_its_seed() {
 }
 
 #[test]
-fn news_reaches_everybody() {
+fn update_reaches_every_node() {
     each_pool(|mut pool, count, _| {
         let begin = pool.now;
         pool.set_meta(count - 1, "news");
-        // What gossip did not bring, an exchange of states will.
-        pool.expect(120 * SECOND, "all have the news", |pool| {
+        // Allow enough time for a full state sync to reach any node that gossip missed.
+        pool.expect(120 * SECOND, "all nodes see the update", |pool| {
             pool.learned_by_all(What::Updated, count - 1, begin).is_some()
         });
     });
 }
 
 #[test]
-fn nobody_who_lives_is_taken_for_dead() {
+fn live_nodes_are_not_declared_dead() {
     each_pool(|mut pool, _, loss| {
         let begin = pool.now;
         pool.run_for(120 * SECOND);
-        // Suspicions there are, when datagrams get lost; the time for objections is long enough. Only where every third
-        // is lost it sometimes is not, in a small pool that has nobody to confirm or refute it.
+        // Packet loss causes suspicions, but nodes normally refute them in time. Tolerate false failures above 20%
+        // loss, where a small cluster can lose every copy of a refutation.
         assert!(pool.deaths(begin) == 0 || loss > 0.2, "{} deaths", pool.deaths(begin));
-        pool.expect(60 * SECOND, "all are well in the end", Pool::converged);
+        pool.expect(60 * SECOND, "the cluster converges", Pool::converged);
         if loss == 0.0 {
             let suspicions = pool.running().map(|host| pool.gossip(host).counters().suspicions);
             assert_eq!(suspicions.sum::<u64>(), 0);
@@ -62,38 +62,45 @@ fn nobody_who_lives_is_taken_for_dead() {
 }
 
 #[test]
-fn a_killed_node_is_found_dead_by_all() {
+fn every_node_detects_crash() {
     each_pool(|mut pool, count, _| {
         let begin = pool.now;
         pool.kill(0);
         let limit = 120 * SECOND;
-        pool.expect(limit, "all know that it is dead", |pool| pool.learned_by_all(What::Died, 0, begin).is_some());
-        assert!(pool.seen.iter().all(|seen| seen.at < begin || seen.about == 0), "and nobody else");
-        pool.expect(limit, "all others are well", Pool::converged);
+        pool.expect(limit, "all nodes detect the crash", |pool| pool.learned_by_all(What::Died, 0, begin).is_some());
+        assert!(
+            pool.seen.iter().all(|seen| seen.at < begin || seen.about == 0),
+            "only the crashed node should change state"
+        );
+        pool.expect(limit, "the remaining nodes converge", Pool::converged);
 
-        // It comes back, with nothing in its memory.
+        // Restart the crashed node with empty state.
         let begin = pool.now;
         pool.start(0);
-        pool.expect(limit, "it is back", |pool| pool.learned_by_all(What::Joined, 0, begin).is_some());
-        pool.expect(limit, "all know all", Pool::converged);
+        pool.expect(limit, "the node rejoins", |pool| pool.learned_by_all(What::Joined, 0, begin).is_some());
+        pool.expect(limit, "the cluster converges", Pool::converged);
         assert_eq!(pool.running().count(), count);
     });
 }
 
 #[test]
-fn a_node_that_leaves_is_not_taken_for_dead() {
+fn leaving_node_is_not_declared_dead() {
     each_pool(|mut pool, _, loss| {
-        // A leave is told a few times only: where every third datagram is lost, all of them may be.
+        // Skip high loss rates, because the leave message is only sent a few times and every copy could be lost.
         if loss > 0.2 {
             return;
         }
         let begin = pool.now;
         pool.leave(1);
-        pool.expect(10 * SECOND, "it has told that it leaves", |pool| pool.has_left(1));
+        pool.expect(10 * SECOND, "the leave completes", |pool| pool.has_left(1));
         pool.kill(1);
-        pool.expect(120 * SECOND, "all know it", |pool| pool.learned_by_all(What::Left, 1, begin).is_some());
-        // Forgotten at the end of a round of probes, and free for whoever comes.
-        pool.expect(240 * SECOND, "it is forgotten", |pool| pool.running().all(|host| pool.view(host, 1).is_none()));
+        pool.expect(120 * SECOND, "all nodes see the leave", |pool| {
+            pool.learned_by_all(What::Left, 1, begin).is_some()
+        });
+        // Peers eventually remove the node that left, at the end of a probe round.
+        pool.expect(240 * SECOND, "the member is removed", |pool| {
+            pool.running().all(|host| pool.view(host, 1).is_none())
+        });
         assert_eq!(pool.deaths(begin), 0);
     });
 }

@@ -1,4 +1,4 @@
-//! Everything that can go wrong, then nothing more: all nodes find each other again.
+//! Injects crashes, pauses and network faults, and checks that the cluster converges once the faults stop.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Cuts the hosts into two parts.
+/// Partitions the network into two groups of hosts according to `is_left`.
 fn cut_in_two(pool: &mut Pool, count: usize, is_left: impl Fn(Host) -> bool) {
     for a in 0..count {
         for b in (0..a).filter(|b| is_left(a) != is_left(*b)) {
@@ -27,7 +27,7 @@ fn faults_partition_and_heal() {
         seeds::each(runs, |seed| {
             let mut pool = Pool::of(count, seed, Quality::lossy(loss));
             cut_in_two(&mut pool, count, |host| host < count / 2);
-            pool.expect(240 * SECOND, "each part is alone", |pool| {
+            pool.expect(240 * SECOND, "both sides detect the partition", |pool| {
                 (0..count).all(|a| {
                     (0..count).all(|b| {
                         let known = pool.view(a, b).is_some_and(|node| !node.is_gone());
@@ -35,17 +35,18 @@ fn faults_partition_and_heal() {
                     })
                 })
             });
-            // Long enough for each to forget the other, so that only the layer above still knows.
+            // Wait until each side has removed the other from its node table, so that recovery depends on Serf-style
+            // reconnects.
             pool.run_for(120 * SECOND);
             pool.network.heal();
-            pool.expect(300 * SECOND, "all know all", Pool::converged);
+            pool.expect(300 * SECOND, "the cluster converges", Pool::converged);
         });
     }
 }
 
 #[test]
 fn faults_one_link_only() {
-    // Two nodes that can't reach each other, and both reach the others: indirect probes keep them.
+    // Block the link between two nodes. Indirect probes through other nodes should prevent any suspicion.
     for count in [4, 10] {
         seeds::each(5, |seed| {
             let mut pool = Pool::of(count, seed, Quality::lossy(0.0));
@@ -75,7 +76,7 @@ fn faults_only_streams_get_through() {
 }
 
 #[test]
-fn faults_short_pauses_kill_nobody() {
+fn faults_short_pauses_cause_no_failures() {
     for count in [5, 10] {
         seeds::each(10, |seed| {
             let mut pool = Pool::of(count, seed, Quality::lossy(0.0));
@@ -85,8 +86,8 @@ fn faults_short_pauses_kill_nobody() {
                 let victim = rng.random_range(0..count);
                 let incarnation = pool.gossip(victim).node(&format!("node-{victim}").into()).map(|n| n.incarnation);
                 pool.pause(victim, rng.random_range(SECOND..=3 * SECOND));
-                pool.expect(4 * SECOND, "it runs again", |pool| !pool.is_paused(victim));
-                pool.expect(60 * SECOND, "all are well", Pool::converged);
+                pool.expect(4 * SECOND, "the node resumes", |pool| !pool.is_paused(victim));
+                pool.expect(60 * SECOND, "the cluster converges", Pool::converged);
                 assert!(
                     pool.gossip(victim).node(&format!("node-{victim}").into()).map(|n| n.incarnation) >= incarnation
                 );
@@ -97,8 +98,8 @@ fn faults_short_pauses_kill_nobody() {
 }
 
 #[test]
-fn faults_a_slow_network_kills_nobody() {
-    // Many answers come after the probe has asked others, and out of order.
+fn faults_slow_network_causes_no_failures() {
+    // Use delays that are long enough to reorder packets and to trigger indirect probes.
     let quality = Quality { loss: 0.02, delay: Duration::from_millis(1)..=Duration::from_millis(300) };
     for count in [3, 10] {
         seeds::each(5, |seed| {
@@ -108,13 +109,13 @@ fn faults_a_slow_network_kills_nobody() {
             assert_eq!(pool.deaths(begin), 0);
             let relays = pool.running().map(|host| pool.gossip(host).counters().relays).sum::<u64>();
             assert!(relays > 0);
-            pool.expect(60 * SECOND, "all are well", Pool::converged);
+            pool.expect(60 * SECOND, "the cluster converges", Pool::converged);
         });
     }
 }
 
 #[test]
-fn faults_a_node_that_hardly_runs_kills_nobody_else() {
+fn faults_stalling_node_does_not_fail_its_peers() {
     for count in [3, 10] {
         seeds::each(5, |seed| {
             let mut pool = Pool::of(count, seed, Quality::lossy(0.0));
@@ -122,12 +123,12 @@ fn faults_a_node_that_hardly_runs_kills_nobody_else() {
             let begin = pool.now;
             for _ in 0..60 {
                 pool.pause(0, rng.random_range(SECOND..=10 * SECOND));
-                pool.expect(11 * SECOND, "it runs again", |pool| !pool.is_paused(0));
+                pool.expect(11 * SECOND, "the node resumes", |pool| !pool.is_paused(0));
                 pool.run_for(rng.random_range(Duration::ZERO..=SECOND));
             }
-            // It may be taken for dead itself, and comes back.
+            // The paused node may be declared dead and rejoin, but no other node may be affected.
             assert!(pool.seen.iter().all(|seen| seen.at < begin || seen.about == 0));
-            pool.expect(120 * SECOND, "all are well", Pool::converged);
+            pool.expect(120 * SECOND, "the cluster converges", Pool::converged);
         });
     }
 }
@@ -150,7 +151,7 @@ fn faults_of_all_kinds() {
                     pool.start(host);
                 }
             }
-            pool.expect(600 * SECOND, "all know all", Pool::converged);
+            pool.expect(600 * SECOND, "the cluster converges", Pool::converged);
         });
     }
 }
@@ -161,7 +162,7 @@ fn fault(pool: &mut Pool, count: usize, rng: &mut StdRng) {
         0 | 1 if pool.is_running(victim) => pool.kill(victim),
         0 | 1 => pool.start(victim),
         2 => {
-            // A restart that nobody may have noticed.
+            // Restart the node immediately, before its peers can detect the crash.
             if pool.is_running(victim) {
                 pool.kill(victim);
             }

@@ -1,4 +1,5 @@
-//! How fast, and at what price. Prints; the limits are far from what is seen.
+//! Measures and prints propagation time, failure detection time and idle traffic. The assertions are deliberately
+//! loose.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use super::pool::{Pool, What};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Some times, for their middle and their worst.
+/// Duration samples, used to compute the median and the maximum.
 #[derive(Default)]
 struct Times(Vec<Duration>);
 
@@ -18,7 +19,7 @@ impl Times {
     }
 
     fn worst(&self) -> f64 {
-        self.0.iter().max().expect("there was a run").as_secs_f64()
+        self.0.iter().max().expect("there should be at least one sample").as_secs_f64()
     }
 }
 
@@ -41,7 +42,7 @@ fn figures() {
         let mut idle = 0.0;
         for seed in 0..runs {
             let mut pool = Pool::of(count, seed, Quality::lossy(loss));
-            // What the joins left to say is said.
+            // Let the broadcasts from the initial joins drain before measuring idle traffic.
             pool.run_for(20 * SECOND);
 
             let (begin, datagrams) = (pool.now, pool.datagrams);
@@ -52,14 +53,14 @@ fn figures() {
             let begin = pool.now;
             pool.set_meta(1, "news");
             let told = |pool: &Pool| pool.learned_by_all(What::Updated, 1, begin);
-            pool.expect(120 * SECOND, "all have the news", |pool| told(pool).is_some());
+            pool.expect(120 * SECOND, "all nodes see the update", |pool| told(pool).is_some());
             news.0.push(told(&pool).expect("all have it").1);
 
             pool.run_for(5 * SECOND);
             let begin = pool.now;
             pool.kill(0);
             let dead = |pool: &Pool| pool.learned_by_all(What::Died, 0, begin);
-            pool.expect(120 * SECOND, "all know that it is dead", |pool| dead(pool).is_some());
+            pool.expect(120 * SECOND, "all nodes detect the crash", |pool| dead(pool).is_some());
             let (first_saw, all_knew) = dead(&pool).expect("all know");
             first.0.push(first_saw);
             all.0.push(all_knew);
@@ -73,7 +74,7 @@ fn figures() {
             all.middle(),
             all.worst(),
         );
-        assert!(loss > 0.0 || news.worst() < 5.0, "gossip alone should do that");
+        assert!(loss > 0.0 || news.worst() < 5.0, "without packet loss, an update should spread within 5 s");
         assert!(all.worst() < 60.0);
     }
 }

@@ -1,8 +1,9 @@
-//! Pools of 3 to 100 nodes under a virtual clock, over a network that loses, delays and cuts.
+//! Simulates clusters of up to 100 nodes in virtual time, with packet loss, delays and partitions.
 //!
-//! A run follows from its seed alone. `MOKV_SERF_SEED=7 cargo test -p mokv-serf --test sim faults` runs one seed of the
-//! tests of that name again; a run that fails prints its seed. `cargo test -p mokv-serf --test sim figures -- --nocapture`
-//! prints what was measured.
+//! Each run is determined by its seed, which is printed on failure. To replay a seed, run for example `MOKV_SERF_SEED=7
+//! cargo test -p mokv-serf --test sim faults`.
+//!
+//! To print measurements, run `cargo test -p mokv-serf --test sim figures -- --nocapture`.
 
 #![allow(missing_docs)]
 

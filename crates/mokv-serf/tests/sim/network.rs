@@ -1,6 +1,6 @@
-//! A network of hosts, with one event queue: what arrives where, and when.
+//! A simulated network that schedules all deliveries in a single event queue.
 //!
-//! It does not know what it carries: `D` is a datagram, `M` what goes over a stream.
+//! The network is generic over the datagram type `D` and the stream message type `M`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,78 +11,79 @@ use rand::rngs::StdRng;
 
 use super::seeds;
 
-/// A host. There is one process on each, or none.
+/// Index of a simulated host. Each host runs at most one process at a time.
 pub(crate) type Host = usize;
 
-/// The address of a host's process.
+/// Returns the gossip address of a simulated host.
 pub(crate) fn addr(host: Host) -> SocketAddr {
     let [high, low] = u16::try_from(host + 1).expect("few hosts").to_be_bytes();
     ([10, 0, high, low], 7946).into()
 }
 
-/// The host with this address.
+/// Returns the simulated host that has the given address.
 pub(crate) fn host(addr: SocketAddr) -> Host {
-    let SocketAddr::V4(addr) = addr else { panic!("not one of ours") };
+    let SocketAddr::V4(addr) = addr else { panic!("simulated hosts only have IPv4 addresses") };
     let [_, _, high, low] = addr.ip().octets();
     usize::from(u16::from_be_bytes([high, low])) - 1
 }
 
-/// What arrives at a host.
+/// A network event that is delivered to a host.
 #[derive(Debug, Clone)]
 pub(crate) enum Arrival<D, M> {
     Datagram {
         from: Host,
         datagram: D,
     },
-    /// Somebody opened a stream and wrote a message.
+    /// A peer opened a connection and sent a request.
     Request {
         from: Host,
         stream: Stream,
         message: M,
     },
-    /// The answer to a stream that this host opened, or how it ended without one.
+    /// An outbound connection was closed, either with an optional response or with an error.
     Closed {
         stream: Stream,
         result: Result<Option<M>, &'static str>,
     },
 }
 
-/// Names a stream: for the process that opened it, and no other that runs on the host later.
+/// Identifies a connection. The process ID keeps a restarted process from receiving responses meant for its
+/// predecessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Stream {
     pub(crate) process: u64,
     pub(crate) id: u64,
 }
 
-/// How well it works.
+/// Packet loss and latency of the simulated network.
 #[derive(Debug, Clone)]
 pub(crate) struct Quality {
-    /// The share of datagrams that get lost.
+    /// Probability that a datagram is dropped.
     pub(crate) loss: f64,
-    /// How long one takes.
+    /// Range of the one-way network delay.
     pub(crate) delay: std::ops::RangeInclusive<Duration>,
 }
 
 impl Quality {
-    /// Loses that much; one way takes up to 2 ms, as in one data centre, seldom longer.
+    /// Returns settings with the given loss rate and a one-way delay of up to 2 ms, which is typical of a data center.
     pub(crate) fn lossy(loss: f64) -> Self {
         Self { loss, delay: Duration::from_micros(100)..=Duration::from_millis(2) }
     }
 }
 
-/// What a lost packet costs a stream.
+/// Delay that each lost packet adds to a simulated TCP connection.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(crate) struct Network<D, M> {
     pub(crate) quality: Quality,
     rng: StdRng,
-    /// In the order of their times, and of their sending.
+    /// Messages in transit, ordered by arrival time and then by send order.
     under_way: BTreeMap<(Duration, u64), (Host, Arrival<D, M>)>,
     sent: u64,
-    /// Pairs, the lower host first, between which nothing arrives.
+    /// Pairs of hosts that cannot reach each other. The lower host index comes first.
     cuts: BTreeSet<(Host, Host)>,
-    /// Hosts that no datagram comes from or gets to.
+    /// Hosts that can neither send nor receive datagrams.
     deaf: BTreeSet<Host>,
 }
 
@@ -104,14 +105,15 @@ impl<D, M> Network<D, M> {
         self.cuts.contains(&(a.min(b), a.max(b)))
     }
 
-    /// Only streams reach that host, as behind a bad firewall.
+    /// Blocks all UDP traffic to and from `host` but allows TCP, like a misconfigured firewall.
     pub(crate) fn lose_datagrams_of(&mut self, host: Host) {
         self.deaf.insert(host);
     }
 
     pub(crate) fn send(&mut self, now: Duration, from: Host, to: Host, datagram: D) {
         let delay = self.rng.random_range(self.quality.delay.clone());
-        // Drawn for each, so that a cut does not shift what happens to the others.
+        // Draw the random number even if the link is blocked, so that blocking a link does not change the outcome for
+        // other datagrams.
         let lost = self.rng.random_bool(self.quality.loss);
         let deaf = self.deaf.contains(&from) || self.deaf.contains(&to);
         if !lost && !deaf && !self.is_cut(from, to) {
@@ -119,8 +121,10 @@ impl<D, M> Network<D, M> {
         }
     }
 
-    /// Opens a stream and writes a message. Whatever happens, `Closed` arrives at the opener within `timeout`, or after it
-    /// once more: the first one counts.
+    /// Opens a connection and sends a request.
+    ///
+    /// A `Closed` event is always scheduled for the timeout, even if a response arrives earlier. The caller must ignore
+    /// every `Closed` event after the first.
     pub(crate) fn open(&mut self, now: Duration, from: Host, to: Host, stream: Stream, message: M, timeout: Duration) {
         let delay = self.stream_delay();
         if !self.is_cut(from, to) {
@@ -129,7 +133,7 @@ impl<D, M> Network<D, M> {
         self.arrive(now + timeout, from, Arrival::Closed { stream, result: Err("timed out") });
     }
 
-    /// Ends a stream from the other side.
+    /// Closes a connection from the accepting side and sends `result` to the initiator.
     pub(crate) fn close(
         &mut self,
         now: Duration,
@@ -144,12 +148,12 @@ impl<D, M> Network<D, M> {
         }
     }
 
-    /// When the next thing arrives.
+    /// Returns the arrival time of the next network event.
     pub(crate) fn next(&self) -> Option<Duration> {
         self.under_way.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// The next thing that arrives.
+    /// Removes and returns the next network event, together with its destination host.
     pub(crate) fn take(&mut self) -> Option<(Host, Arrival<D, M>)> {
         self.under_way.pop_first().map(|(_, arrival)| arrival)
     }

@@ -1,5 +1,4 @@
-//! Processes on the hosts of a network: the shell around the gossip that production has too, with a clock that only moves
-//! when nothing is left to do.
+//! Runs gossip state machines as simulated processes. The virtual clock only advances when all processes are idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,16 +17,16 @@ use super::seeds;
 
 type Arrived = Arrival<Vec<Bytes>, StreamMessage>;
 
-/// What a host keeps of the datagrams for a process that does not run: about what a socket's buffer holds.
+/// Maximum number of datagrams buffered for a paused process, roughly the capacity of a socket's receive buffer.
 const SOCKET_BUFFER: usize = 256;
-/// Where a new node joins. Two, so that one of the two can join the other.
+/// Hosts that new nodes contact to join the cluster. There are two so that each seed host can join the other.
 const SEEDS: [Host; 2] = [0, 1];
-/// How long a node waits until it tries to join again.
+/// Delay between attempts to join the cluster.
 const REJOIN: Duration = Duration::from_secs(1);
-/// How often a node tries to reach one that it lost, as Serf does.
+/// Interval between attempts to reconnect to a failed node, as in Serf.
 const RECONNECT: Duration = Duration::from_secs(30);
 
-/// Something that a node learned.
+/// The kind of membership change that a node observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum What {
     Joined,
@@ -44,14 +43,14 @@ pub(crate) struct Seen {
     pub(crate) about: Host,
 }
 
-/// Serf, as far as the pool needs it: nothing to say, but it does not give up those it lost.
+/// A minimal stand-in for the Serf layer. It retries joins and reconnects to failed nodes, but sends no broadcasts.
 #[derive(Debug)]
 struct Above {
     rng: StdRng,
-    /// Nodes that failed, and were not heard of since.
+    /// Nodes that failed and have not rejoined.
     failed: BTreeSet<Host>,
     reconnect_at: Duration,
-    /// When to try to join (again); none once that has worked.
+    /// Time of the next join attempt, or `None` once a join has succeeded.
     join_at: Option<Duration>,
 }
 
@@ -72,7 +71,7 @@ struct Process {
     above: Above,
     dials: BTreeMap<u64, DialId>,
     next_stream: u64,
-    /// Until when it is stopped, and what came meanwhile.
+    /// Time at which a paused process resumes. Until then, incoming messages queue up in `inbox`.
     paused_until: Option<Duration>,
     inbox: Vec<Arrived>,
     has_left: bool,
@@ -91,7 +90,7 @@ pub(crate) struct Pool {
     pub(crate) now: Duration,
     pub(crate) network: Network<Vec<Bytes>, StreamMessage>,
     hosts: BTreeMap<Host, Process>,
-    /// When each process has something to do.
+    /// The next wake-up time of each process.
     timers: BTreeSet<(Duration, Host)>,
     started: u64,
     pub(crate) seen: Vec<Seen>,
@@ -104,7 +103,7 @@ impl Pool {
     pub(crate) fn new(seed: u64, quality: Quality) -> Self {
         Self {
             seed,
-            // Not at the zero of the clock.
+            // Start at a nonzero time, to catch code that assumes the clock starts at zero.
             now: Duration::from_secs(1000),
             network: Network::new(seed, quality),
             hosts: BTreeMap::new(),
@@ -117,15 +116,15 @@ impl Pool {
         }
     }
 
-    /// A pool of that many nodes, all of which know each other.
+    /// Starts a cluster of `count` nodes and runs it until all nodes know each other.
     pub(crate) fn of(count: usize, seed: u64, quality: Quality) -> Self {
         let mut pool = Self::new(seed, quality);
         (0..count).for_each(|host| pool.start(host));
-        pool.expect(Duration::from_secs(120), "all know all", Self::converged);
+        pool.expect(Duration::from_secs(120), "the cluster converges", Self::converged);
         pool
     }
 
-    /// Starts a process on a host, that joins the seeds until one of them answers.
+    /// Starts a process on `host`. The process keeps trying to join the seed hosts until one of them responds.
     pub(crate) fn start(&mut self, host: Host) {
         self.started += 1;
         let id = self.started;
@@ -148,11 +147,11 @@ impl Pool {
             has_left: false,
         };
         self.timers.insert((process.next_step(), host));
-        assert!(self.hosts.insert(host, process).is_none(), "one process a host");
+        assert!(self.hosts.insert(host, process).is_none(), "the host already runs a process");
     }
 
     pub(crate) fn kill(&mut self, host: Host) {
-        let process = self.hosts.remove(&host).expect("it runs");
+        let process = self.hosts.remove(&host).expect("the node should be running");
         self.timers.remove(&(process.next_step(), host));
     }
 
@@ -165,7 +164,7 @@ impl Pool {
         self.with(host, |process, now, out| process.gossip.leave(now, &mut process.above, out));
     }
 
-    /// Changes a node's tags: news for all.
+    /// Changes a node's metadata, which triggers a broadcast to the cluster.
     pub(crate) fn set_meta(&mut self, host: Host, meta: &'static str) {
         self.with(host, |process, now, _| process.gossip.set_meta(now, meta.into()));
     }
@@ -190,15 +189,15 @@ impl Pool {
         &self.hosts[&host].gossip
     }
 
-    /// What one host's node knows of another's.
+    /// Returns the entry for host `about` in the node table of host `of`.
     pub(crate) fn view(&self, of: Host, about: Host) -> Option<&Node> {
         self.gossip(of).node(&format!("node-{about}").into())
     }
 
-    /// Whether every node knows all that run to be alive, and nobody else.
+    /// Returns `true` if every node lists exactly the running nodes as alive and suspects none.
     pub(crate) fn converged(&self) -> bool {
         let mut hosts = self.running().collect::<Vec<_>>();
-        // The nodes come in the order of their names.
+        // Sort the hosts by node name, to match the order of `Gossip::nodes`.
         hosts.sort_by_key(|host| format!("node-{host}"));
         self.hosts.values().all(|process| {
             let alive = process.gossip.nodes().filter(|node| !node.is_gone());
@@ -207,7 +206,7 @@ impl Pool {
         })
     }
 
-    /// A digest of all that happened.
+    /// Returns a hash of all outputs so far, used to check that runs are deterministic.
     pub(crate) fn digest(&self) -> u64 {
         self.hash.finish()
     }
@@ -220,12 +219,18 @@ impl Pool {
         self.now = until;
     }
 
-    /// Runs until something holds, which is looked at each 50 ms; how long that took.
+    /// Runs the simulation until `holds` returns `true`, checking every 50 ms. Returns the elapsed time, or panics
+    /// after `limit`.
     pub(crate) fn expect(&mut self, limit: Duration, what: &str, holds: impl Fn(&Self) -> bool) -> Duration {
         let begin = self.now;
         while !holds(self) {
             let time = self.now - begin;
-            assert!(time < limit, "seed {}: not so after {time:?}: {what}\n{}", self.seed, self.describe());
+            assert!(
+                time < limit,
+                "seed {}: timed out after {time:?} waiting until {what}\n{}",
+                self.seed,
+                self.describe()
+            );
             self.run_for(Duration::from_millis(50));
         }
         self.now - begin
@@ -242,7 +247,7 @@ impl Pool {
     }
 
     fn next_step(&self) -> Option<Duration> {
-        debug_assert_eq!(self.timers.len(), self.hosts.len(), "one timer a process");
+        debug_assert_eq!(self.timers.len(), self.hosts.len(), "each process should have exactly one timer");
         let timer = self.timers.first().map(|(at, _)| *at);
         [timer, self.network.next()].into_iter().flatten().min()
     }
@@ -250,7 +255,7 @@ impl Pool {
     fn step(&mut self, at: Duration) {
         self.now = self.now.max(at);
         if self.network.next().is_some_and(|next| next <= self.now) {
-            let (host, arrival) = self.network.take().expect("it was just seen");
+            let (host, arrival) = self.network.take().expect("a network event should be due");
             self.arrived(host, arrival);
         } else if let Some(&(_, host)) = self.timers.first() {
             self.woken(host);
@@ -259,7 +264,7 @@ impl Pool {
 
     fn arrived(&mut self, to: Host, arrival: Arrived) {
         let Some(process) = self.hosts.get_mut(&to) else {
-            // The host is there, and nobody listens.
+            // Refuse the connection, because no process is running on the destination host.
             if let Arrival::Request { from, stream, .. } = arrival {
                 self.network.close(self.now, to, from, stream, Err("refused"));
             }
@@ -279,7 +284,7 @@ impl Pool {
         match arrival {
             Arrival::Datagram { from, datagram } => self.with(to, |process, now, out| {
                 for bytes in &datagram {
-                    let message = Message::decode(bytes).expect("only we send");
+                    let message = Message::decode(bytes).expect("a locally encoded message should decode");
                     process.gossip.receive(now, addr(from), message, &mut process.above, out);
                 }
             }),
@@ -291,7 +296,7 @@ impl Pool {
                 self.network.close(self.now, to, from, stream, Ok(answer));
             }
             Arrival::Closed { stream, result } => self.with(to, |process, now, out| {
-                // Of an earlier process, or closed before.
+                // Ignore the event if the connection belongs to an earlier process or has already been closed.
                 if process.id == stream.process
                     && let Some(id) = process.dials.remove(&stream.id)
                 {
@@ -301,7 +306,7 @@ impl Pool {
         }
     }
 
-    /// A process has something to do.
+    /// Wakes a process, delivers any messages that queued up while it was paused, and runs its timers.
     fn woken(&mut self, host: Host) {
         let mut inbox = Vec::new();
         self.with(host, |process, _, _| {
@@ -315,7 +320,7 @@ impl Pool {
         self.join(host);
     }
 
-    /// What the layer above does: join until it works, and look for those that were lost.
+    /// Retries the initial join until it succeeds, and periodically reconnects to a failed node.
     fn join(&mut self, host: Host) {
         self.with(host, |process, now, out| {
             let above = &mut process.above;
@@ -326,7 +331,8 @@ impl Pool {
             }
             if above.reconnect_at <= now {
                 above.reconnect_at = now + RECONNECT;
-                // As likely as there are failed nodes among all: not everybody tries at once.
+                // Reconnect with a probability equal to the fraction of failed nodes, so that not all nodes try at
+                // once.
                 let known = process.gossip.nodes().filter(|node| !node.is_gone()).count();
                 let share = above.failed.len() as f64 / (known + above.failed.len()) as f64;
                 if above.rng.random_bool(share) {
@@ -339,9 +345,9 @@ impl Pool {
         });
     }
 
-    /// Lets a process do something, carries out what comes of it, and keeps its timer right.
+    /// Calls `act` on the host's process, executes the resulting outputs, and reschedules the process's timer.
     fn with(&mut self, host: Host, act: impl FnOnce(&mut Process, Duration, &mut Vec<Output>)) {
-        let process = self.hosts.get_mut(&host).expect("it runs");
+        let process = self.hosts.get_mut(&host).expect("the node should be running");
         self.timers.remove(&(process.next_step(), host));
         let mut out = Vec::new();
         act(process, self.now, &mut out);
@@ -355,7 +361,7 @@ impl Pool {
 
     fn carry_out(&mut self, from: Host, output: Output) {
         (self.now, from).hash(&mut self.hash);
-        let process = self.hosts.get_mut(&from).expect("it just acted");
+        let process = self.hosts.get_mut(&from).expect("the node should be running");
         match output {
             Output::Send { to, messages, .. } => {
                 assert!(messages.iter().map(|m| m.len() + 2).sum::<usize>() + 2 <= 1400, "too large: {messages:?}");
@@ -378,7 +384,7 @@ impl Pool {
     }
 
     fn learned(&mut self, by: Host, fact: Fact) {
-        let process = self.hosts.get_mut(&by).expect("it just acted");
+        let process = self.hosts.get_mut(&by).expect("the node should be running");
         let (what, about) = match fact {
             Fact::Joined(node) => (What::Joined, host(node.socket_addr())),
             Fact::Updated(node) => (What::Updated, host(node.socket_addr())),
@@ -395,7 +401,7 @@ impl Pool {
                 return;
             }
             Fact::Conflict { .. } | Fact::User(_) | Fact::RemoteState { .. } => {
-                panic!("nobody causes that here: {fact:?}")
+                panic!("unexpected event in this simulation: {fact:?}")
             }
         };
         match what {
@@ -405,7 +411,8 @@ impl Pool {
         self.seen.push(Seen { at: self.now, by, what, about });
     }
 
-    /// When the first and the last of those that run learned something of a node, after `since`; none if not all did.
+    /// Returns the time that the fastest and the slowest peer took to observe a change to host `about`, measured from
+    /// `since`. Returns `None` if a running peer has not observed the change yet.
     pub(crate) fn learned_by_all(&self, what: What, about: Host, since: Duration) -> Option<(Duration, Duration)> {
         let mut first = BTreeMap::new();
         for seen in self.seen.iter().filter(|seen| seen.what == what && seen.about == about && seen.at >= since) {
@@ -416,7 +423,7 @@ impl Pool {
         Some((*times.iter().min()?, *times.iter().max()?))
     }
 
-    /// How often a node was thought dead, since a time.
+    /// Counts the times that any node has marked a peer as dead since the given time.
     pub(crate) fn deaths(&self, since: Duration) -> usize {
         self.seen.iter().filter(|seen| seen.what == What::Died && seen.at >= since).count()
     }

@@ -1,5 +1,7 @@
-//! What real processes sent (testdata/README.md): each file means what it is known to mean, and where the encoding is determined,
-//! we write the same bytes.
+//! Tests the codec against traffic captured from HashiCorp's Serf and memberlist (see `testdata/README.md`).
+//!
+//! Each capture must decode to the expected messages. If the encoding is deterministic, re-encoding the messages must
+//! reproduce the captured bytes.
 
 use std::fs;
 use std::net::IpAddr;
@@ -20,9 +22,9 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 const PORT: u16 = 7946;
-/// The key of configuration B.
+/// Encryption key of the `enc-*` captures (configuration B in `testdata/README.md`).
 const KEY: &str = "cg8StVXbQJ0gPvMd9o7yrg==";
-/// The key that is installed in `enc-udp-install-key`, and in use in `enc-tcp-error`.
+/// The key that the `enc-udp-install-key` capture installs. The `enc-tcp-error` capture is encrypted with this key.
 const NEW_KEY: &str = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=";
 const LABEL: &[u8] = b"mokv";
 
@@ -34,7 +36,7 @@ pub(crate) fn read(file: &str) -> Vec<u8> {
     fs::read(path(&format!("{file}.bin"))).expect("a capture")
 }
 
-/// The names of all captures, without their ending.
+/// Returns the sorted names of all capture files, without the `.bin` extension.
 pub(crate) fn all() -> Vec<String> {
     let files = fs::read_dir(path("")).expect("the captures").map(|entry| entry.expect("a file").path());
     let captures = files.filter(|path| path.extension().is_some_and(|extension| extension == "bin"));
@@ -44,7 +46,7 @@ pub(crate) fn all() -> Vec<String> {
     names
 }
 
-/// What the nodes of a capture were configured with, except compression.
+/// Returns a codec with the label and keys that were used to record the capture. Compression is always disabled.
 pub(crate) fn codec(file: &str) -> Codec {
     let label = if file.starts_with("label") { Bytes::from_static(LABEL) } else { Bytes::new() };
     let keys = match file.split('-').collect::<Vec<_>>()[..] {
@@ -65,7 +67,7 @@ fn key(text: &str) -> Vec<u8> {
     mokv_serf::wire::keyring::key_from_text(text).expect("base64")
 }
 
-/// What is in a datagram: memberlist's messages, or Serf's in one of them.
+/// A decoded message from a datagram, belonging to either the memberlist or the Serf protocol.
 #[derive(Debug, PartialEq)]
 enum Content {
     Gossip(Message),
@@ -74,20 +76,21 @@ enum Content {
 
 use Content::{Gossip, Serf};
 
-/// Whether we write the same bytes.
+/// Specifies whether re-encoding a capture must reproduce its exact bytes.
 #[derive(PartialEq)]
 enum Form {
-    /// Yes, with a checksum.
+    /// The re-encoded bytes must match the capture, which has a checksum.
     Checked,
-    /// Yes, without one.
+    /// The re-encoded bytes must match the capture, which has no checksum.
     Bare,
-    /// No: nonces are random, compressed bytes may differ, and go-msgpack 2 writes signed numbers its own way.
+    /// The re-encoded bytes may differ because of random nonces, compression, or the signed integer encoding of
+    /// go-msgpack 2.
     Free,
 }
 
 use Form::{Bare, Checked, Free};
 
-/// Every datagram: its file, whether its bytes are determined, what is in it.
+/// Returns the file name, encoding form and expected messages of every UDP capture.
 fn datagrams() -> Vec<(&'static str, Form, Vec<Content>)> {
     let joined = || vec![alive("a", 1, 1, &[]), alive("b", 2, 1, &[]), join(1, "b")];
     let both_tags = || alive("b", 2, 1, &[("id", "b")]);
@@ -169,7 +172,7 @@ fn datagrams() -> Vec<(&'static str, Form, Vec<Content>)> {
     ]
 }
 
-/// Every stream: its file, whether its bytes are determined, what is in it; the state of the layer above apart.
+/// Returns the file name, encoding form, expected message and expected Serf state of every TCP capture.
 fn streams() -> Vec<(&'static str, Form, StreamMessage, Option<serf::PushPull>)> {
     let (a, b) = (node("a", 1, &[]), node("b", 2, &[]));
     let joining = |state: &NodeState| push_pull(true, vec![state.clone()]);
@@ -237,7 +240,7 @@ fn every_capture_is_in_the_tables() {
 }
 
 #[test]
-fn datagrams_mean_what_they_are_known_to_mean() {
+fn udp_captures_decode_to_expected_messages() {
     for (file, _, expected) in datagrams() {
         let messages = codec(file).open(&read(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
         let content: Vec<Content> = messages.into_iter().map(content).collect();
@@ -246,7 +249,7 @@ fn datagrams_mean_what_they_are_known_to_mean() {
 }
 
 #[test]
-fn datagrams_are_written_as_they_were() {
+fn udp_captures_round_trip() {
     for (file, form, expected) in datagrams() {
         let (codec, bytes) = (codec(file), read(file));
         let written: Vec<Bytes> = codec.open(&bytes).expect("known").into_iter().map(rewrite).collect();
@@ -254,7 +257,7 @@ fn datagrams_are_written_as_they_were() {
         match form {
             Bare | Checked => assert_eq!(again, bytes, "{file}"),
             Free => {
-                let content: Vec<Content> = codec.open(&again).expect("our own").into_iter().map(content).collect();
+                let content: Vec<Content> = codec.open(&again).expect("round trip").into_iter().map(content).collect();
                 assert_eq!(content, expected, "{file}");
             }
         }
@@ -262,20 +265,21 @@ fn datagrams_are_written_as_they_were() {
 }
 
 #[test]
-fn streams_mean_what_they_are_known_to_mean() {
+fn tcp_captures_decode_to_expected_messages() {
     for (file, _, message, state) in streams() {
-        // As a whole, and byte for byte.
+        // Decode the capture once as a single chunk and once byte by byte.
         for piece in [usize::MAX, 1] {
             let (decoded, user_state) = without_state(decode_stream(file, &read(file), piece));
             assert_eq!(decoded, message, "{file}");
-            let user_state = (!user_state.is_empty()).then(|| serf::Message::decode(&user_state).expect("Serf's"));
+            let user_state =
+                (!user_state.is_empty()).then(|| serf::Message::decode(&user_state).expect("valid Serf state"));
             assert_eq!(user_state, state.clone().map(serf::Message::PushPull), "{file}");
         }
     }
 }
 
 #[test]
-fn streams_are_written_as_they_were() {
+fn tcp_captures_round_trip() {
     for (file, form, ..) in streams() {
         let (codec, bytes) = (codec(file), read(file));
         let message = decode_stream(file, &bytes, usize::MAX);
@@ -287,15 +291,16 @@ fn streams_are_written_as_they_were() {
         if let StreamMessage::PushPull(PushPull { user_state, .. }) = message
             && !user_state.is_empty()
         {
-            let state = serf::Message::decode(&user_state).expect("Serf's");
+            let state = serf::Message::decode(&user_state).expect("valid Serf state");
             assert_eq!(serf::Message::decode(&state.encode()), Ok(state), "{file}");
         }
     }
 }
 
-/// Go's compressed bytes and ours are the same so far; if that changes, nothing is lost.
+/// The LZW encoder currently produces the same bytes as Go's. Compatibility does not depend on this, so a future
+/// difference would be harmless.
 #[test]
-fn compression_is_written_as_it_was() {
+fn compressed_output_matches_go() {
     for file in ["udp-compressed-compound-crc", "udp-event-compressed-crc"] {
         let (codec, bytes) = (Codec { compression: true, ..codec(file) }, read(file));
         let written: Vec<Bytes> = codec.open(&bytes).expect("known").iter().map(Message::encode).collect();
@@ -304,7 +309,7 @@ fn compression_is_written_as_it_was() {
 }
 
 #[test]
-fn what_is_not_ours_is_refused() {
+fn wrong_label_or_key_is_rejected() {
     let open = |file: &str, codec: &Codec| codec.open(&read(file));
     let (plain, labelled, encrypted) = (codec("udp"), codec("label"), codec("enc"));
     let other = Codec { label: "other".into(), ..Codec::default() };
@@ -341,7 +346,7 @@ fn decode_stream(file: &str, bytes: &[u8], piece: usize) -> StreamMessage {
     messages.remove(0)
 }
 
-/// The message with its tags in our order, and the state of the layer above.
+/// Splits the Serf state off a push/pull message, and sorts each node's tags so that the message can be compared.
 fn without_state(message: StreamMessage) -> (StreamMessage, Bytes) {
     let StreamMessage::PushPull(PushPull { join, nodes, user_state }) = message else {
         return (message, Bytes::new());
@@ -352,17 +357,17 @@ fn without_state(message: StreamMessage) -> (StreamMessage, Bytes) {
 
 fn content(message: Message) -> Content {
     match message {
-        Message::User(message) => Serf(serf::Message::decode(&message).expect("a message of Serf's")),
+        Message::User(message) => Serf(serf::Message::decode(&message).expect("valid Serf message")),
         Message::Alive(alive) => Gossip(Message::Alive(Alive { meta: ordered(alive.meta), ..alive })),
         message => Gossip(message),
     }
 }
 
-/// Decoded and encoded, Serf's messages and those within them too.
+/// Re-encodes a message, including any Serf messages nested inside it.
 fn rewrite(message: Message) -> Bytes {
     match message {
         Message::User(message) => {
-            let message = serf::Message::decode(&message).expect("a message of Serf's");
+            let message = serf::Message::decode(&message).expect("valid Serf message");
             Message::User(rewrite_nested(message).encode()).encode()
         }
         message => message.encode(),
@@ -370,7 +375,7 @@ fn rewrite(message: Message) -> Bytes {
 }
 
 fn rewrite_nested(message: serf::Message) -> serf::Message {
-    let nested = |bytes: Bytes| serf::Message::decode(&bytes).expect("a message of Serf's").encode();
+    let nested = |bytes: Bytes| serf::Message::decode(&bytes).expect("valid Serf message").encode();
     match message {
         serf::Message::Relay(relay) => serf::Message::Relay(Relay { message: nested(relay.message), ..relay }),
         serf::Message::QueryResponse(response) if response.flags == 0 => {
@@ -380,7 +385,7 @@ fn rewrite_nested(message: serf::Message) -> serf::Message {
     }
 }
 
-/// Go writes tags in a random order.
+/// Re-encodes tags in sorted order, because the Go implementation writes them in random order.
 fn ordered(meta: Bytes) -> Bytes {
     if meta.first() == Some(&0xff) { encode_tags(&decode_tags(&meta).expect("tags")) } else { meta }
 }
@@ -408,13 +413,13 @@ fn alive(name: &str, last_octet: u8, incarnation: u32, more_tags: &[(&str, &str)
     Gossip(Message::Alive(Alive { incarnation, node, addr, port, meta, versions }))
 }
 
-/// Without tags.
+/// Builds an `Alive` message with no tags.
 fn alive_bare(name: &str, addr: IpAddr, port: u16, incarnation: u32) -> Content {
     let (meta, versions) = (Bytes::from_static(&[0xff, 0x80]), Some(Versions::OURS));
     Gossip(Message::Alive(Alive { incarnation, node: name.into(), addr, port, meta, versions }))
 }
 
-/// Of a program that uses memberlist without Serf.
+/// Builds the `Alive` message of a program that uses memberlist without Serf.
 fn alive_library(name: &str, last_octet: u8, protocol: u8) -> Content {
     let (addr, meta, versions) = ([127, 0, 0, last_octet].into(), "m".into(), library_versions(protocol));
     Gossip(Message::Alive(Alive { incarnation: 1, node: name.into(), addr, port: PORT, meta, versions }))
@@ -441,7 +446,8 @@ fn ack(seq_no: u32, payload: Bytes) -> Content {
     Gossip(Message::Ack(Ack { seq_no, payload }))
 }
 
-/// Random by nature, and looked at by nobody.
+/// Extracts the network coordinates from the captured ack. The values are random, so the test treats them as opaque
+/// bytes.
 fn coordinates() -> Bytes {
     let capture = read("udp-ack-coordinate");
     let begin = capture.windows(2).position(|bytes| bytes == [0x01, 0x84]).expect("a map of four fields");

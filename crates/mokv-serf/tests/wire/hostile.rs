@@ -1,4 +1,4 @@
-//! What strangers may send: nothing panics, and memory is bounded by what they send, not by what they claim.
+//! Tests that malicious input cannot make the decoders panic or allocate memory based on a declared length.
 
 use std::slice;
 
@@ -16,12 +16,12 @@ use crate::layers::codec;
 
 const MIB: u64 = 1024 * 1024;
 
-/// The most memory that it held at one time.
+/// Runs `work` and returns its peak heap usage in bytes.
 fn memory(work: impl FnOnce()) -> u64 {
     allocation_counter::measure(work).bytes_max
 }
 
-/// Gives the bytes to every decoder.
+/// Feeds `bytes` to every decoder and discards the results.
 fn decode_all(codec: &Codec, bytes: &[u8]) {
     drop((Message::decode(bytes), serf::Message::decode(bytes), decode_tags(bytes)));
     if let Ok(messages) = codec.open(bytes) {
@@ -48,14 +48,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn any_bytes_are_survived(codec in codec(), first in 0..20_u8, bytes in vec(any::<u8>(), 0..300)) {
+    fn decoders_survive_random_bytes(codec in codec(), first in 0..20_u8, bytes in vec(any::<u8>(), 0..300)) {
         let bytes = [&[first], &*bytes].concat();
         prop_assert!(memory(|| decode_all(&codec, &bytes)) < MIB);
     }
 
-    /// Mostly right, hence deeper into the decoders.
+    /// Fuzzes the decoders with mutated captures, which reach deeper code paths than random bytes do.
     #[test]
-    fn altered_captures_are_survived(
+    fn decoders_survive_mutated_captures(
         capture in prop::sample::select(captures::all()),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..5),
         length in any::<prop::sample::Index>(),
@@ -72,9 +72,10 @@ proptest! {
         prop_assert!(memory(|| decode_all(&captures::codec(&capture), &bytes)) < MIB);
     }
 
-    /// Behind intact encryption, and behind compression.
+    /// Mutates captures before they are compressed and encrypted, so that the corrupt data passes the integrity checks
+    /// and reaches the message decoders.
     #[test]
-    fn altered_plaintexts_are_survived(
+    fn decoders_survive_mutated_plaintext(
         codec in codec(),
         capture in prop::sample::select(captures::all()),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..5),
@@ -89,9 +90,9 @@ proptest! {
     }
 }
 
-/// Lengths of 4 GiB and numbers of 2^32, wherever one stands.
+/// Declaring a length or element count of `u32::MAX` in any field must not cause a large allocation.
 #[test]
-fn claims_take_no_memory() {
+fn huge_declared_lengths_do_not_allocate() {
     let claims: &[&[u8]] =
         &[b"\xdb\xff\xff\xff\xff", b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"];
     let places: &[&[u8]] = &[
@@ -106,7 +107,7 @@ fn claims_take_no_memory() {
         b"\x06\x81\xa5Nodes\x01",
         b"\x06\x81\xa5Nodes\x01\x81\xa4Meta",
         b"\x0d\x81\xa5Error",
-        // Serf's messages.
+        // Prefixes of Serf messages.
         b"\x02\x81\xa6Events",
         b"\x02\x81\xa6Events\x91\x81\xa6Events",
         b"\x02\x81\xacStatusLTimes",
@@ -116,7 +117,7 @@ fn claims_take_no_memory() {
         b"\x06\x81\xa4Tags",
         b"\x08\x81\xa4Keys",
         b"\x09\x81\xa8DestAddr",
-        // Tags.
+        // Prefixes of encoded tags.
         b"\xff",
         b"\xff\x81\xa4role",
     ];
@@ -130,12 +131,12 @@ fn claims_take_no_memory() {
 }
 
 #[test]
-fn claims_of_a_stream_are_refused_at_once() {
+fn oversized_stream_message_is_rejected_immediately() {
     let refused = |codec: &Codec, bytes: &[u8]| {
         let mut decoder = codec.stream(Side::Acceptor);
         decoder.push(bytes);
         assert_eq!(decoder.next(), Err(DecodeError::TooLarge.into()), "{bytes:?}");
-        // It stays so, and nothing more is held.
+        // After an error, the decoder discards further input and keeps returning the same error.
         let held = memory(|| decoder.push(&[0; 100_000]));
         assert_eq!(held, 0);
         assert_eq!(decoder.next(), Err(DecodeError::TooLarge.into()));
@@ -150,9 +151,10 @@ fn claims_of_a_stream_are_refused_at_once() {
     refused(&plain, b"\x0d\x81\xa5Error\xdb\x00\x01\x00\x01");
 }
 
-/// A message that never ends is given up, in its nodes and in an unknown value.
+/// The decoder rejects an endless message at the 40 MiB limit, whether the data consists of node entries or of an
+/// unknown field.
 #[test]
-fn a_stream_without_end_is_given_up() {
+fn endless_stream_message_is_rejected() {
     let node = [b"\x82\xa4Addr\xa4\x7f\0\0\x01\xa4Name\xda\xff\xff".as_slice(), &[b'n'; 0xffff]].concat();
     let unknown = b"\x00\x81\xa1x\xdb\xff\xff\xff\xff".as_slice();
     let nodes = b"\x06\x81\xa5Nodes\xcd\xff\xff".as_slice();
@@ -165,42 +167,43 @@ fn a_stream_without_end_is_given_up() {
                 decoder.push(more);
                 pushed += more.len();
                 match decoder.next() {
-                    Ok(None) => assert!(pushed < 41 << 20, "it goes on"),
+                    Ok(None) => assert!(pushed < 41 << 20, "the decoder exceeded its 40 MiB limit"),
                     Ok(Some(message)) => panic!("{message:?}"),
                     Err(error) => break error,
                 }
             };
             assert_eq!(error, DecodeError::TooLarge.into());
-            assert!(pushed > 39 << 20, "given up early, at {pushed}");
+            assert!(pushed > 39 << 20, "the message was rejected after only {pushed} bytes");
         });
         assert!(held < 200 * MIB, "{held}");
     }
 }
 
-/// The values of a struct are bounded, so that a piece of a stream never costs more than a look at some thousand of them.
+/// The number of values per struct is limited, which bounds the parsing work for each chunk of a stream.
 #[test]
 fn values_are_bounded() {
     let bytes = [b"\x00\x81\xa1x\xdd\x00\x10\x00\x00".as_slice(), &[0xc0; 5000]].concat();
     assert_eq!(Message::decode(&bytes), Err(DecodeError::TooLarge));
-    // Without recursion: as deep as the datagram is long.
+    // Arrays nested 60,000 levels deep must be rejected without overflowing the stack.
     let deep = [b"\x00\x81\xa1x".as_slice(), &[0x91; 60_000]].concat();
     assert_eq!(Message::decode(&deep), Err(DecodeError::TooLarge));
-    // A state of a megabyte of empty names: 32 bytes each in memory, and no more than a million.
+    // Send two million empty names, each of which takes 1 byte on the wire but 32 bytes in memory. Decoding must stop
+    // after about one million.
     let names = [b"\x02\x81\xabLeftMembers\xdd\x00\x20\x00\x00".as_slice(), &[0xa0; 0x20_0000]].concat();
     let held = memory(|| assert_eq!(serf::Message::decode(&names), Err(DecodeError::TooLarge)));
     assert!(held < 100 * MIB, "{held}");
 }
 
 #[test]
-fn bombs_do_not_unfold() {
+fn decompression_bombs_are_rejected() {
     let (codec, rng) = (Codec { compression: true, ..Codec::default() }, &mut StdRng::from_seed([3; 32]));
-    // 16 MiB of zeros in a datagram: some 10 KiB compressed.
+    // Compress 16 MiB of zeros into a datagram of about 10 KiB.
     let bomb = codec.seal(&[vec![0; 16 << 20].into()], false, rng);
     assert!(bomb.len() < 60_000, "{}", bomb.len());
     let held = memory(|| assert_eq!(codec.open(&bomb), Err(DecodeError::TooLarge.into())));
     assert!(held < MIB, "{held}");
 
-    // 41 MiB in a stream.
+    // Build a TCP message that decompresses to 41 MiB, just over the limit.
     let bomb = codec.seal_stream(&StreamMessage::User(vec![0; 41 << 20].into()), Side::Acceptor, rng);
     assert!(bomb.len() < 200_000, "{}", bomb.len());
     let mut decoder = codec.stream(Side::Acceptor);

@@ -1,4 +1,4 @@
-//! Every combination of layers there and back, in datagrams and streams; and keys.
+//! Round-trip tests for every combination of label, encryption, checksum and compression, plus tests for the keyring.
 
 use bytes::Bytes;
 use mokv_serf::wire::keyring::{Keyring, KeyringError, key_from_text, key_to_text};
@@ -36,7 +36,7 @@ fn side() -> impl Strategy<Value = Side> {
 
 proptest! {
     #[test]
-    fn datagrams_return(codec in codec(), messages in vec(message(), 1..8), crc in any::<bool>()) {
+    fn datagrams_round_trip(codec in codec(), messages in vec(message(), 1..8), crc in any::<bool>()) {
         let encoded: Vec<Bytes> = messages.iter().map(Message::encode).collect();
         let datagram = codec.seal(&encoded, crc, &mut rng());
         prop_assert_eq!(codec.open(&datagram), Ok(messages));
@@ -52,7 +52,7 @@ proptest! {
     }
 
     #[test]
-    fn streams_return(
+    fn streams_round_trip(
         codec in codec(),
         side in side(),
         messages in vec(stream_message(), 1..4),
@@ -61,7 +61,7 @@ proptest! {
         let mut bytes = Vec::new();
         for (at, message) in messages.iter().enumerate() {
             let sealed = codec.seal_stream(message, side, &mut rng());
-            // The label goes once.
+            // Strip the label from all but the first message, because a label is only sent once per connection.
             let label = if at > 0 && side == Side::Initiator { label_length(&codec) } else { 0 };
             bytes.extend_from_slice(&sealed[label..]);
         }
@@ -70,7 +70,7 @@ proptest! {
             let (now, later) = rest.split_at((*piece).min(rest.len()));
             decoder.push(now);
             rest = later;
-            while let Some(message) = decoder.next().expect("our own") {
+            while let Some(message) = decoder.next().expect("round trip") {
                 decoded.push(message);
             }
             if rest.is_empty() {
@@ -80,9 +80,9 @@ proptest! {
         prop_assert_eq!(decoded, messages);
     }
 
-    /// Nothing that was altered is taken for what it was: encryption vouches for all of it, the label included.
+    /// Flipping any bit of an encrypted datagram, including its label, causes the datagram to be rejected.
     #[test]
-    fn what_was_encrypted_cannot_be_altered(message in message(), at in any::<prop::sample::Index>(), bit in 0..8) {
+    fn tampered_encrypted_datagram_is_rejected(message in message(), at in any::<prop::sample::Index>(), bit in 0..8) {
         let codec = Codec { label: "mokv".into(), compression: true, keyring: Some(keyring(&[16])), ..Codec::default() };
         let mut datagram = codec.seal(&[message.encode()], true, &mut rng()).to_vec();
         let at = at.index(datagram.len());
@@ -91,17 +91,17 @@ proptest! {
     }
 
     #[test]
-    fn what_was_checked_cannot_be_altered(message in message(), at in any::<prop::sample::Index>(), bit in 0..8) {
+    fn checksum_detects_bit_flip(message in message(), at in any::<prop::sample::Index>(), bit in 0..8) {
         let codec = Codec::default();
         let mut datagram = codec.seal(&[message.encode()], true, &mut rng()).to_vec();
-        // The type of the checksum itself is vouched for by nothing.
+        // Do not corrupt the leading type byte, because the checksum does not cover it.
         let at = 1 + at.index(datagram.len() - 1);
         datagram[at] ^= 1_u8 << bit;
         prop_assert_eq!(codec.open(&datagram), Err(OpenError::Checksum));
     }
 
     #[test]
-    fn an_encrypted_stream_cannot_be_altered(message in stream_message(), at in any::<prop::sample::Index>(), bit in 0..8) {
+    fn tampered_encrypted_stream_is_rejected(message in stream_message(), at in any::<prop::sample::Index>(), bit in 0..8) {
         let codec = Codec { label: "mokv".into(), compression: false, keyring: Some(keyring(&[32])), ..Codec::default() };
         for side in [Side::Initiator, Side::Acceptor] {
             let mut bytes = codec.seal_stream(&message, side, &mut rng()).to_vec();
@@ -109,7 +109,8 @@ proptest! {
             bytes[at] ^= 1_u8 << bit;
             let mut decoder = codec.stream(side);
             decoder.push(&bytes);
-            // A length that grew waits for what does not come.
+            // Accept `Ok(None)` as well as an error, because a corrupted length can leave the decoder waiting for more
+            // data.
             prop_assert!(!matches!(decoder.next(), Ok(Some(_))));
         }
     }
@@ -127,7 +128,7 @@ fn nonces_differ() {
 }
 
 #[test]
-fn the_label_of_the_answer_is_vouched_for() {
+fn response_label_is_authenticated() {
     let ours = Codec { label: "mokv".into(), compression: false, keyring: Some(keyring(&[16])), ..Codec::default() };
     let other = Codec { label: "other".into(), ..ours.clone() };
     let answer = other.seal_stream(&StreamMessage::Error("no".into()), Side::Acceptor, &mut rng());
@@ -137,18 +138,22 @@ fn the_label_of_the_answer_is_vouched_for() {
 }
 
 #[test]
-fn the_good_parts_of_a_compound_are_used() {
+fn invalid_compound_parts_are_skipped() {
     let message = Message::User("x".into());
     let parts = [message.encode(), Bytes::from_static(b"\x63"), message.encode()];
     let whole = Codec::default().seal(&parts, false, &mut rng());
     assert_eq!(Codec::default().open(&whole), Ok(vec![message.clone(), message.clone()]));
-    assert_eq!(Codec::default().open(&whole[..whole.len() - 1]), Ok(vec![message]), "the tail is cut off");
+    assert_eq!(
+        Codec::default().open(&whole[..whole.len() - 1]),
+        Ok(vec![message]),
+        "the truncated last part should be skipped"
+    );
     let bad = Codec::default().seal(&[parts[1].clone(), parts[1].clone()], false, &mut rng());
     assert!(Codec::default().open(&bad).is_err());
 }
 
 #[test]
-fn what_cannot_be_decompressed_is_refused() {
+fn invalid_compressed_data_is_rejected() {
     let codec = Codec { compression: true, ..Codec::default() };
     let datagram = codec.seal(&[Message::User(vec![b'x'; 100].into()).encode()], false, &mut rng()).to_vec();
     let begin = b"\x09\x82\xa4Algo\x00\xa3Buf";
@@ -158,7 +163,7 @@ fn what_cannot_be_decompressed_is_refused() {
     let mut other_algorithm = datagram.clone();
     other_algorithm[7] = 1;
     refused(&other_algorithm);
-    // No end, no beginning, and a code that cannot be yet.
+    // Reject LZW data that has no end code, is empty, or uses an undefined code.
     refused(b"\x09\x82\xa4Algo\x00\xa3Buf\xa2\x78\xf0");
     refused(b"\x09\x82\xa4Algo\x00\xa3Buf\xc0");
     refused(b"\x09\x82\xa4Algo\x00\xa3Buf\xa4\xff\xff\xff\xff");
@@ -167,16 +172,16 @@ fn what_cannot_be_decompressed_is_refused() {
 }
 
 #[test]
-fn what_does_not_fit_a_datagram_is_left_out() {
+fn oversized_and_excess_messages_are_dropped() {
     let message = Message::User("x".into());
     let mut parts = vec![message.encode(); 300];
     parts[7] = Message::User(vec![0; 0x10000].into()).encode();
-    let messages = Codec::default().open(&Codec::default().seal(&parts, false, &mut rng())).expect("our own");
+    let messages = Codec::default().open(&Codec::default().seal(&parts, false, &mut rng())).expect("round trip");
     assert_eq!(messages, vec![message; Codec::MESSAGES_MAX]);
 }
 
 #[test]
-fn a_key_is_changed_without_a_pause() {
+fn nodes_can_communicate_during_key_rotation() {
     let (old, new) = (vec![1; 16], vec![2; 32]);
     let codec = |keyring: &Keyring| Codec { keyring: Some(keyring.clone()), ..Codec::default() };
     let message = Message::User("x".into());
@@ -198,16 +203,16 @@ fn a_key_is_changed_without_a_pause() {
 }
 
 #[test]
-fn a_keyring_has_keys_that_can_be_used() {
+fn keyring_validates_and_deduplicates_keys() {
     assert_eq!(Keyring::new(Vec::<Vec<u8>>::new()), Err(KeyringError::Empty));
     assert_eq!(Keyring::new([[0; 15]]), Err(KeyringError::Length(15)));
     let twice = Keyring::new([[1; 16], [2; 16], [1; 16]]).expect("keys");
     assert_eq!(twice.keys().collect::<Vec<_>>(), [[1; 16], [2; 16]]);
-    assert_eq!(format!("{twice:?}"), "Keyring(2 keys)", "no key in a log");
+    assert_eq!(format!("{twice:?}"), "Keyring(2 keys)", "debug output should not contain keys");
 }
 
 #[test]
-fn a_keyring_file_is_that_of_serf() {
+fn keyring_file_matches_serf_format() {
     let text = "[\n  \"cg8StVXbQJ0gPvMd9o7yrg==\",\n  \"AgICAgICAgICAgICAgICAg==\"\n]";
     let keyring = Keyring::from_file(text).expect("keys");
     assert_eq!(keyring.primary(), key_from_text("cg8StVXbQJ0gPvMd9o7yrg==").expect("base64"));

@@ -1,4 +1,4 @@
-//! The bytes of Serf's gossip: what real nodes sent, every message there and back, every layer, and what strangers may send.
+//! Tests for the gossip wire format, using captured traffic, round trips and malicious input.
 
 mod captures;
 mod hostile;

@@ -1,4 +1,4 @@
-//! Every message there and back, and what newer or older nodes may write differently.
+//! Round-trip tests for all message types, and tests for the alternative encodings that other Serf versions may send.
 
 use mokv_serf::wire::memberlist::{Liveness, Message, Nack, Ping, Source, StreamMessage, Versions};
 use mokv_serf::wire::serf::{self, Tags, decode_tags, encode_tags};
@@ -9,26 +9,26 @@ use crate::strategies::{message, serf_message, tags};
 
 proptest! {
     #[test]
-    fn messages_of_memberlist_return(message in message()) {
+    fn memberlist_messages_round_trip(message in message()) {
         prop_assert_eq!(Message::decode(&message.encode()), Ok(message));
     }
 
     #[test]
-    fn messages_of_serf_return(message in serf_message()) {
+    fn serf_messages_round_trip(message in serf_message()) {
         prop_assert_eq!(serf::Message::decode(&message.encode()), Ok(message));
     }
 
     #[test]
-    fn tags_return(tags in tags()) {
+    fn tags_round_trip(tags in tags()) {
         prop_assert_eq!(decode_tags(&encode_tags(&tags)), Ok(tags));
     }
 
-    /// What is cut off is an error, never another message: no field is optional by its place.
+    /// A truncated Serf message must fail to decode instead of being mistaken for a shorter message.
     #[test]
-    fn no_message_of_serf_is_the_beginning_of_another(message in serf_message(), at in any::<prop::sample::Index>()) {
+    fn truncated_serf_message_is_rejected(message in serf_message(), at in any::<prop::sample::Index>()) {
         let bytes = message.encode();
         let beginning = &bytes[..at.index(bytes.len())];
-        // A relay ends with bytes of any number.
+        // Skip relay messages, because their payload has no length prefix and truncation cannot be detected.
         if !matches!(message, serf::Message::Relay(_)) {
             prop_assert_eq!(serf::Message::decode(beginning), Err(DecodeError::Truncated));
         }
@@ -36,17 +36,17 @@ proptest! {
 }
 
 #[test]
-fn tags_are_what_serf_writes() {
+fn tag_encoding_matches_serf() {
     let tags = Tags::from([("role".into(), "web".into())]);
     assert_eq!(encode_tags(&tags), b"\xff\x81\xa4role\xa3web".as_slice());
     assert_eq!(encode_tags(&Tags::new()), b"\xff\x80".as_slice());
     assert_eq!(decode_tags(b""), Ok(Tags::new()));
-    assert_eq!(decode_tags(b"web"), Ok(tags), "of a node that speaks Serf's protocol 2");
+    assert_eq!(decode_tags(b"web"), Ok(tags), "protocol 2 metadata should decode as the role tag");
     assert_eq!(decode_tags(b"\xff\x81\xa4role"), Err(DecodeError::Truncated));
 }
 
 #[test]
-fn fields_may_come_in_any_form_that_fits() {
+fn alternative_field_encodings_are_accepted() {
     let expected = Ok(Message::Nack(Nack { seq_no: 21 }));
     let forms: [&[u8]; 9] = [
         b"\x15",
@@ -61,7 +61,7 @@ fn fields_may_come_in_any_form_that_fits() {
     ];
     for form in forms {
         assert_eq!(Message::decode(&[b"\x0b\x81\xa5SeqNo", form].concat()), expected);
-        // Keys as str8 and bin8, unknown keys with values of all kinds.
+        // Keys may be encoded as `str8` or `bin8`, and unknown keys are skipped regardless of their value's type.
         assert_eq!(Message::decode(&[b"\x0b\x81\xd9\x05SeqNo", form].concat()), expected);
         assert_eq!(Message::decode(&[b"\x0b\x81\xc4\x05SeqNo", form].concat()), expected);
         let unknown = b"\x93\x81\xa1a\xcb\0\0\0\0\0\0\0\0\xd6\x01abcd\xc7\x02\x01ab";
@@ -96,7 +96,7 @@ fn addresses_and_versions_are_normalised() {
 }
 
 #[test]
-fn text_that_is_not_utf_8_stays_as_it_is() {
+fn invalid_utf8_is_preserved() {
     let join = b"\x01\x82\xa5LTime\x01\xa4Node\xa3a\xff\xfe";
     let message = serf::Message::decode(join).expect("a message");
     assert_eq!(message.encode(), join.as_slice());
@@ -105,7 +105,7 @@ fn text_that_is_not_utf_8_stays_as_it_is() {
 }
 
 #[test]
-fn what_a_source_does_not_say_is_left_out() {
+fn empty_source_fields_are_omitted() {
     let ping = |source| Message::Ping(Ping { seq_no: 1, node: "b".into(), source });
     let silent = ping(Source::default());
     assert_eq!(silent.encode(), b"\x00\x82\xa4Node\xa1b\xa5SeqNo\x01".as_slice());
@@ -115,7 +115,7 @@ fn what_a_source_does_not_say_is_left_out() {
 }
 
 #[test]
-fn what_is_absent_is_zero() {
+fn missing_fields_default_to_zero() {
     assert_eq!(Message::decode(b"\x0b\x80"), Ok(Message::Nack(Nack { seq_no: 0 })));
     assert_eq!(Message::decode(b"\x0b\xc0"), Ok(Message::Nack(Nack { seq_no: 0 })));
     let empty = serf::Message::PushPull(serf::PushPull::default());
@@ -128,7 +128,7 @@ fn what_is_absent_is_zero() {
 }
 
 #[test]
-fn a_filter_that_is_not_understood_does_not_cost_the_query() {
+fn query_with_unknown_filter_still_decodes() {
     let query = b"\x04\x82\xa4Addr\xa4\x7f\0\0\x02\xa7Filters\x93\xa3\x07ab\xa0\xa2\0\xa1";
     let Ok(serf::Message::Query(query)) = serf::Message::decode(query) else { panic!("no query") };
     let unknown = |bytes: &'static [u8]| serf::Filter::Unknown(bytes.into());

@@ -1,4 +1,4 @@
-//! Any message, for property tests.
+//! Proptest strategies that generate arbitrary gossip messages.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
 
-/// Lengths on both sides of the limits of msgpack's forms.
+/// Generates byte strings, including lengths at the boundaries between MessagePack's string encodings.
 pub(crate) fn bytes() -> impl Strategy<Value = Bytes> {
     let long = prop_oneof![Just(31_usize), Just(32), Just(255), Just(256), 300..2000_usize];
     prop_oneof![
@@ -25,12 +25,12 @@ pub(crate) fn bytes() -> impl Strategy<Value = Bytes> {
     .prop_map(Bytes::from)
 }
 
-/// UTF-8 or not.
+/// Generates text that is usually, but not always, valid UTF-8.
 pub(crate) fn text() -> impl Strategy<Value = Text> {
     prop_oneof![4 => "[a-z0-9.-]{0,12}".prop_map(Text::from), 1 => bytes().prop_map(Text::from)]
 }
 
-/// Numbers of all magnitudes.
+/// Generates integers of all bit widths, so that every MessagePack integer encoding is covered.
 fn number() -> impl Strategy<Value = u64> {
     (any::<u64>(), 0..64_u32).prop_map(|(number, shift)| number >> shift)
 }
@@ -39,7 +39,7 @@ fn number_32() -> impl Strategy<Value = u32> {
     (any::<u32>(), 0..32_u32).prop_map(|(number, shift)| number >> shift)
 }
 
-/// Zero, which often is not written, more often than by chance.
+/// Generates port numbers with a bias towards 0, because some messages omit a zero port.
 fn port() -> impl Strategy<Value = u16> {
     prop_oneof![1 => Just(0), 4 => any::<u16>()]
 }

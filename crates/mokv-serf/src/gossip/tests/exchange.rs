@@ -1,4 +1,4 @@
-//! Exchanges of whole states.
+//! Tests for full state syncs (push/pull) between two nodes.
 
 use super::*;
 use crate::wire::memberlist::{NodeState, PushPull};
@@ -21,7 +21,7 @@ fn dial(outputs: &[Output]) -> (DialId, SocketAddr, StreamMessage, Duration) {
         Output::Dial { id, to, message, awaits_answer: true, timeout } => Some((*id, *to, message.clone(), *timeout)),
         _ => None,
     });
-    let [dial] = &dials.collect::<Vec<_>>()[..] else { panic!("one stream: {outputs:?}") };
+    let [dial] = &dials.collect::<Vec<_>>()[..] else { panic!("expected exactly one connection: {outputs:?}") };
     dial.clone()
 }
 
@@ -32,13 +32,13 @@ fn join(bench: &mut Bench) -> (DialId, Vec<Output>) {
 }
 
 #[test]
-fn large_pools_exchange_rarely() {
+fn sync_interval_grows_with_cluster_size() {
     let times = [1, 32, 33, 64, 65, 128, 129, 1000].map(|nodes| super::super::exchange::interval(ms(1), nodes));
     assert_eq!(times, [1, 1, 2, 2, 3, 3, 4, 6].map(ms));
 }
 
 #[test]
-fn the_answer_is_what_was_known_before() {
+fn response_contains_state_before_merge() {
     let mut bench = Bench::knowing(3);
     bench.receive(3, dead(3, 1, 3));
     for joining in [true, false] {
@@ -57,7 +57,7 @@ fn the_answer_is_what_was_known_before() {
 }
 
 #[test]
-fn joining_learns_what_the_other_knows() {
+fn join_merges_peer_state() {
     let mut bench = Bench::new();
     let (id, out) = join(&mut bench);
     let (dialled, to, message, timeout) = dial(&out);
@@ -78,22 +78,22 @@ fn joining_learns_what_the_other_knows() {
     let facts = facts(&out);
     assert!(matches!(facts[0], Fact::Joined(node) if node.name == name(2)));
     assert_eq!(facts[1..], [&remote_state(true), &Fact::JoinFinished { id, result: Ok(5) }]);
-    // Of the others it is only known that they are not well.
+    // Unknown nodes are only added if the peer reports them as alive, so nodes 3 to 5 are skipped.
     assert_eq!(bench.gossip.nodes().map(|node| &node.name).collect::<Vec<_>>(), [&name(1), &name(2)]);
-    assert_eq!(bench.dial_finished(id, Ok(None)), [], "once");
+    assert_eq!(bench.dial_finished(id, Ok(None)), [], "a join should finish only once");
 }
 
 #[test]
-fn a_join_that_fails_says_why() {
+fn failed_join_reports_reason() {
     let versionless = NodeState { versions: None, ..node(3, Liveness::Alive, 1) };
     let cases = [
         (Err("refused".into()), "refused"),
-        (Ok(None), "no answer"),
+        (Ok(None), "the peer sent no response"),
         (Ok(Some(StreamMessage::Error("not encrypted".into()))), "not encrypted"),
-        (Ok(Some(StreamMessage::User("x".into()))), "the answer is none to an exchange of states"),
+        (Ok(Some(StreamMessage::User("x".into()))), "unexpected response to a state sync request"),
         (
             Ok(Some(push_pull(false, vec![node(2, Liveness::Alive, 1), versionless]))),
-            "n3 speaks memberlist protocol 0, not one of 1 to 5",
+            "node n3 uses memberlist protocol 0, but the cluster supports 1 to 5",
         ),
     ];
     for (result, why) in cases {
@@ -106,7 +106,7 @@ fn a_join_that_fails_says_why() {
 }
 
 #[test]
-fn what_another_knows_is_merged_as_if_it_had_been_said() {
+fn remote_state_is_merged_like_gossip() {
     let mut bench = Bench::knowing(5);
     let theirs = vec![
         node(2, Liveness::Left, 1),
@@ -116,8 +116,8 @@ fn what_another_knows_is_merged_as_if_it_had_been_said() {
         node(6, Liveness::Alive, 2),
     ];
     bench.answer(push_pull(false, theirs));
-    let states = [2, 3, 4, 5, 6].map(|n| bench.state(n).expect("it is known"));
-    // Dead is no more than suspected: it may object.
+    let states = [2, 3, 4, 5, 6].map(|n| bench.state(n).expect("the node should be known"));
+    // Node 3 was reported dead but only becomes suspect, so that it can still refute the report.
     let expected = [Liveness::Left, Liveness::Suspect, Liveness::Suspect, Liveness::Alive, Liveness::Alive];
     assert_eq!(states, expected);
     let news = bench.news();
@@ -128,7 +128,7 @@ fn what_another_knows_is_merged_as_if_it_had_been_said() {
 }
 
 #[test]
-fn a_restarted_node_overrules_what_is_remembered_of_it() {
+fn restarted_node_refutes_its_stale_state() {
     let old = |meta: &'static str, state, incarnation| NodeState { meta: meta.into(), ..node(1, state, incarnation) };
     let cases = [
         (old("", Liveness::Alive, 1), 1),
@@ -150,13 +150,13 @@ fn a_restarted_node_overrules_what_is_remembered_of_it() {
 }
 
 #[test]
-fn versions_that_do_not_fit_together_stop_the_merge() {
+fn incompatible_versions_abort_merge() {
     let versions = |n, state, change: fn(&mut Versions)| {
         let mut versions = Versions::OURS;
         change(&mut versions);
         NodeState { versions: Some(versions), ..node(n, state, 1) }
     };
-    // Node 3 would be new each time.
+    // Each case gives the remote state of a previously unknown node, and whether the merge should succeed.
     let cases = [
         (versions(3, Liveness::Alive, |_| ()), true),
         (versions(3, Liveness::Alive, |v| v.protocol = 6), false),
@@ -181,7 +181,7 @@ fn versions_that_do_not_fit_together_stop_the_merge() {
 }
 
 #[test]
-fn states_are_exchanged_from_time_to_time_one_after_the_other() {
+fn periodic_syncs_do_not_overlap() {
     let mut bench = Bench::knowing(3);
     bench.receive(3, dead(3, 1, 2));
     bench.gossip.probe_at = Duration::MAX;
@@ -191,16 +191,16 @@ fn states_are_exchanged_from_time_to_time_one_after_the_other() {
     };
     let (first, to, joining) = bench.run_until(exchange);
     let begin = bench.now;
-    assert_eq!((to, joining), (addr(2), false), "the only other that is alive");
+    assert_eq!((to, joining), (addr(2), false), "the sync should target the only live peer");
     let out = bench.run_for(ms(60_000));
-    assert_eq!(out.iter().filter_map(|(_, output)| exchange(output)).count(), 0, "the first one is not over");
+    assert_eq!(out.iter().filter_map(|(_, output)| exchange(output)).count(), 0, "syncs should not overlap");
     assert_eq!(bench.dial_finished(first, Ok(Some(push_pull(false, vec![node(4, Liveness::Alive, 1)])))).len(), 2);
     bench.run_until(exchange);
     assert_eq!(bench.now - begin, ms(90_000));
 }
 
 #[test]
-fn a_message_for_the_layer_above_is_handed_up() {
+fn user_message_is_passed_to_caller() {
     let mut bench = Bench::new();
     let fact = [Output::Fact(Fact::User("x".into()))];
     assert_eq!(bench.answer(StreamMessage::User("x".into())), (None, fact.to_vec()));

@@ -1,4 +1,4 @@
-//! Whatever others send, in whatever order: no panic, and what the module promises holds.
+//! Property tests that check that no sequence of peer messages causes a panic or breaks an invariant.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::wire::memberlist::{IndirectPing, Nack, NodeState, Ping, PushPull, Source};
 
-/// How many names there are in the messages.
+/// Number of distinct node names in the generated messages.
 const NAMES: usize = 8;
 
-/// Few names and numbers, so that the messages have to do with each other.
+/// Generates incarnations from a small set, so that messages often refer to the same incarnation.
 fn incarnation() -> impl Strategy<Value = u32> {
     prop_oneof![8 => 0u32..5, 1 => Just(u32::MAX)]
 }
@@ -60,7 +60,8 @@ fn source() -> impl Strategy<Value = Source> {
     (addr, 0u16..3, 1u8..9).prop_map(|(addr, port, n)| Source { addr, port, node: name(n) })
 }
 
-/// A message; the sequence number counts back from the newest of the node.
+/// Generates a message and an offset. The test subtracts the offset from the node's latest sequence number to number
+/// acks and nacks.
 fn any_message() -> impl Strategy<Value = (u32, Message)> {
     let n = || 1u8..9;
     let message = prop_oneof![
@@ -82,10 +83,10 @@ fn any_message() -> impl Strategy<Value = (u32, Message)> {
 enum Step {
     Receive(u32, Message),
     Answer(StreamMessage),
-    /// A stream that was asked for ends, the oldest first.
+    /// Completes the oldest pending outbound connection with the given result.
     Finish(Result<Option<StreamMessage>, String>),
     Run(Duration),
-    /// No tick meanwhile.
+    /// Advances the clock without running timers, as if the process were suspended.
     Stop(Duration),
     SetMeta,
     Join,
@@ -114,7 +115,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The message, with a sequence number that the node may be waiting for.
+/// Sets the sequence number of an ack or nack. Other messages are returned unchanged.
 fn numbered(seq_no: u32, mut message: Message) -> Message {
     match &mut message {
         Message::Ack(ack) => ack.seq_no = seq_no,
@@ -148,7 +149,8 @@ fn take_step(bench: &mut Bench, dials: &mut Vec<DialId>, step: Step) -> Vec<Outp
     out
 }
 
-/// What must hold after each step. `present` has whom the layer above was told of.
+/// Checks the gossip invariants after a step. `present` tracks the membership implied by the `Joined` and `Gone` events
+/// so far.
 fn check(bench: &Bench, out: &[Output], present: &mut BTreeSet<Text>) {
     let gossip = &bench.gossip;
     let left = gossip.leaving != Leaving::No;
@@ -156,7 +158,7 @@ fn check(bench: &Bench, out: &[Output], present: &mut BTreeSet<Text>) {
     for node in gossip.nodes() {
         assert_eq!(gossip.suspicions.contains(&node.name), node.state == Liveness::Suspect, "{node:?}");
     }
-    assert!(gossip.queued() <= NAMES, "one message a node");
+    assert!(gossip.queued() <= NAMES, "at most one broadcast should be queued per node");
     assert!(gossip.health_score() < gossip.config.health_score_max);
     for output in out {
         match output {
@@ -164,7 +166,7 @@ fn check(bench: &Bench, out: &[Output], present: &mut BTreeSet<Text>) {
                 let size = messages.iter().map(|message| message.len() + COMPOUND_PART_BYTES).sum::<usize>();
                 assert!(!messages.is_empty() && size + COMPOUND_HEAD_BYTES <= gossip.config.packet_bytes_max);
             }
-            // Nobody joins twice, and nobody goes who is not there.
+            // `Joined` must only be emitted for absent nodes, and `Gone` and `Updated` only for present nodes.
             Output::Fact(Fact::Joined(node)) => assert!(present.insert(node.name.clone()), "{node:?}"),
             Output::Fact(Fact::Gone(node)) => assert!(present.remove(&node.name), "{node:?}"),
             Output::Fact(Fact::Updated(node)) => assert!(present.contains(&node.name), "{node:?}"),
@@ -172,12 +174,12 @@ fn check(bench: &Bench, out: &[Output], present: &mut BTreeSet<Text>) {
         }
     }
     let known = gossip.nodes().filter(|node| !node.is_gone() && !gossip.nodes.is_me(&node.name));
-    assert!(known.map(|node| &node.name).eq(present.iter()), "the layer above knows who is there");
+    assert!(known.map(|node| &node.name).eq(present.iter()), "the emitted events should match the node table");
 }
 
 proptest! {
     #[test]
-    fn nothing_that_others_send_breaks_a_promise(steps in vec(step(), 0..60)) {
+    fn invariants_hold_for_arbitrary_input(steps in vec(step(), 0..60)) {
         let (mut bench, mut dials, mut present) = (Bench::new(), Vec::new(), BTreeSet::new());
         for step in steps {
             let out = take_step(&mut bench, &mut dials, step);

@@ -1,4 +1,4 @@
-//! How a node goes.
+//! Tests for leaving the cluster gracefully.
 
 use super::*;
 use crate::wire::memberlist::{Ping, Source};
@@ -15,16 +15,17 @@ fn the_last_node_leaves_at_once() {
     bench.receive(3, dead(2, 1, 3));
     bench.receive(3, dead(3, 1, 3));
     assert_eq!(facts(&leave(&mut bench)), [&Fact::Left]);
-    assert_eq!(leave(&mut bench), [], "once");
+    assert_eq!(leave(&mut bench), [], "a second leave should do nothing");
 }
 
 #[test]
-fn leaving_is_told_as_often_as_any_news() {
+fn leave_is_retransmitted_like_other_broadcasts() {
     let mut bench = Bench::knowing(3);
     bench.gossip.probe_at = Duration::MAX;
     let out = leave(&mut bench);
     assert_eq!(bench.state(1), Some(Liveness::Left));
-    // 3 nodes: 4 sends. Two at once, two in the next round.
+    // In a three-node cluster, the leave message is sent four times: twice immediately and twice in the next gossip
+    // round.
     let says = |out: &[Output]| sent(out).iter().filter(|(_, message)| *message == dead(1, 1, 1)).count();
     assert_eq!((says(&out), facts(&out).len()), (2, 0));
     let out = bench.run_for(ms(200)).into_iter().map(|(_, output)| output).collect::<Vec<_>>();
@@ -34,7 +35,7 @@ fn leaving_is_told_as_often_as_any_news() {
 }
 
 #[test]
-fn who_leaves_does_not_wait_for_the_dead() {
+fn leave_finishes_when_last_peer_dies() {
     let mut bench = Bench::knowing(2);
     bench.gossip.probe_at = Duration::MAX;
     assert_eq!(facts(&leave(&mut bench)).len(), 0);
@@ -43,7 +44,7 @@ fn who_leaves_does_not_wait_for_the_dead() {
 }
 
 #[test]
-fn who_leaves_does_not_object_but_answers() {
+fn leaving_node_acks_pings_but_does_not_refute() {
     let mut bench = Bench::knowing(3);
     leave(&mut bench);
     bench.forget_news();
@@ -57,7 +58,7 @@ fn who_leaves_does_not_object_but_answers() {
     let question = Message::Ping(Ping { seq_no: 1, node: name(1), source: Source::default() });
     let out = bench.receive(2, question);
     assert!(matches!(sent(&out)[..], [(_, Message::Ack(_))]), "{out:?}");
-    // However long it stays.
+    // The local node stays in the `Left` state no matter how long it keeps running.
     bench.receive(2, Message::Alive(alive(2, 2)));
     for _ in 0..100 {
         bench.run_for(INTERVAL);

@@ -1,4 +1,4 @@
-//! Each rule by a script: what goes in, at what time, and what comes out.
+//! Unit tests that feed scripted messages and times into the gossip state machine and check its outputs.
 
 mod claims;
 mod exchange;
@@ -23,12 +23,12 @@ fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// The name of the node with this number.
+/// Returns the name of test node `n`.
 fn name(n: u8) -> Text {
     format!("n{n}").into()
 }
 
-/// Its address.
+/// Returns the address of test node `n`.
 fn addr(n: u8) -> SocketAddr {
     ([10, 0, 0, n], 7946).into()
 }
@@ -52,7 +52,7 @@ fn dead(n: u8, incarnation: u32, from: u8) -> Message {
     Message::Dead(Dead { incarnation, node: name(n), from: name(from) })
 }
 
-/// The layer above: what it has to say once.
+/// A test delegate that broadcasts each queued message once.
 #[derive(Default)]
 struct Above {
     news: Vec<Bytes>,
@@ -74,7 +74,7 @@ impl Delegate for Above {
     }
 }
 
-/// Node 1, that is tested, and the time.
+/// Test fixture that holds the node under test (node 1) and a manually advanced clock.
 struct Bench {
     gossip: Gossip,
     above: Above,
@@ -89,13 +89,13 @@ impl Bench {
     fn with(change: impl FnOnce(&mut Config)) -> Self {
         let mut config = Config::lan(name(1), addr(1));
         change(&mut config);
-        // Started some time after the clock.
+        // Start at a nonzero time, to catch code that assumes the clock starts at zero.
         let now = ms(100_000);
         let gossip = Gossip::new(config, Bytes::new(), StdRng::seed_from_u64(1), now);
         Self { gossip, above: Above::default(), now }
     }
 
-    /// That knows nodes 2 to `last`, and has nothing to say of them.
+    /// Creates a fixture with nodes `2..=last` as live peers and an empty broadcast queue.
     fn knowing(last: u8) -> Self {
         let mut bench = Self::new();
         for n in 2..=last {
@@ -127,11 +127,14 @@ impl Bench {
         out
     }
 
-    /// Lets time pass, with a tick whenever one is due. What came out, with its time.
+    /// Advances the clock by `time`, running timers as they become due. Returns the outputs with their timestamps.
     fn run_for(&mut self, time: Duration) -> Vec<(Duration, Output)> {
         let (until, mut all) = (self.now + time, Vec::new());
         while self.gossip.next_tick() <= until {
-            assert!(self.gossip.next_tick() > self.now || all.len() < 10_000, "the clock stands still");
+            assert!(
+                self.gossip.next_tick() > self.now || all.len() < 10_000,
+                "timers keep firing but the clock does not advance"
+            );
             self.now = self.now.max(self.gossip.next_tick());
             all.extend(self.tick().into_iter().map(|output| (self.now, output)));
         }
@@ -139,7 +142,7 @@ impl Bench {
         all
     }
 
-    /// Lets time pass until something comes out that `pick` takes.
+    /// Advances the clock until `pick` returns `Some` for an output, and returns that value.
     fn run_until<T>(&mut self, pick: impl Fn(&Output) -> Option<T>) -> T {
         for _ in 0..10_000 {
             self.now = self.now.max(self.gossip.next_tick());
@@ -147,7 +150,7 @@ impl Bench {
                 return found;
             }
         }
-        panic!("it does not come");
+        panic!("the expected output did not appear within 10,000 ticks");
     }
 
     fn tick(&mut self) -> Vec<Output> {
@@ -161,20 +164,20 @@ impl Bench {
     }
 
     fn incarnation(&self, n: u8) -> u32 {
-        self.gossip.node(&name(n)).expect("it is known").incarnation
+        self.gossip.node(&name(n)).expect("the node should be known").incarnation
     }
 
-    /// What waits to be spread, largest first.
+    /// Returns the queued broadcasts, decoded and in transmission order.
     fn news(&mut self) -> Vec<Message> {
         self.gossip.broadcasts.take(0, usize::MAX, 100).iter().map(decode).collect()
     }
 }
 
 fn decode(bytes: &Bytes) -> Message {
-    Message::decode(bytes).expect("ours")
+    Message::decode(bytes).expect("a locally encoded message should decode")
 }
 
-/// The messages of datagrams, and to whom each goes.
+/// Returns every message in the outgoing datagrams, together with its destination.
 fn sent<'a>(outputs: impl IntoIterator<Item = &'a Output>) -> Vec<(SocketAddr, Message)> {
     let datagrams = outputs.into_iter().filter_map(|output| match output {
         Output::Send { to, messages, .. } => Some(messages.iter().map(|bytes| (*to, decode(bytes)))),
@@ -191,7 +194,7 @@ fn facts(outputs: &[Output]) -> Vec<&Fact> {
     facts.collect()
 }
 
-/// The direct ping of a probe.
+/// Returns the destination and the ping if `output` is a datagram that contains a direct ping.
 fn ping(output: &Output) -> Option<(SocketAddr, crate::wire::memberlist::Ping)> {
     sent([output]).into_iter().find_map(|(to, message)| match message {
         Message::Ping(ping) => Some((to, ping)),

@@ -1,9 +1,9 @@
-//! Who is asked, how, and what follows from silence.
+//! Tests for direct, indirect and TCP probes and their timeouts.
 
 use super::*;
 use crate::wire::memberlist::{IndirectPing, Nack, Ping, Source};
 
-/// The next probe of a node that is thought to be alive.
+/// Advances the clock until the node sends a ping, and returns the destination and the ping.
 fn next_ping(bench: &mut Bench) -> (SocketAddr, Ping) {
     bench.run_until(ping)
 }
@@ -13,7 +13,7 @@ fn ack(seq_no: u32) -> Message {
 }
 
 fn number(addr: SocketAddr) -> u8 {
-    (2..=9).find(|n| super::addr(*n) == addr).expect("one of the others")
+    (2..=9).find(|n| super::addr(*n) == addr).expect("the address should belong to a peer")
 }
 
 fn indirect(outputs: &[(Duration, Output)]) -> Vec<(Duration, SocketAddr, IndirectPing)> {
@@ -37,7 +37,7 @@ fn dials(outputs: &[(Duration, Output)]) -> Vec<(Duration, DialId, SocketAddr, S
 }
 
 #[test]
-fn each_node_is_probed_in_turn_and_an_answer_ends_the_probe() {
+fn nodes_are_probed_in_turn_and_ack_ends_probe() {
     let mut bench = Bench::knowing(5);
     let mut probed = Vec::new();
     let mut last = None;
@@ -58,7 +58,7 @@ fn each_node_is_probed_in_turn_and_an_answer_ends_the_probe() {
 }
 
 #[test]
-fn silence_is_asked_about_and_then_suspected() {
+fn silent_node_is_probed_indirectly_then_suspected() {
     let mut bench = Bench::knowing(6);
     let (to, ping) = next_ping(&mut bench);
     let (begin, target) = (bench.now, number(to));
@@ -81,13 +81,13 @@ fn silence_is_asked_about_and_then_suspected() {
     bench.run_for(ms(1));
     assert_eq!(bench.state(target), Some(Liveness::Suspect));
     assert!(bench.news().contains(&suspect(target, 1, 1)));
-    // Three nacks were expected, and none came: something is wrong here.
+    // None of the three expected nacks arrived, so the local health score worsens by three.
     assert_eq!(bench.gossip.health_score(), 3);
     assert_eq!((bench.gossip.counters().probes_failed, bench.gossip.counters().suspicions), (1, 1));
 }
 
 #[test]
-fn nacks_say_that_this_node_is_well() {
+fn only_missing_nacks_worsen_health_score() {
     for (nacks, score) in [(0, 3), (1, 2), (3, 0), (5, 0)] {
         let mut bench = Bench::knowing(6);
         let (to, ping) = next_ping(&mut bench);
@@ -104,7 +104,7 @@ fn nacks_say_that_this_node_is_well() {
 }
 
 #[test]
-fn old_nodes_are_asked_only_what_they_understand() {
+fn probes_respect_peer_protocol_versions() {
     let with_protocols = |target: u8, others: u8| {
         let mut bench = Bench::new();
         let versions = |protocol_max| Some(Versions { protocol_max, ..Versions::OURS });
@@ -131,7 +131,7 @@ fn old_nodes_are_asked_only_what_they_understand() {
 }
 
 #[test]
-fn a_node_that_is_not_well_waits_longer() {
+fn unhealthy_node_extends_probe_timeout() {
     let mut bench = Bench::knowing(6);
     bench.gossip.awareness.change(2);
     let (to, _) = next_ping(&mut bench);
@@ -142,27 +142,27 @@ fn a_node_that_is_not_well_waits_longer() {
     assert_eq!(bench.state(number(to)), Some(Liveness::Alive));
     let out = bench.run_for(ms(1));
     assert_eq!(bench.state(number(to)), Some(Liveness::Suspect));
-    assert_eq!(out.iter().filter_map(|(_, output)| ping(output)).count(), 1, "and the next follows at once");
+    assert_eq!(out.iter().filter_map(|(_, output)| ping(output)).count(), 1, "the next probe should start immediately");
     assert_eq!(bench.gossip.health_score(), 5);
 }
 
 #[test]
-fn an_answer_makes_this_node_feel_better() {
+fn ack_improves_health_score() {
     let mut bench = Bench::knowing(3);
     bench.gossip.awareness.change(5);
     for score in [4, 3] {
         let (to, ping) = next_ping(&mut bench);
         bench.receive(number(to), ack(ping.seq_no.wrapping_add(7)));
-        assert_eq!(bench.gossip.health_score(), score + 1, "not what was asked");
+        assert_eq!(bench.gossip.health_score(), score + 1, "an ack with the wrong sequence number should be ignored");
         bench.receive(number(to), ack(ping.seq_no));
         assert_eq!(bench.gossip.health_score(), score);
         bench.receive(number(to), ack(ping.seq_no));
-        assert_eq!(bench.gossip.health_score(), score, "only once");
+        assert_eq!(bench.gossip.health_score(), score, "a duplicate ack should be ignored");
     }
 }
 
 #[test]
-fn an_answer_through_another_node_counts() {
+fn indirect_ack_completes_probe() {
     let mut bench = Bench::knowing(6);
     let (to, ping) = next_ping(&mut bench);
     bench.run_for(ms(900));
@@ -174,17 +174,17 @@ fn an_answer_through_another_node_counts() {
 }
 
 #[test]
-fn an_answer_over_a_stream_counts_at_the_end() {
+fn tcp_ack_is_counted_at_probe_deadline() {
     let answer = |result: fn(u32) -> Result<Option<StreamMessage>, String>| {
         let mut bench = Bench::knowing(6);
         let (to, ping) = next_ping(&mut bench);
         let out = bench.run_for(ms(600));
-        let [(_, id, ..)] = dials(&out)[..] else { panic!("one stream") };
+        let [(_, id, ..)] = dials(&out)[..] else { panic!("expected exactly one connection") };
         bench.dial_finished(id, result(ping.seq_no));
         bench.run_for(ms(399));
-        assert_eq!(bench.gossip.counters().probes_by_stream, 0, "a datagram may still come");
+        assert_eq!(bench.gossip.counters().probes_by_stream, 0, "the probe should still be waiting for a UDP ack");
         bench.run_for(ms(1));
-        (bench.state(number(to)).expect("it is known"), bench.gossip.counters().probes_by_stream)
+        (bench.state(number(to)).expect("the node should be known"), bench.gossip.counters().probes_by_stream)
     };
     fn ack(seq_no: u32) -> StreamMessage {
         StreamMessage::Ack(Ack { seq_no, payload: Bytes::new() })
@@ -196,7 +196,7 @@ fn an_answer_over_a_stream_counts_at_the_end() {
 }
 
 #[test]
-fn a_suspected_node_is_told_what_is_said_of_it() {
+fn ping_to_suspect_includes_suspect_message() {
     let mut bench = Bench::knowing(2);
     bench.receive(3, suspect(2, 1, 3));
     let (to, messages, crc) = bench.run_until(|output| match output {
@@ -209,7 +209,7 @@ fn a_suspected_node_is_told_what_is_said_of_it() {
 }
 
 #[test]
-fn what_a_node_says_of_itself_during_a_probe_is_an_answer_too() {
+fn higher_incarnation_during_probe_prevents_suspicion() {
     let mut bench = Bench::knowing(2);
     next_ping(&mut bench);
     bench.receive(2, Message::Alive(alive(2, 2)));
@@ -218,7 +218,7 @@ fn what_a_node_says_of_itself_during_a_probe_is_an_answer_too() {
 }
 
 #[test]
-fn a_ping_is_answered_at_once_if_it_is_meant_for_us() {
+fn ping_is_acked_only_if_addressed_to_local_node() {
     let mut bench = Bench::knowing(2);
     let ping = |node: Text, source| Message::Ping(Ping { seq_no: 77, node, source });
     let elsewhere = Source { addr: Some(addr(9).ip()), port: 99, node: name(9) };
@@ -241,16 +241,16 @@ fn request(seq_no: u32, nack: bool, port: u16, source: Source) -> Message {
     Message::IndirectPing(IndirectPing { seq_no, target: addr(3).ip(), port, node: name(3), nack, source })
 }
 
-/// Lets node 1 ping node 3 for node 2, and returns the number that it uses.
+/// Delivers a request from node 2 to ping node 3. Returns the destination and sequence number of the resulting ping.
 fn relay(bench: &mut Bench, message: Message) -> (SocketAddr, u32) {
     let out = bench.receive(2, message);
-    let [(to, Message::Ping(ping))] = &sent(&out)[..] else { panic!("one ping: {out:?}") };
+    let [(to, Message::Ping(ping))] = &sent(&out)[..] else { panic!("expected exactly one ping: {out:?}") };
     assert_eq!((&ping.node, &ping.source.node), (&name(3), &name(1)));
     (*to, ping.seq_no)
 }
 
 #[test]
-fn a_ping_for_another_node_is_answered_with_its_number() {
+fn relayed_ack_uses_requester_sequence_number() {
     let mut bench = Bench::new();
     bench.forget_news();
     let elsewhere = Source { addr: Some(addr(9).ip()), port: 99, node: name(9) };
@@ -259,17 +259,17 @@ fn a_ping_for_another_node_is_answered_with_its_number() {
         assert_eq!(to, (addr(3).ip(), 8000).into());
         assert_ne!(seq_no, 5);
         bench.now += ms(100);
-        assert_eq!(bench.receive(3, ack(5)), [], "not what was asked");
+        assert_eq!(bench.receive(3, ack(5)), [], "an ack with the wrong sequence number should be ignored");
         assert_eq!(sent(&bench.receive(3, ack(seq_no))), [(asker, ack(5))]);
-        assert_eq!(bench.receive(3, ack(seq_no)), [], "once");
+        assert_eq!(bench.receive(3, ack(seq_no)), [], "a duplicate ack should be ignored");
         assert_eq!(bench.run_for(ms(500)), [], "no nack");
     }
     let (to, _) = relay(&mut bench, request(5, true, 0, Source::default()));
-    assert_eq!(to, addr(3), "our own port");
+    assert_eq!(to, addr(3), "port 0 should default to the local gossip port");
 }
 
 #[test]
-fn a_ping_for_another_node_that_brings_no_answer_is_told_if_asked_for() {
+fn relayed_ping_timeout_sends_nack_if_requested() {
     for nack in [true, false] {
         let mut bench = Bench::new();
         bench.forget_news();
@@ -278,12 +278,12 @@ fn a_ping_for_another_node_that_brings_no_answer_is_told_if_asked_for() {
         let nacks = out.iter().flat_map(|(at, output)| sent([output]).into_iter().map(|sent| (*at - begin, sent)));
         let expected = [(ms(500), (addr(2), Message::Nack(Nack { seq_no: 5 })))];
         assert_eq!(nacks.collect::<Vec<_>>(), if nack { &expected[..] } else { &[] });
-        assert_eq!(bench.receive(3, ack(seq_no)), [], "too late");
+        assert_eq!(bench.receive(3, ack(seq_no)), [], "a late ack should be ignored");
     }
 }
 
 #[test]
-fn only_so_many_pings_for_others_go_on() {
+fn concurrent_relayed_pings_are_limited() {
     let mut bench = Bench::new();
     for _ in 0..probe::RELAYS_MAX {
         bench.receive(2, request(5, true, 7946, Source::default()));
@@ -295,10 +295,11 @@ fn only_so_many_pings_for_others_go_on() {
 }
 
 #[test]
-fn the_others_get_their_time_if_this_node_is_late() {
+fn late_tick_extends_indirect_ping_deadline() {
     let mut bench = Bench::knowing(6);
     let (to, ping) = next_ping(&mut bench);
-    // Late for both steps, but not so late that the probe is given up.
+    // Jump past both the direct ping timeout and the probe deadline, but not far enough to look like a process
+    // suspension.
     bench.now += ms(1100);
     bench.tick();
     assert_eq!(bench.state(number(to)), Some(Liveness::Alive));
@@ -308,7 +309,7 @@ fn the_others_get_their_time_if_this_node_is_late() {
 }
 
 #[test]
-fn having_been_stopped_is_no_evidence_against_others() {
+fn process_suspension_extends_suspicion_deadlines() {
     let mut bench = Bench::knowing(2);
     let begin = bench.now;
     bench.receive(3, suspect(2, 1, 3));
@@ -316,7 +317,7 @@ fn having_been_stopped_is_no_evidence_against_others() {
     let left = begin + ms(4000) - bench.now;
     let due = bench.gossip.next_tick();
     bench.now += ms(60_000);
-    // What arrived meanwhile comes before the clock is looked at.
+    // Deliver messages before the first tick, because a resumed process handles buffered datagrams before timers.
     bench.receive(3, Message::Nack(Nack { seq_no: 0 }));
     bench.receive(3, Message::Nack(Nack { seq_no: 0 }));
     let late = bench.now - due;

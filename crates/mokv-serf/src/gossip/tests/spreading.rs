@@ -1,14 +1,15 @@
-//! How news gets around.
+//! Tests for how broadcasts are packed into datagrams and sent to peers.
 
 use super::*;
 use crate::wire::memberlist::{Ping, Source};
 
-/// News of the layer above: 3 bytes longer than `len` on the wire.
+/// Returns an encoded user message with a `len`-byte payload. The message occupies `len + 3` bytes in a compound
+/// packet.
 fn user(len: usize) -> Bytes {
     Message::User(vec![7; len].into()).encode()
 }
 
-/// The datagrams of rounds of gossip: all that is no probe.
+/// Returns the datagrams sent by gossip rounds, skipping any that contain a ping.
 fn gossip(outputs: &[(Duration, Output)]) -> Vec<(Duration, SocketAddr, Vec<Bytes>, bool)> {
     let datagrams = outputs.iter().filter_map(|(at, output)| match output {
         Output::Send { to, messages, crc } if ping(output).is_none() => Some((*at, *to, messages.clone(), *crc)),
@@ -17,7 +18,7 @@ fn gossip(outputs: &[(Duration, Output)]) -> Vec<(Duration, SocketAddr, Vec<Byte
     datagrams.collect()
 }
 
-/// A bench that does not probe.
+/// Creates a test fixture with probes and periodic state syncs disabled.
 fn quiet(last: u8) -> Bench {
     let mut bench = Bench::knowing(last);
     bench.gossip.probe_at = Duration::MAX;
@@ -26,12 +27,12 @@ fn quiet(last: u8) -> Bench {
 }
 
 #[test]
-fn news_goes_to_three_others_a_round_until_it_was_sent_often_enough() {
+fn broadcast_goes_to_three_peers_per_round_until_limit() {
     let mut bench = quiet(9);
     bench.gossip.set_meta(bench.now, "tags".into());
     let news = Alive { meta: "tags".into(), ..alive(1, 2) };
     let out = gossip(&bench.run_for(ms(2000)));
-    // 9 nodes: 4 sends, in rounds of 3, 200 ms apart.
+    // In a nine-node cluster, a broadcast is sent four times: three times in the first round and once 200 ms later.
     assert_eq!(out.len(), 4);
     for (i, (at, to, messages, crc)) in out.iter().enumerate() {
         assert_eq!(*at - out[0].0, ms(if i < 3 { 0 } else { 200 }));
@@ -43,13 +44,13 @@ fn news_goes_to_three_others_a_round_until_it_was_sent_often_enough() {
 }
 
 #[test]
-fn the_suspected_and_the_lately_dead_hear_it_too_but_not_those_who_left() {
+fn gossip_reaches_suspect_and_recently_dead_but_not_left_nodes() {
     let receivers = |message: Option<Message>, wait: u64| {
         let mut bench = quiet(2);
         if let Some(message) = message {
             bench.receive(2, message);
         }
-        // Not a jump of the clock: it would be taken for a stop.
+        // Advance the clock tick by tick, because the node would treat a single jump as a process suspension.
         bench.run_for(ms(wait));
         bench.forget_news();
         bench.gossip.set_meta(bench.now, "tags".into());
@@ -72,7 +73,7 @@ fn old_nodes_get_no_checksum() {
 }
 
 #[test]
-fn the_own_news_goes_first_and_a_datagram_is_filled() {
+fn membership_updates_go_first_and_datagram_is_filled() {
     let mut bench = quiet(2);
     bench.gossip.set_meta(bench.now, "tags".into());
     bench.above.news = vec![user(1000), user(300), user(200), user(90), user(10), user(4)];
@@ -80,7 +81,7 @@ fn the_own_news_goes_first_and_a_datagram_is_filled() {
     assert!(matches!(decode(&messages[0]), Message::Alive(_)));
     let size = COMPOUND_HEAD_BYTES + messages.iter().map(|m| COMPOUND_PART_BYTES + m.len()).sum::<usize>();
     assert!((1390..=1400).contains(&size), "{size}");
-    // To the byte: what fits exactly is sent, one byte more is not.
+    // Check the boundary. A message that exactly fills the datagram is sent, but a message one byte longer is not.
     for (len, fits) in [(1395, true), (1396, false)] {
         let mut bench = quiet(2);
         bench.above.news = vec![user(len)];
@@ -89,7 +90,7 @@ fn the_own_news_goes_first_and_a_datagram_is_filled() {
 }
 
 #[test]
-fn pings_and_answers_carry_news() {
+fn broadcasts_piggyback_on_pings_and_acks() {
     let mut bench = quiet(2);
     bench.gossip.set_meta(bench.now, "tags".into());
     bench.above.news = vec![user(10)];
@@ -107,7 +108,7 @@ fn pings_and_answers_carry_news() {
 }
 
 #[test]
-fn a_message_to_one_node_goes_alone() {
+fn direct_user_message_carries_no_broadcasts() {
     let mut bench = quiet(2);
     bench.gossip.set_meta(bench.now, "tags".into());
     let mut out = Vec::new();
@@ -116,7 +117,7 @@ fn a_message_to_one_node_goes_alone() {
 }
 
 #[test]
-fn no_datagram_has_more_messages_than_it_can_count() {
+fn datagram_holds_at_most_255_messages() {
     let mut bench = Bench::with(|config| config.packet_bytes_max = 60_000);
     bench.receive(2, Message::Alive(alive(2, 1)));
     bench.forget_news();
@@ -126,13 +127,13 @@ fn no_datagram_has_more_messages_than_it_can_count() {
 }
 
 #[test]
-fn a_new_node_tells_of_itself() {
+fn new_node_announces_itself() {
     let mut bench = Bench::new();
     assert_eq!(bench.news(), [Message::Alive(alive(1, 1))]);
 }
 
 #[test]
-fn nodes_that_start_together_do_not_act_together() {
+fn timers_start_at_random_offsets() {
     let phases = |seed| {
         let gossip = Gossip::new(Config::lan(name(1), addr(1)), Bytes::new(), StdRng::seed_from_u64(seed), INTERVAL);
         let times = [gossip.probe_at, gossip.gossip_at, gossip.push_pull_at].map(|at| at - INTERVAL);
@@ -141,6 +142,6 @@ fn nodes_that_start_together_do_not_act_together() {
     };
     let ((times, seq_no), (other_times, other_seq_no)) = (phases(1), phases(2));
     assert_ne!(times, other_times);
-    assert_ne!(seq_no, other_seq_no, "an answer to one must not be taken for one to the other");
+    assert_ne!(seq_no, other_seq_no, "different seeds should give different sequence numbers");
     assert_eq!(phases(1), (times, seq_no));
 }

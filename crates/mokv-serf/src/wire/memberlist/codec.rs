@@ -1,4 +1,5 @@
-//! Messages as bytes: a byte for the type, then a struct (memberlist's net.go). Keys are written in the order of their bytes.
+//! Encodes and decodes memberlist messages, following memberlist's `net.go`. Each message is a type byte followed by a
+//! MessagePack map with sorted keys.
 
 use bytes::Bytes;
 
@@ -24,17 +25,17 @@ pub(crate) const NACK: u8 = 11;
 pub(crate) const CHECKSUM: u8 = 12;
 pub(crate) const ERROR: u8 = 13;
 
-/// Values in one struct, those within others included. The largest has a dozen fields, one of which may be an array of 512
-/// bytes.
+/// Maximum number of MessagePack values in one struct, including nested values. The largest valid struct has about a
+/// dozen fields, one of which may be a 512-element byte array.
 const VALUES_MAX: usize = 4096;
 
-/// A reader for one struct.
+/// Creates a MessagePack reader for one struct, limited to `VALUES_MAX` values.
 pub(crate) fn struct_reader(bytes: &[u8]) -> Reader<'_> {
     Reader::new(bytes, VALUES_MAX)
 }
 
 impl Versions {
-    /// What this library speaks, and what Serf's agent says by default.
+    /// The protocol versions that this crate advertises. They match the defaults of HashiCorp's Serf agent.
     pub const OURS: Self =
         Self { protocol_min: 1, protocol_max: 5, protocol: 2, delegate_min: 2, delegate_max: 5, delegate: 5 };
 
@@ -42,7 +43,7 @@ impl Versions {
         [self.protocol_min, self.protocol_max, self.protocol, self.delegate_min, self.delegate_max, self.delegate]
     }
 
-    /// None if they do not say all of it; what follows the six is not ours to know.
+    /// Parses the six version bytes and ignores any trailing bytes. Returns `None` if the input is too short.
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let &[protocol_min, protocol_max, protocol, delegate_min, delegate_max, delegate] = bytes.first_chunk()?;
         Some(Self { protocol_min, protocol_max, protocol, delegate_min, delegate_max, delegate })
@@ -50,7 +51,7 @@ impl Versions {
 }
 
 impl Message {
-    /// The type and the message.
+    /// Encodes the message as a type byte followed by the message body.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Ping(ping) => encode_ping(ping),
@@ -64,7 +65,7 @@ impl Message {
         }
     }
 
-    /// The message in these bytes, which has to be one of a datagram. What follows it is not looked at.
+    /// Decodes one UDP message. Trailing bytes are ignored.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (&message_type, body) = bytes.split_first().ok_or(DecodeError::Truncated)?;
         let reader = &mut struct_reader(body);
@@ -86,7 +87,7 @@ impl Message {
 }
 
 impl StreamMessage {
-    /// The type and the message.
+    /// Encodes the message as a type byte followed by the message body.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::PushPull(state) => encode_push_pull(state),
@@ -142,7 +143,7 @@ fn decode_indirect_ping(reader: &mut Reader<'_>) -> Result<IndirectPing, DecodeE
     Ok(IndirectPing { seq_no, target, port, node, nack, source })
 }
 
-/// How many fields of a source are written: those that say something.
+/// Returns the number of `source` fields to encode. Empty fields are omitted.
 fn source_fields(source: &Source) -> usize {
     usize::from(source.addr.is_some()) + usize::from(!source.node.is_empty()) + usize::from(source.port != 0)
 }
@@ -160,7 +161,7 @@ fn encode_source(mut writer: Writer, source: &Source) -> Writer {
     writer
 }
 
-/// A field of a source, or one that is not known.
+/// Decodes the field named `key` into `source`, or skips the value if the key is unknown.
 fn decode_source(key: &[u8], reader: &mut Reader<'_>, source: &mut Source) -> Result<(), DecodeError> {
     match key {
         b"SourceAddr" => source.addr = reader.addr()?,
@@ -188,7 +189,7 @@ pub(crate) fn decode_ack(reader: &mut Reader<'_>) -> Result<Ack, DecodeError> {
     Ok(ack)
 }
 
-/// What one node says of another: that it suspects it, or that it is dead.
+/// Encodes a `Suspect` or `Dead` message. Both types have the same fields.
 fn encode_verdict(message_type: u8, incarnation: u32, node: &Text, from: &Text) -> Bytes {
     let writer = Writer::new(message_type).map(3).key("From").text(from);
     writer.key("Incarnation").uint(incarnation).key("Node").text(node).finish()
@@ -234,7 +235,7 @@ fn encode_push_pull(state: &PushPull) -> Bytes {
     writer.each(&state.nodes, encode_node).raw(&state.user_state).finish()
 }
 
-/// What stands before the nodes and the state of the layer above. The numbers are claims.
+/// Header of a push/pull message. The node count and state length come from the peer and must be validated before use.
 pub(crate) struct PushPullHeader {
     pub(crate) join: bool,
     pub(crate) nodes: u64,
@@ -255,7 +256,7 @@ pub(crate) fn decode_push_pull_header(reader: &mut Reader<'_>) -> Result<PushPul
     Ok(header)
 }
 
-/// The length of what follows, which is a claim.
+/// Decodes the header of a user message and returns the declared payload length. The caller must validate the length.
 pub(crate) fn decode_user_header(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
     let mut length = 0;
     reader.fields(|key, reader| {
@@ -286,7 +287,8 @@ fn encode_node(writer: Writer, node: &NodeState) -> Writer {
     encode_versions(writer.key("State").uint(node.state.to_byte()), node.versions)
 }
 
-/// A node of a push/pull, or an alive message, which has the same fields but for the name of the name.
+/// Decodes a node entry of a push/pull message, or an `Alive` message. The two formats share their keys, except that
+/// the node name is stored under `Name` and `Node` respectively.
 pub(crate) fn decode_node(reader: &mut Reader<'_>) -> Result<NodeState, DecodeError> {
     let (mut addr, mut port, mut incarnation, mut state) = (None, 0, 0, Liveness::Alive);
     let (mut name, mut meta, mut versions) = (Text::default(), Bytes::new(), None);

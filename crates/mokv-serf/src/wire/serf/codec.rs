@@ -1,4 +1,5 @@
-//! Messages as bytes: a byte for the type, then a struct (serf/messages.go). Keys are written in the order of their bytes.
+//! Encodes and decodes Serf messages, following HashiCorp's `serf/messages.go`. Each message is a type byte followed by
+//! a MessagePack map with sorted keys.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,12 +28,12 @@ const RELAY: u8 = 9;
 const FILTER_NODES: u8 = 0;
 const FILTER_TAG: u8 = 1;
 
-/// Values in a message. A whole state has two for each node and five for each event; what they become in memory is
-/// bounded by this, at less than 100 bytes each.
+/// Maximum number of MessagePack values in one message. A full state sync needs two values per node and five per event.
+/// Each decoded value takes less than 100 bytes, so this limit also bounds memory use.
 const VALUES_MAX: usize = 1 << 20;
 
 impl Message {
-    /// The type and the message.
+    /// Encodes the message as a type byte followed by the message body.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Leave(leave) => {
@@ -48,14 +49,15 @@ impl Message {
             Self::QueryResponse(response) => encode_query_response(response),
             Self::ConflictResponse(None) => Writer::new(CONFLICT_RESPONSE).nil().finish(),
             Self::ConflictResponse(Some(member)) => encode_member(member),
-            // To list the keys, Serf sends an empty one rather than none.
+            // Encode an empty key as an empty string rather than nil, to match the list-keys request of HashiCorp's
+            // Serf.
             Self::KeyRequest(key) => Writer::new(KEY_REQUEST).map(1).key("Key").text(&Text::from(key.clone())).finish(),
             Self::KeyResponse(response) => encode_key_response(response),
             Self::Relay(relay) => encode_relay(relay),
         }
     }
 
-    /// The message in these bytes. What follows it is not looked at.
+    /// Decodes one Serf message. Trailing bytes are ignored.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (&message_type, body) = bytes.split_first().ok_or(DecodeError::Truncated)?;
         let reader = &mut Reader::new(body, VALUES_MAX);
@@ -124,7 +126,7 @@ fn decode_push_pull(reader: &mut Reader<'_>) -> Result<PushPull, DecodeError> {
     Ok(state)
 }
 
-/// The slots of Go's ring of events, most of which are nil.
+/// Decodes a peer's recent user events. The Go implementation sends its entire ring buffer, so nil slots are skipped.
 fn decode_slots(reader: &mut Reader<'_>) -> Result<Vec<EventsAt>, DecodeError> {
     let mut slots = Vec::new();
     reader.elements(|reader| {
@@ -373,7 +375,8 @@ fn decode_key_response(reader: &mut Reader<'_>) -> Result<KeyResponse, DecodeErr
     Ok(KeyResponse { result, message, keys, primary_key })
 }
 
-/// A header with Go's `net.UDPAddr`, and behind it the message that is sent on.
+/// Encodes a relay request as a header followed by the message to forward. The destination address has the layout of
+/// Go's `net.UDPAddr`.
 fn encode_relay(relay: &Relay) -> Bytes {
     let writer = Writer::new(RELAY).map(2).key("DestAddr").map(3).key("IP").addr(relay.addr);
     let writer = writer.key("Port").uint(relay.port).key("Zone").text(&Text::default());

@@ -1,4 +1,5 @@
-//! Tags, which memberlist carries as a node's meta data (serf/serf.go `encodeTags`, `decodeTags`).
+//! Converts between Serf tags and memberlist node metadata, following `encodeTags` and `decodeTags` in HashiCorp's
+//! `serf/serf.go`.
 
 use bytes::Bytes;
 
@@ -6,18 +7,22 @@ use super::Tags;
 use crate::wire::Text;
 use crate::wire::msgpack::{DecodeError, Reader, Writer};
 
-/// Stands before the map. Nodes that speak Serf's protocol 2 send the tag `role` alone, without it.
+/// Marker byte that precedes an encoded tag map. Nodes that use Serf protocol 2 omit the marker and send only the value
+/// of their `role` tag.
 const MAGIC: u8 = 0xff;
 
-/// Values in a map of tags. Meta data has 512 bytes at most, hence fewer.
+/// Maximum number of MessagePack values in a tag map. Valid tags take at most 512 bytes, so they never reach this
+/// limit.
 const VALUES_MAX: usize = 1024;
 
-/// Tags as meta data. Other nodes refuse more than [`META_BYTES_MAX`](crate::wire::memberlist::META_BYTES_MAX).
+/// Encodes tags as node metadata. Peers reject metadata longer than
+/// [`META_BYTES_MAX`](crate::wire::memberlist::META_BYTES_MAX).
 pub fn encode_tags(tags: &Tags) -> Bytes {
     write_tags(Writer::new(MAGIC), tags).finish()
 }
 
-/// The tags in meta data; none in none, and in that of an old node its role.
+/// Decodes tags from node metadata. Empty metadata yields no tags, and metadata in the legacy format yields a single
+/// `role` tag.
 pub fn decode_tags(meta: &[u8]) -> Result<Tags, DecodeError> {
     match meta.split_first() {
         None => Ok(Tags::new()),
