@@ -1,16 +1,16 @@
-# One static binary and nothing else. Where images can't be pulled: `make container`.
+# Builds a minimal image around the static mokv binary. If base images cannot be pulled, use `make container`.
 
 ARG BUILDER=rust:1.95-alpine
 ARG BASE=scratch
-# BuildKit knows better.
+# Default for the legacy builder. BuildKit sets BUILDPLATFORM automatically.
 ARG BUILDPLATFORM=linux/amd64
 
-# On the machine that builds, for the machine that runs.
+# Run the compiler on the build platform and cross-compile for the target platform.
 FROM --platform=$BUILDPLATFORM ${BUILDER} AS build
 ARG TARGETARCH
-# A Rust target; empty: as TARGETARCH says.
+# Rust target triple. If empty, the target is derived from TARGETARCH.
 ARG TARGET=""
-# The commit, for `mokv version`.
+# Git commit hash that `mokv version` reports.
 ARG REVISION=""
 WORKDIR /src
 COPY . .
@@ -26,12 +26,12 @@ LABEL org.opencontainers.image.title="mökv" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 COPY --from=build /mokv /mokv
-# The authorities of the web, for backups in buckets and for traces.
+# Include the root CA certificates, which are needed to upload backups and export traces over HTTPS.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-# A new volume is given to whoever has the directory.
+# Make the runtime user own the data directory, because a new volume inherits the owner of its mount point.
 COPY --from=build --chown=65532:65532 /data /var/lib/mokv
-# Nobody's: no name is needed, nor a file that has one.
+# Run as an unprivileged user. A numeric ID works without an /etc/passwd file.
 USER 65532:65532
-# gRPC, gossip, metrics.
+# Expose the ports for gRPC (8400), gossip (8401) and metrics (4000).
 EXPOSE 8400 8401/tcp 8401/udp 4000
 ENTRYPOINT ["/mokv"]

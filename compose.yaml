@@ -1,7 +1,9 @@
-# Three nodes, Prometheus and Grafana on one machine: docker compose up --build
+# Runs a three-node cluster with Prometheus and Grafana on one machine:
 #
+#   docker compose up --build
 #   docker compose exec mokv-0 /mokv set greeting hello
-#   http://localhost:9090 Prometheus, http://localhost:3000 Grafana (no login) with the dashboard "mökv"
+#
+# Prometheus is at http://localhost:9090. Grafana shows the "mökv" dashboard at http://localhost:3000 without a login.
 x-node: &node
   image: mokv:0.1.0
   build: .
@@ -21,12 +23,13 @@ x-environment: &environment
   MOKV_BIND_ADDR: 0.0.0.0:8401
   MOKV_RETRY_JOIN: mokv-0:8401,mokv-1:8401,mokv-2:8401
   MOKV_BOOTSTRAP_EXPECT: "3"
-  # With TLS: `mokv cert create-ca` and `mokv cert create-node nodes mokv-0 mokv-1 mokv-2`, then mount ./certs/nodes into each node as /tls,
-  # readable for the user 65532. See docs/security.md.
+  # To enable TLS, run `mokv cert create-ca` and `mokv cert create-node nodes mokv-0 mokv-1 mokv-2`. Mount
+  # ./certs/nodes at /tls in each node, make it readable by user 65532, and uncomment the next line. See
+  # docs/security.md.
   # MOKV_TLS_DIR: /tls
 
 services:
-  # Volumes are root's when they are new; the nodes are not root.
+  # Change the owner of the data volumes, because new volumes belong to root and the nodes run unprivileged.
   volumes:
     image: busybox:1.37
     command: [chown, "65532:65532", /0, /1, /2]

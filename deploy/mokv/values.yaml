@@ -1,27 +1,31 @@
-# How many nodes. Odd numbers tolerate one failure for every two nodes beyond the first. What `kubectl scale` makes of it stays until
-# this value is changed.
+# Number of nodes. Use an odd number: 3 nodes tolerate one failure, and 5 tolerate two. If you resize the cluster with
+# `kubectl scale`, upgrades keep that size until you change this value.
 replicas: 3
-# How many empty nodes form a new cluster together. Empty: as many as make it sure that there is only ever one, three at
-# least if there are so many. Means nothing to nodes that have data.
+# Number of empty nodes required to bootstrap a new cluster. Nodes that already have data ignore this value. The
+# default is a majority of the replicas, so that only one cluster can form. With 3 or more replicas, the default is at
+# least 3.
 bootstrapExpect: ""
 
-# On no public registry: `make docker-build` makes it. Push it to a registry that your cluster reaches, and name it here.
+# The image is not published to a public registry. Build it with `make docker-build`, push it to a registry that your
+# cluster can pull from, and set the repository here.
 image:
   repository: mokv
-  # Empty: the chart's appVersion.
+  # Image tag. Defaults to the chart's appVersion.
   tag: ""
-  # Set it to pin the image by its content: sha256:...
+  # Optional digest (sha256:...) that pins the exact image.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The size of each node's volume. It can be changed only as the error message says.
+# Size of each node's volume. Resizing existing volumes takes manual steps. If you change this value, `helm upgrade`
+# fails with an error that lists the steps.
 storage: 1Gi
-# Empty: the cluster's default class.
+# Storage class of the volumes. If empty, the cluster's default class is used.
 storageClass: ""
-# Retain keeps every volume until you delete its PersistentVolumeClaim. Delete destroys data: with whenDeleted: Delete,
-# uninstalling the release deletes all volumes. With whenScaled: Delete, scaling down deletes the volumes of the removed
-# pods. Scaling to 0 replicas then deletes all volumes.
+# Controls whether volumes are deleted automatically. Retain keeps each volume until you delete its
+# PersistentVolumeClaim. Delete destroys data:
+# - `whenDeleted: Delete` deletes all volumes when the release is uninstalled.
+# - `whenScaled: Delete` deletes the volumes of pods removed by a scale-down. Scaling to 0 deletes all volumes.
 volumeRetention:
   whenDeleted: Retain
   whenScaled: Retain
@@ -32,62 +36,68 @@ metricsPort: 4000
 
 nameOverride: ""
 fullnameOverride: ""
-# As the cluster's DNS has it.
+# DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
-# Other settings of the server, which `mokv serve --help` lists: `remove-failed-after: 30m`.
+# Additional server settings, such as `remove-failed-after: 30m`. Run `mokv serve --help` for the full list.
 config: {}
 
-# error, warn, info, debug, trace, or a filter such as info,openraft=warn
+# Log level (error, warn, info, debug or trace), or a filter such as `info,openraft=warn`.
 logLevel: info
 
-# Set `resources: null` for none, or single ones to null.
+# CPU and memory resources of each pod. Set an entry to null to remove it, or set `resources: null` to remove all.
 resources:
   requests:
     cpu: 100m
     memory: 256Mi
   limits:
     memory: 1Gi
-# The part of the memory limit that the store may fill before writes that let it grow are refused, in percent; 0 is no quota. Empty: a
-# node finds a safe one itself, which leaves a snapshot that is installed its place beside the data. Means nothing without a memory limit.
+# Memory quota of the store, as a percentage of the memory limit. At the quota, writes that add data are rejected. Set
+# to 0 to disable the quota. If empty, each node picks a quota that leaves enough memory to install a snapshot. This
+# value is ignored if there is no memory limit.
 memoryQuotaPercent:
 
-# TLS for clients and between nodes: see docs/security.md. All nodes have one certificate.
+# TLS for client and peer connections. All nodes share one certificate. See docs/security.md.
 tls:
-  # A secret with tls.crt, tls.key and ca.crt. The certificate has the name node.mokv.internal, and may be used by servers and clients.
+  # Name of an existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must be valid for the name
+  # node.mokv.internal, and must allow both server and client authentication.
   existingSecret: ""
-  # Or have cert-manager make it.
+  # Lets cert-manager issue the certificate, as an alternative to `existingSecret`.
   certManager:
-    # The issuer: {name: my-ca}, and kind: ClusterIssuer if it is one.
+    # The cert-manager issuer, for example `{name: my-ca}`. Add `kind: ClusterIssuer` for a cluster-wide issuer.
     issuerRef: {}
-  # require, or prefer while a running release changes over: then connections without TLS are taken, too.
+  # Either `require` or `prefer`. The `prefer` mode also accepts plaintext connections. Use it while migrating a
+  # running release to or from TLS.
   mode: require
 
-# Encrypts gossip.
+# Encryption of the gossip traffic between nodes.
 gossipEncryption:
-  # A secret that has the key under `secretKey`: 16, 24 or 32 random bytes in base64.
+  # Name of an existing Secret that holds the gossip key in the entry named by `secretKey`. The key must be 16, 24 or
+  # 32 random bytes, encoded as base64.
   existingSecret: ""
   secretKey: gossip-key
-  # Or have the chart make a secret with a random key, and keep it.
+  # If true, the chart creates a Secret with a random gossip key and reuses that key across upgrades.
   generate: false
 
-# A continuous backup, from which every moment can be restored: see docs/operations.md.
+# Continuous backup with point-in-time restore. See docs/operations.md.
 backup:
-  # A bucket, as s3://BUCKET/FOLDER, gs://... or az://... Empty: none.
+  # Backup destination, such as s3://BUCKET/FOLDER, gs://... or az://... Leave empty to disable backups.
   to: ""
-  # If all volumes are lost, the release begins with the last moment of the backup. A release with data is left alone.
+  # Restores the latest state from the backup if all volumes have been lost. Has no effect on a release that has data.
   restore: true
-  # A secret with keys like AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and optionally ca.crt and backup.key.
+  # Name of an existing Secret with the bucket credentials, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The
+  # Secret may also contain ca.crt and backup.key.
   existingSecret: ""
 
-# Lets a node ask the API server, when its pod is stopped, whether it was scaled away, and leave the cluster before it goes.
-# Without, a node that was scaled away counts as failed, and is removed after `remove-failed-after`.
+# Makes nodes leave the cluster when the StatefulSet is scaled down. A stopping pod queries the Kubernetes API to
+# distinguish a scale-down from a restart. If this is disabled, the node of a removed pod counts as failed until
+# `remove-failed-after` expires.
 scaleDown:
   enabled: true
 
 serviceAccount:
   create: true
-  # Empty: the full name.
+  # Name of the service account. Defaults to the full name of the release.
   name: ""
   annotations: {}
 
@@ -95,12 +105,13 @@ service:
   type: ClusterIP
   annotations: {}
 
-# A drain evicts one pod at a time, and only while all others are ready. So while two or more are not ready, it waits: bring them back, or
-# use `kubectl delete pod`, which ignores the budget. The pod of a single node is always evicted.
+# Limits a drain to evicting one pod at a time, and only while all other pods are ready. If two or more pods are not
+# ready, the drain blocks. In that case, repair the pods or use `kubectl delete pod`, which ignores the budget. The
+# pod of a single-node cluster can always be evicted.
 podDisruptionBudget:
   enabled: true
 
-# Replaced as a whole if set.
+# If set, `topologySpreadConstraints` and `affinity` replace the chart's defaults instead of being merged with them.
 topologySpreadConstraints: []
 affinity: {}
 nodeSelector: {}
@@ -110,11 +121,11 @@ priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
 
-# How long a pod that is stopped still serves, while services and load balancers learn that it is going.
+# Time for which a terminating pod keeps serving, so that Services and load balancers can stop routing to it.
 shutdownDelay: 5s
 
-# How long a pod may take to stop: to leave if it was scaled away, to go on for shutdownDelay, to hand over leadership, to answer what is
-# under way.
+# Maximum time for a pod to shut down. It must cover leaving the cluster after a scale-down, `shutdownDelay`, the
+# leadership transfer and the completion of in-flight requests.
 terminationGracePeriodSeconds: 60
 
 metrics:
@@ -126,18 +137,19 @@ metrics:
     enabled: false
     labels: {}
   dashboard:
-    # A ConfigMap that Grafana's sidecar picks up by its label.
+    # Creates a ConfigMap with the Grafana dashboard. Grafana's sidecar discovers the ConfigMap by its label.
     enabled: false
     labels:
       grafana_dashboard: "1"
 
 networkPolicy:
   enabled: false
-  # Who may reach the client port, as in a NetworkPolicy's `from`. Empty: everybody in the cluster.
+  # Sources that may connect to the client port, in the format of a NetworkPolicy's `from` field. If empty, all
+  # sources in the cluster are allowed.
   clients: []
-  # Who may reach the metrics port. Empty: everybody in the cluster.
+  # Sources that may connect to the metrics port. If empty, all sources in the cluster are allowed.
   metrics: []
 
-# Kept as it is; `helm test` uses it.
+# Includes the test pod that `helm test` runs.
 tests:
   enabled: true
