@@ -1,4 +1,4 @@
-"""A Kubernetes API server that knows one StatefulSet: what Helm's `lookup` finds when a release is upgraded."""
+"""A fake Kubernetes API server that serves one StatefulSet to Helm's `lookup` function in upgrade tests."""
 
 import http.server
 import json
@@ -19,7 +19,7 @@ MISSING = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": 
 
 
 class ApiServer:
-    """Listens on a free port of the loopback interface until the process ends."""
+    """A fake API server that listens on a free loopback port until the process exits."""
 
     def __init__(self) -> None:
         self.stateful_set: dict[str, Any] | None = None
@@ -58,5 +58,5 @@ class ApiServer:
         return self.stateful_set if is_asked_for else None
 
     def render(self, chart: Chart, values: dict[str, Any]) -> dict[str, str]:
-        """Renders an upgrade of the release mokv."""
+        """Renders the chart as an upgrade of the release named mokv."""
         return self.config.render(chart, values, name="mokv", namespace="default", is_upgrade=True)

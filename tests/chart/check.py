@@ -1,4 +1,4 @@
-"""See run."""
+"""Renders the Helm chart and validates the output. Use tests/chart/run to run these checks."""
 
 import difflib
 import pathlib
@@ -17,11 +17,11 @@ from helm_python import Chart
 
 HERE = pathlib.Path(__file__).parent
 CHART = HERE.parent.parent / "deploy" / "mokv"
-# The last three minors whose schemas the package has.
+# The three latest Kubernetes minor versions for which kubernetes-validate has schemas.
 MINORS = ["1.35", "1.36", "1.37"]
-# Not of Kubernetes itself: no schema.
+# Custom resource kinds, which have no built-in Kubernetes schema to validate against.
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "Certificate"}
-# Values that are refused, and a part of what the user is told.
+# Invalid chart values, each paired with a substring of the expected error.
 REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"replicas": 0}, "at '/replicas': minimum"),
     ({"replicass": 3}, "'replicass' not allowed"),
@@ -45,9 +45,10 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"bootstrapExpect": 5}, "only 3 replicas"),
     ({"memoryQuotaPercent": 60, "resources": {"limits": {"memory": "lots"}}}, "memory"),
 ]
-# Sets of values with which a command deletes data, because they ask for it.
+# Values files that deliberately allow volumes to be deleted.
 DELETING_SETS = ["reused-ccf250a.yaml", "seven-expect.yaml"]
-# Changes to the default manifest of a kind, or a manifest of its own if there is none, and a part of what data_loss says.
+# Manifest changes that risk data loss, as (kind, patch, substring of the expected finding). The patch is applied to
+# the chart's default manifest of that kind, or to an empty manifest if the chart has none.
 DELETING: list[tuple[str, dict[str, Any], str]] = [
     ("StatefulSet", {"spec": {"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}}, "whenScaled: Delete"),
     (
@@ -73,7 +74,7 @@ def render(chart: Chart, path: pathlib.Path) -> str:
     notes = files.pop("mokv/templates/NOTES.txt")
     assert "mokv set" in notes, notes
     manifests = "".join(f"---\n# {name}\n{text.strip()}\n" for name, text in sorted(files.items()) if text.strip())
-    # Random by intent.
+    # Mask the gossip key, because the chart generates it randomly.
     return "\n".join("  gossip-key: ..." if "gossip-key: " in line else line for line in manifests.split("\n"))
 
 
@@ -104,7 +105,7 @@ def merge(base: dict[str, Any], change: dict[str, Any]) -> dict[str, Any]:
 
 
 def try_data_loss(manifests: list[dict[str, Any]]) -> int:
-    """Adds each way to lose data to manifests that have none: data_loss has to find that one."""
+    """Checks that data_loss.find detects each dangerous change when it is applied to safe manifests."""
     defaults = {manifest["kind"]: manifest for manifest in manifests}
     for kind, change, expected in DELETING:
         changed = merge(defaults.get(kind, {"kind": kind, "metadata": {"name": "added"}}), change)
@@ -115,13 +116,13 @@ def try_data_loss(manifests: list[dict[str, Any]]) -> int:
 
 
 def differences(name: str, manifests: str, defaults: str) -> str:
-    """What golden/ keeps of a rendering that is not the defaults."""
+    """Returns the diff between the default manifests and `manifests`, as stored in golden/."""
     old, new = defaults.splitlines(keepends=True), manifests.splitlines(keepends=True)
     return "".join(difflib.unified_diff(old, new, "defaults.yaml", name, n=1))
 
 
 def with_values_of(old_values: pathlib.Path, work: pathlib.Path) -> Chart:
-    """The chart as `helm upgrade --reuse-values` renders it: with the values of the installed chart in place of its own."""
+    """Loads the chart with an older release's default values, to simulate `helm upgrade --reuse-values`."""
     folder = work / old_values.stem / "mokv"
     shutil.copytree(CHART, folder)
     shutil.copy(old_values, folder / "values.yaml")
@@ -129,7 +130,7 @@ def with_values_of(old_values: pathlib.Path, work: pathlib.Path) -> Chart:
 
 
 def check_golden(chart: Chart, accept: bool) -> int:
-    """Renders each set of values, and the defaults with the values of each older chart."""
+    """Compares the rendered chart with golden/, for each values file and each older release's defaults."""
     defaults = render(chart, HERE / "values" / "defaults.yaml")
     sets = [(path.name, render(chart, path)) for path in sorted((HERE / "values").glob("*.yaml"))]
     with tempfile.TemporaryDirectory() as work:
@@ -140,7 +141,7 @@ def check_golden(chart: Chart, accept: bool) -> int:
     for name, manifests in sets:
         count = judge(name, manifests)
         found = data_loss.find(parse(manifests))
-        # The defaults don't; nor does anything else but what asks for it.
+        # Only values files that explicitly opt in may produce manifests that can delete data.
         assert bool(found) == (name in DELETING_SETS), f"{name}: a command can delete data: {found}"
         golden, kept = HERE / "golden" / name, manifests
         if name != "defaults.yaml":
@@ -167,7 +168,7 @@ def check_refused(chart: Chart) -> int:
 
 
 def check_protocols(chart: Chart) -> int:
-    """What gateways, meshes and Prometheus are told of the ports has to be what they find there."""
+    """Checks that the port protocols declared to gateways, meshes and Prometheus match the TLS settings."""
     monitored = {"metrics": {"serviceMonitor": {"enabled": True}}}
     tls = {"existingSecret": "certificate"}
     ca = {"secret": {"name": "certificate", "key": "ca.crt"}}
@@ -200,7 +201,8 @@ def main() -> None:
     complaints = [message for message in report["messages"] if message["severity"] >= 2] + report["errors"]
     assert not complaints, complaints
     for path in (CHART / "templates").rglob("[!_]*.*"):
-        # Helm renders templates in no fixed order, so one that lacks this fails only sometimes.
+        # Require every template to start with mokv.addValues. Helm's rendering order is not fixed, so a missing
+        # include would only fail intermittently.
         assert path.read_text().startswith('{{- include "mokv.addValues" . -}}'), (
             f"{path} does not begin with mokv.addValues"
         )

@@ -1,15 +1,15 @@
-"""Finds manifests that let a command delete the nodes' data, other than one that deletes a PersistentVolumeClaim."""
+"""Detects manifests that allow node data to be lost without explicitly deleting a PersistentVolumeClaim."""
 
 from pathlib import PurePosixPath
 
-# Objects that keep data, or whose deletion deletes what does: a namespace takes its claims with it.
+# Resource kinds whose deletion can destroy data. Deleting a namespace also deletes its volume claims.
 STORAGE = {"Namespace", "PersistentVolume", "PersistentVolumeClaim", "StorageClass"}
 DELETING_VERBS = {"delete", "deletecollection", "*"}
 DELETING_RESOURCES = {"namespaces", "persistentvolumes", "persistentvolumeclaims", "*"}
 
 
 def find(manifests):
-    """One line for each way to lose data."""
+    """Returns a description of each data loss risk in the manifests."""
     found = []
     servers = 0
     for manifest in manifests:
@@ -34,7 +34,7 @@ def find(manifests):
 
 
 def pod_spec(spec):
-    """Of a pod, or of what makes pods."""
+    """Returns the pod spec of a Pod, or of a workload such as a StatefulSet or CronJob."""
     spec = spec.get("jobTemplate", {}).get("spec", spec)
     return spec.get("template", {}).get("spec", spec)
 
@@ -44,7 +44,7 @@ def is_server(container):
 
 
 def data_volume(container):
-    """The name of the volume that has the data directory; None if it is in the container's own file system."""
+    """Returns the name of the volume that holds the data directory, or None if the directory is not on a volume."""
     env = {variable["name"]: variable.get("value") for variable in container.get("env", [])}
     data_dir = PurePosixPath(env.get("MOKV_DATA_DIR") or "/")
     mounts = [mount for mount in container.get("volumeMounts", []) if data_dir.is_relative_to(mount["mountPath"])]

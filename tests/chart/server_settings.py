@@ -1,4 +1,4 @@
-"""Checks that the schema knows every setting of the server, and that settings in `config` replace the chart's own."""
+"""Checks that the chart's schema lists every server setting, and that `config` overrides the chart's defaults."""
 
 import json
 import pathlib
@@ -10,17 +10,18 @@ from helm_python import Chart
 
 ROOT = pathlib.Path(__file__).parent.parent.parent
 SOURCE = ROOT / "crates/mokv-server/src/server/config"
-# A setting's name or old name in settings.rs, and the list in layer.rs of variables that the commands read.
+# Patterns that extract the current and former setting names from settings.rs, and the CLI's environment variables
+# from layer.rs.
 SETTING = re.compile(r'(?:value\(\s*|name: |old_name: Some\(|formerly\()"([a-z-]+)"')
 COMMAND_VARIABLES = re.compile(r"VARIABLES_OF_THE_COMMAND_LINE: &\[&str\] =\s*&\[(.*?)\]", re.DOTALL)
 
-# Settings in `config` that replace the chart's own, as they always could.
+# Values of `config` that the chart must accept, including overrides of settings that the chart sets itself.
 TAKEN: list[dict[str, Any]] = [
     {"failed-grace": "1m", "voters-max": 5, "snapshot-log-size": "32MiB", "start-join-addrs": "other:8401"},
     {"log-level": "debug", "memory-quota": "1GiB", "shutdown-delay": "9s", "bootstrap-expect": 2, "tls-mode": "prefer"},
     {"rpc-port": 8400, "metrics-port": "4000", "bind-addr": "[::]:8401", "data-dir": "/var/lib/mokv/other"},
     {"advertise-addr": "$(MOKV_NODE_NAME).example.com"},
-    # Helm reads large numbers as 1e+09.
+    # Include a large integer, because Helm parses it as a float and would render it in scientific notation.
     {"memory-quota": 1073741824, "heartbeat-interval": "0.2s"},
     {"endpoints": "127.0.0.1:8400", "timeout": "30s"},
 ]

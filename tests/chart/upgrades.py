@@ -1,4 +1,4 @@
-"""Upgrades a running release: checks what the chart keeps, and that it refuses revisions whose pods can't work together."""
+"""Tests that chart upgrades preserve live state and are rejected if old and new pods would be incompatible."""
 
 from typing import Any
 
@@ -12,8 +12,9 @@ TLS: dict[str, dict[str, Any]] = {
     "prefer": {"tls": {"existingSecret": "certificate", "mode": "prefer"}},
     "require": {"tls": {"existingSecret": "certificate"}},
 }
-# TLS modes of upgrades that follow each other, and a part of the error with which the last one is refused, if it is. After a mode
-# with "...", the next upgrade comes before all pods are replaced.
+# Sequences of TLS modes to upgrade through. Each is paired with a substring of the error expected from the last
+# upgrade, or None if it should succeed. A "..." suffix means that the next upgrade starts before the rollout
+# finishes.
 TLS_CHANGES = [
     (["off", "prefer", "require"], None),
     (["require", "prefer", "off"], None),
@@ -21,16 +22,16 @@ TLS_CHANGES = [
     (["require", "off"], "--set tls.mode=prefer,tls.existingSecret=certificate"),
     (["off", "prefer...", "require"], "rollout status"),
     (["require", "prefer...", "off"], "rollout status"),
-    # Switching back before the upgrade is finished, for example because the certificate is missing.
+    # Reverting an unfinished rollout is allowed, for example to recover from a missing certificate.
     (["off", "prefer...", "off"], None),
     (["require", "prefer...", "require"], None),
-    # An upgrade in between does not hide that some pods have no TLS yet.
+    # Requiring TLS is still rejected after a second unfinished upgrade, because some pods may not have TLS yet.
     (["off", "prefer...", "prefer...", "require"], "rollout status"),
 ]
 
 
 class Release:
-    """The release mokv on a cluster that does what its manifests say."""
+    """A simulated Helm release whose rendered StatefulSet is stored in a fake API server."""
 
     def __init__(self, chart: Chart, values: dict[str, Any]) -> None:
         self.chart = chart
@@ -38,7 +39,7 @@ class Release:
         self.upgrade(values)
 
     def upgrade(self, values: dict[str, Any], is_finished: bool = True) -> dict[str, Any]:
-        """Applies these values. Unless the rollout is finished, some pods are still those of the revision before."""
+        """Upgrades the release. If `is_finished` is false, some pods stay on the previous revision."""
         manifest = self.api.render(self.chart, values)["mokv/templates/statefulset.yaml"]
         stateful_set: dict[str, Any] = yaml.safe_load(manifest)
         stateful_set["metadata"]["generation"] = 1
@@ -48,7 +49,7 @@ class Release:
         return stateful_set
 
     def error(self, values: dict[str, Any]) -> str | None:
-        """Why an upgrade to these values is refused."""
+        """Returns the error from rendering an upgrade to `values`, or None if the upgrade is allowed."""
         try:
             self.api.render(self.chart, values)
         except helm_python.HelmError as error:
@@ -65,7 +66,7 @@ def check_tls(chart: Chart) -> int:
         error = release.error(last[0])
         is_right = error is None if expected is None else expected in (error or "")
         assert is_right, f"TLS {' -> '.join(modes)}: {error}"
-    # A single pod connects to no other.
+    # A single-node release may switch directly to requiring TLS, because it has no peer connections.
     assert Release(chart, {"replicas": 1}).error({"replicas": 1, **TLS["require"]}) is None
     return len(TLS_CHANGES) + 1
 
@@ -78,7 +79,7 @@ def check_storage(chart: Chart) -> int:
 
 
 def check_replicas(chart: Chart) -> int:
-    """`kubectl scale` holds until the value is changed."""
+    """Checks that upgrades keep a replica count set by `kubectl scale` until the `replicas` value changes."""
     release = Release(chart, {})
     assert release.api.stateful_set
     release.api.stateful_set["spec"]["replicas"] = 5
@@ -88,7 +89,10 @@ def check_replicas(chart: Chart) -> int:
 
 
 def check_disruption_budget(chart: Chart) -> int:
-    """`kubectl scale` renders nothing, so the budget has to be there from the start. A single pod may always be evicted."""
+    """Checks that a single-node release has a disruption budget that still allows its pod to be evicted.
+
+    The budget must exist from the start, because `kubectl scale` adds pods without rendering the chart.
+    """
     release = Release(chart, {"replicas": 1})
     assert release.api.stateful_set
     for running, policy in ((1, "AlwaysAllow"), (3, "IfHealthyBudget")):
@@ -101,7 +105,7 @@ def check_disruption_budget(chart: Chart) -> int:
 
 
 def check_notes(chart: Chart) -> int:
-    """Without `scaleDown`, a node has to leave before its pod is scaled away."""
+    """Checks that with `scaleDown` disabled, NOTES.txt lists the leave command before the scale command."""
     release = Release(chart, {})
     assert release.api.stateful_set
     release.api.stateful_set["spec"]["replicas"] = 5

@@ -1,4 +1,4 @@
-// Debian's chromium, and pages that note what a user of the console must never meet.
+// Launches Chromium for the console tests and records page errors, policy violations and requests to other hosts.
 
 import assert from "node:assert/strict";
 
@@ -19,7 +19,7 @@ export class Browser {
     this.faults = [];
   }
 
-  /** The address of the console of a node. */
+  /** Returns the URL of a node's web console, starting a reverse proxy if one is needed. */
   async consoleOf(node, path) {
     if (!process.env.FILES && !path) return `${node}/ui/`;
     const front = await Front.start([node], path);
@@ -27,7 +27,10 @@ export class Browser {
     return `${front.url}/ui/`;
   }
 
-  /** Pages with cookies of their own, as those of one person. @param {import("playwright-core").BrowserContextOptions} [options] */
+  /**
+   * Creates a browser context with its own cookies, to represent one user.
+   * @param {import("playwright-core").BrowserContextOptions} [options]
+   */
   async person(options = {}) {
     const context = await this.browser.newContext({ ignoreHTTPSErrors: true, ...options });
     context.setDefaultTimeout(60_000);
@@ -47,7 +50,7 @@ export class Browser {
     if (!url.href.startsWith(home)) this.faults.push(`${page} asked for ${url}`);
   }
 
-  /** Fails if a page asked another host, broke its content security policy, or threw an error. */
+  /** Asserts that no page contacted another host, violated its content security policy, or threw an error. */
   assertNoFaults() {
     const faults = this.faults.splice(0);
     assert.deepEqual(faults, []);
@@ -59,7 +62,7 @@ export class Browser {
   }
 }
 
-/** Fails if axe finds a barrier for people with disabilities. */
+/** Asserts that axe finds no accessibility violations on the page. */
 export async function assertAccessible(page, what) {
   await page.evaluate(axe.source);
   const { violations } = await page.evaluate(() => globalThis.axe.run());

@@ -1,4 +1,4 @@
-// A cluster on this machine, started from the binary under test.
+// Starts and controls a local cluster that runs the binary under test.
 
 import { execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
@@ -10,10 +10,10 @@ import { until } from "./until.mjs";
 
 const BINARY = process.env.BINARY;
 
-/** Each node has a port for gRPC and HTTP, one for gossip and one for metrics. */
+/** Offsets from the base port of the RPC, gossip and metrics ports of all three nodes. */
 const OFFSETS = [0, 1, 10, 11, 20, 21, 60, 70, 80];
 
-/** Operations that a node takes in one transaction. */
+/** Maximum number of operations that a node accepts in one transaction. */
 const BATCH = 128;
 
 async function isFree(port) {
@@ -32,14 +32,17 @@ async function freePorts() {
   throw new Error("no ports are free between 26400 and 27000");
 }
 
-/** Nodes refuse settings that they don't know, so variables of tests stay here. */
+/**
+ * Returns the environment for a child process. Inherited MOKV_* variables are removed, because nodes reject unknown
+ * settings.
+ */
 function environment(more = {}) {
   const kept = Object.entries(process.env).filter(([name]) => !name.startsWith("MOKV_"));
   return { ...Object.fromEntries(kept), ...more };
 }
 
 export class Cluster {
-  /** @param {string[]} options of `mokv dev` */
+  /** @param {string[]} options Extra command-line arguments for `mokv dev`. */
   static async start(...options) {
     const directory = mkdtempSync(join(tmpdir(), "mokv-console-"));
     const port = await freePorts();
@@ -61,37 +64,37 @@ export class Cluster {
     Object.assign(this, { child, exited, directory, nodes, isSecure });
   }
 
-  /** Addresses of the nodes, that of the leader first. */
+  /** URLs of all nodes, starting with the initial leader. */
   get urls() {
     const scheme = this.isSecure ? "https" : "http";
     const nodes = this.nodes.toSorted((one, other) => Number(other.is_leader) - Number(one.is_leader));
     return nodes.map((node) => `${scheme}://${node.rpc_addr}`);
   }
 
-  /** What commands need to reach the nodes as a user who may do everything. */
+  /** Environment variables that let the CLI connect to the cluster with full permissions. */
   get environment() {
     const tls = this.isSecure ? { MOKV_TLS_DIR: join(this.directory, "certs/dev") } : {};
     return environment({ MOKV_ENDPOINTS: this.nodes.map((node) => node.rpc_addr).join(), ...tls });
   }
 
-  /** Runs a command of mokv. */
+  /** Runs a `mokv` command to completion and returns its standard output. */
   run(args, input = "") {
     return execFileSync(BINARY, args, { env: this.environment, input, encoding: "utf8" });
   }
 
-  /** Starts a command of mokv that goes on until it is stopped. */
+  /** Starts a long-running `mokv` command and returns the child process. */
   begin(args) {
     return spawn(BINARY, args, { env: this.environment, stdio: "ignore" });
   }
 
-  /** Ends the leader as a power cut would, and returns its name. */
+  /** Kills the initial leader with SIGKILL and returns its name. */
   killLeader() {
     const leader = this.nodes.find((node) => node.is_leader);
     process.kill(leader.pid, "SIGKILL");
     return leader.name;
   }
 
-  /** Has the nodes that followed the first leader stand still, and returns a function that lets them go on. */
+  /** Suspends all nodes except the initial leader, and returns a function that resumes them. */
   pauseFollowers() {
     const signal = (name) =>
       this.nodes.filter((node) => !node.is_leader).forEach((node) => process.kill(node.pid, name));
@@ -106,7 +109,7 @@ export class Cluster {
   }
 }
 
-/** Keys and values by HTTP, as other programs write them. */
+/** A minimal client for the HTTP key-value API, used to read and write data outside the browser. */
 export class Store {
   constructor(url) {
     this.url = url;
@@ -131,7 +134,7 @@ export class Store {
     return response.ok ? response.text() : null;
   }
 
-  /** Writes many keys at once. */
+  /** Sets all `keys` to `value`, using batched transactions. */
   async putAll(keys, value) {
     const headers = { "content-type": "application/json" };
     const batches = Array.from({ length: Math.ceil(keys.length / BATCH) }, (_, at) =>

@@ -1,4 +1,4 @@
-// One person, or several, use the console of a healthy cluster.
+// Browser tests of the web console against a healthy cluster, with one or more users.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";
@@ -137,7 +137,7 @@ test("the first of 100,000 keys appear within a second", async () => {
   const person = await browser.person();
   const page = await person.newPage();
   let fewest_ms = Infinity;
-  // Other programs may keep this machine busy for a moment.
+  // Take the best of up to five attempts, because other processes may briefly slow down the machine.
   for (let attempt = 0; attempt < 5 && fewest_ms > 1_000; attempt += 1) {
     await page.goto(`${url}#keys`);
     await link(page, "many/").waitFor();
@@ -251,7 +251,7 @@ test("a value is saved as it was, or is only for download", async () => {
     const saved = Buffer.from(await (await store.request("GET", "exact/windows")).arrayBuffer()).toString();
     return saved === `${windows}three`;
   });
-  // Before the editor has closed, the page would ask whether to drop its changes.
+  // Wait for the editor to close, because navigating earlier would trigger the prompt about unsaved changes.
   await button(page, "Edit").waitFor();
   await page.goto(urlOfKey("exact/mixed"));
   await page.getByRole("heading", { name: "exact/mixed" }).waitFor();
@@ -327,7 +327,7 @@ test("a paused watch stands still, and then shows what it has missed", async () 
 
 test("eight tabs watch, and those behind miss nothing", async () => {
   const person = await browser.person();
-  // Chromium shows all tabs of a test at once, so the test says which one is in front.
+  // Override `document.hidden` to simulate background tabs, because Chromium reports every test tab as visible.
   await person.addInitScript(() => {
     let isHidden = false;
     Object.defineProperty(document, "hidden", { get: () => isHidden });

@@ -1,11 +1,11 @@
-// The comparison of two texts needs no browser.
+// Unit tests for the console's line diff. These tests run without a browser.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
 const FOLDER = new URL("../../crates/mokv-server/src/rpc/web/ui/", import.meta.url);
 
-// The module also creates elements, and needs these names for that alone.
+// Stub the DOM `Node` class, which the diff module only needs for rendering.
 globalThis.Node = class {};
 const { compareLines } = await import(new URL("diff.js", FOLDER));
 

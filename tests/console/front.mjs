@@ -1,5 +1,5 @@
-// A reverse proxy as people put in front of nodes: under a path, and with another node if one doesn't answer. It can also serve the files of the
-// console from a folder instead of those in the binary.
+// A reverse proxy for tests that supports a path prefix and fails over between nodes. It can also serve the console's
+// files from a directory instead of from the binary.
 
 import { readFileSync } from "node:fs";
 import http from "node:http";
@@ -13,7 +13,10 @@ const TYPES = {
 };
 
 export class Front {
-  /** @param {string[]} nodes URLs, the preferred first  @param {string} path such as `/mokv`, or empty */
+  /**
+   * @param {string[]} nodes Node URLs in order of preference.
+   * @param {string} path Path prefix such as `/mokv`, or an empty string.
+   */
   static async start(nodes, path = "") {
     const server = http.createServer((request, response) => answer(nodes, path, request, response));
     await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
@@ -57,7 +60,10 @@ async function answer(nodes, path, request, response) {
   response.writeHead(502).end("no node answers\n");
 }
 
-/** The headers of `/ui/` come from the node, as they are under test, too. */
+/**
+ * Reads a console file from disk. Only the content headers are returned, because the node's other response headers
+ * are under test.
+ */
 function readConsole(target) {
   const name = target.slice("/ui/".length) || "index.html";
   const content = readFileSync(join(process.env.FILES, name));

@@ -1,4 +1,4 @@
-// The leader ends while people watch.
+// Tests how the web console behaves when the leader fails.
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
@@ -8,7 +8,7 @@ import { Cluster, Store } from "./cluster.mjs";
 import { Front } from "./front.mjs";
 import { until } from "./until.mjs";
 
-/** From the end of the leader until its reason is on the page. */
+/** Maximum time from killing the leader until the console shows the reason for the leader change. */
 const REASON_MS = 5_000;
 
 let cluster;
@@ -27,7 +27,7 @@ after(async () => {
   await cluster?.stop();
 });
 
-/** Writes keys one after the other, also while there is no leader, until `end` is called. */
+/** Writes keys continuously, retrying while there is no leader. Returns a function that stops the writer. */
 function writeSteadily(store) {
   let isEnded = false;
   const keys = [];
@@ -54,7 +54,7 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
     await page.getByText("Connected").waitFor();
     return page;
   };
-  // One page is served by a follower, the other by a proxy that has the leader as its first choice.
+  // Open one page on a follower, and another through a proxy that prefers the leader.
   const watching = [await watch(await browser.consoleOf(follower)), await watch(`${front.url}/ui/`)];
   const health = await person.newPage();
   await health.goto(`${await browser.consoleOf(follower)}#health`);
@@ -75,7 +75,7 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
   for (const page of watching) {
     await page.getByText(keys.at(-1)).waitFor();
     const seen = (await page.locator("tbody a").allTextContents()).reverse();
-    // A write that was sent again shows up twice.
+    // Deduplicate the keys before comparing, because a retried write can appear twice.
     assert.deepEqual([...new Set(seen)], keys.slice(-new Set(seen).size));
     assert.ok(seen.length >= Math.min(keys.length, 400), `${seen.length} of ${keys.length}`);
   }
@@ -86,7 +86,7 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
 
 test("without a majority the page opens, and says which nodes are missing", async () => {
   const [first] = cluster.urls;
-  // `mokv dev` starts nodes again that have ended.
+  // Wait for `mokv dev` to restart the node that the previous test killed.
   await until("the first node is back", () =>
     fetch(`${first}/readyz`).then(
       (answer) => answer.ok,

@@ -1,4 +1,4 @@
-// Permissions are on: people log in, and see what their roles may read.
+// Tests the web console with authentication enabled. Users must log in and only see the keys that their roles allow.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";

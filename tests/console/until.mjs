@@ -1,8 +1,8 @@
-// Waiting for conditions.
+// A helper that polls a condition until it holds or times out.
 
 const TIMEOUT_MS = 60_000;
 
-/** Waits until `condition` returns something true, and returns that. */
+/** Polls `condition` until it returns a truthy value, and returns that value. Throws on timeout. */
 export async function until(what, condition, timeout_ms = TIMEOUT_MS) {
   const end = Date.now() + timeout_ms;
   for (;;) {

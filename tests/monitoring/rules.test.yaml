@@ -1,4 +1,5 @@
-# Each alert fires once, and is silent in a healthy cluster: promtool test rules tests/monitoring/rules.test.yaml
+# Checks that each alert fires when it should, and that no alert fires for a healthy cluster.
+# Run with: promtool test rules tests/monitoring/rules.test.yaml
 rule_files: [../../deploy/mokv/files/rules.yaml]
 evaluation_interval: 15s
 tests:
@@ -43,7 +44,7 @@ tests:
 
   - name: a fresh node without memory quota and TLS is silent
     interval: 15s
-    # From /metrics of a node that was started with --bootstrap and has one key.
+    # These values come from /metrics of a node that was started with --bootstrap and stores one key.
     input_series:
       - {series: 'up{job="mokv", cluster="c", instance="a"}', values: '1x80'}
       - {series: 'mokv_raft_has_leader{job="mokv", cluster="c", instance="a"}', values: '1x80'}

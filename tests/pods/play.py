@@ -1,8 +1,8 @@
-"""Plays the lives of the chart's pods, in the order of the StatefulSet controller, on a Docker network of its own.
+"""Tests the lifecycle of the chart's pods by emulating the StatefulSet controller on a dedicated Docker network.
 
-Each pod is a container with what the rendered manifest says: arguments, environment, probes, preStop, security context, volume
-and DNS names. Scaled up and down, restarted one after the other, with a volume lost, all killed at once, with other addresses;
-all that while `mokv bench --check` calls: no call may fail, and each counter has to be exact.
+Each pod runs as a container with the arguments, environment, probes, preStop hook, security context, volume and DNS
+names from the rendered manifest. The scenarios cover scaling, rolling restarts, a lost volume, killing all pods at
+once, and address changes. Meanwhile, `mokv bench --check` verifies that no request fails and every counter is exact.
 """
 
 import concurrent.futures
@@ -53,7 +53,7 @@ def until(what, condition, seconds=90):
 
 
 class Api:
-    """The API server: it knows one StatefulSet, and who may ask for it."""
+    """A fake Kubernetes API server that serves one StatefulSet to authorized clients."""
 
     def __init__(self, host, work):
         self.replicas = 0
@@ -109,7 +109,7 @@ class Api:
 
 
 class Pods:
-    """The StatefulSet's controller, the kubelets and DNS."""
+    """Emulates the StatefulSet controller, the kubelets and cluster DNS with Docker."""
 
     def __init__(self, work):
         manifests = Chart.load(str(ROOT / "deploy" / "mokv")).render({}, name=RELEASE, namespace=NAMESPACE)
@@ -136,7 +136,7 @@ class Pods:
         pod = f"{RELEASE}-{index}"
         if docker("volume", "ls", "-q", "--filter", f"name=^{self.volume(index)}$") == "":
             docker("volume", "create", self.volume(index))
-            # As fsGroup has it.
+            # Set the volume's group and permissions, as Kubernetes does for fsGroup.
             mount = docker("volume", "inspect", "--format", "{{.Mountpoint}}", self.volume(index))
             os.chown(mount, 0, self.pod["securityContext"]["fsGroup"])
             os.chmod(mount, 0o2775)
@@ -175,7 +175,7 @@ class Pods:
 
     def wait_ready(self, indices):
         for index in indices:
-            # A kubelet starts a container again that ended.
+            # Like a kubelet, restart the container if it has exited.
             def ready(index=index):
                 if docker("inspect", "--format", "{{.State.Running}}", self.name(index)) != "true":
                     print(docker("logs", "--tail", "5", self.name(index), check=False))
@@ -186,7 +186,7 @@ class Pods:
             assert self.probe(index, "livenessProbe")
 
     def terminate(self, index):
-        """As a kubelet does: preStop, SIGTERM, and SIGKILL when the grace is over."""
+        """Stops a pod like a kubelet: runs preStop, sends SIGTERM, and sends SIGKILL after the grace period."""
         grace = self.pod["terminationGracePeriodSeconds"]
         hook = self.container["lifecycle"]["preStop"]["exec"]["command"]
         said = run("docker", "exec", self.name(index), *hook, check=False)
@@ -198,11 +198,11 @@ class Pods:
         return said.stdout.strip()
 
     def scale(self, replicas):
-        """Scaled to 0, all nodes stay members. Otherwise those of the removed pods leave."""
+        """Scales the StatefulSet. Removed nodes must leave the cluster, except when scaling to 0."""
         before = self.api.replicas
         self.api.replicas = replicas
         with concurrent.futures.ThreadPoolExecutor() as pool:
-            # podManagementPolicy: Parallel.
+            # Terminate the pods concurrently, because the chart sets `podManagementPolicy: Parallel`.
             gone = list(pool.map(self.terminate, range(replicas, before)))
         expected = "has left" if replicas else "stays a member"
         assert all(expected in said for said in gone), gone
@@ -233,7 +233,7 @@ class Pods:
 
 
 class Load:
-    """Our client, at work while something happens."""
+    """Runs `mokv bench --check` against the cluster for the duration of a scenario."""
 
     def __init__(self, pods, what, timeout="10s"):
         self.pods, self.what = pods, what
@@ -287,7 +287,7 @@ def everybody(count):
 
 
 def new_nodes(before, after):
-    """The names that other nodes have now."""
+    """Returns the names of the members whose node ID differs between `before` and `after`."""
     return [name for name in sorted(after) if after[name]["node_id"] != before[name]["node_id"]]
 
 
@@ -304,7 +304,8 @@ def play(pods):
         pods.members(everybody(3))
         pods.scale(5)
         after = pods.members(everybody(5))
-        # They find their old volumes, but they had left the cluster: they join as new nodes.
+        # The re-added pods reuse their old volumes, but must join with new node IDs because they had left the
+        # cluster.
         assert new_nodes(before, after) == everybody(5)[3:], (before, after)
         pods.scale(3)
         pods.members(everybody(3))

@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
-"""A cluster of one release is upgraded to the next, node by node, under load: once by clients of the old release, once by those of the
-new one. No call fails, and the cluster uses the new features only when all of its nodes have them.
+"""Tests a rolling upgrade from one release to the next under load.
 
-usage: tests/upgrade/play.py OLD NEW     two binaries, the older first
+The upgrade runs twice, once with the old release's client and once with the new one. No request may fail, and the
+cluster must not enable new features until all nodes support them.
+
+usage: tests/upgrade/play.py OLD NEW     OLD and NEW are the paths of the two mokv binaries
 """
 
 import json
@@ -16,12 +18,12 @@ import urllib.request
 from collections.abc import Callable
 
 NODES = 3
-# Below those that the system gives to connections. Each node has three.
+# First port of the test cluster, chosen to be below the ephemeral port range. Each node uses three ports.
 PORT = 21_000
 
 
 class Node:
-    """One node, which keeps its directory and its addresses when it is started by another release."""
+    """A node that keeps its data directory and addresses when it is restarted with a different binary."""
 
     def __init__(self, work: pathlib.Path, number: int) -> None:
         self.name = f"n{number}"

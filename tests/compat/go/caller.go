@@ -14,26 +14,26 @@ import (
 
 const callTimeout = 10 * time.Second
 
-// missing stands for the value of a key that has none.
+// missing is the placeholder value for a key that does not exist.
 const missing = "(no value)"
 
-// call is a finished call.
+// call records the timing and result of a completed RPC.
 type call struct {
 	method       string
 	began, ended time.Time
 	err          error
 }
 
-// caller makes one call after the other, and checks the values that it reads.
+// caller sends requests sequentially and verifies the values that it reads.
 type caller struct {
 	kv   api.KVClient
 	done chan<- call
 }
 
-// playRound makes the calls of one round, on a key that no other round uses.
+// playRound sets and deletes a key, reading it back after each write. Each round must use a unique key.
 func (c caller) playRound(key string) {
 	value := "value of " + key
-	// A write that failed may have taken effect or not.
+	// If the write fails, accept both outcomes, because a failed write may still have been applied.
 	expected := []string{value}
 	if err := c.set(key, value); err != nil {
 		expected = append(expected, missing)

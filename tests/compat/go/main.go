@@ -1,7 +1,8 @@
-// Calls a cluster as programs written for the original project do, with a resolver and a picker of their own: 1,000 calls
-// through each node, half way through which the leader is killed. Only calls that were in flight then may fail.
+// Tests a cluster with a custom gRPC resolver and picker, as used by clients of the original project. The test sends
+// 1,000 requests through each node and kills the leader halfway through. Only requests in flight at that moment may
+// fail.
 //
-// usage: client NODES.json COMMAND...     COMMAND kill NAME ends a node, COMMAND revive lets it start again.
+// usage: client NODES.json COMMAND...     "COMMAND kill NAME" must kill a node, and "COMMAND revive" must restart it.
 package main
 
 import (
@@ -31,7 +32,7 @@ const (
 
 	settleTimeout = 30 * time.Second
 	settlePause   = 100 * time.Millisecond
-	// After a process is gone, its clients take a moment to notice: a call that begins meanwhile counts as in flight.
+	// noticeTime is the time that clients get to detect a killed node. Requests that start within this window may fail.
 	noticeTime = 100 * time.Millisecond
 )
 
@@ -66,7 +67,8 @@ func main() {
 	remaining := slices.Clone(addresses)
 	for len(remaining) > 0 {
 		leader := settle(addresses)
-		// If only the leader is left, one more run through another node ends its leadership.
+		// Pick an untested follower as the target. If only the leader is untested, repeat the test with a follower, which
+		// kills the leader and turns it into a follower.
 		candidates := slices.Concat(remaining, addresses)
 		target := candidates[slices.IndexFunc(candidates, func(address string) bool { return address != leader.RpcAddr })]
 		callThrough(target, func() { control("kill", leader.Id) })
@@ -75,7 +77,7 @@ func main() {
 	}
 }
 
-// callThrough makes the calls with one node as the target, and kills another one half way.
+// callThrough runs the workload against target and calls killLeader halfway through.
 func callThrough(target string, killLeader func()) {
 	conn, err := grpc.NewClient(scheme+"://"+target, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -83,7 +85,7 @@ func callThrough(target string, killLeader func()) {
 	}
 	defer conn.Close()
 
-	// Room for all, so that no caller pauses during the kill.
+	// Buffer all results, so that no caller blocks while the leader is being killed.
 	done := make(chan call, calls)
 	for number := range callers {
 		c := caller{kv: api.NewKVClient(conn), done: done}
@@ -120,7 +122,7 @@ func callThrough(target string, killLeader func()) {
 		target, calls, failed, slowest.Round(time.Millisecond))
 }
 
-// settle waits until all nodes serve and name the same leader.
+// settle waits until all nodes are serving and agree on the leader, and returns the leader.
 func settle(addresses []string) *api.Server {
 	ctx, cancel := context.WithTimeout(context.Background(), settleTimeout)
 	defer cancel()

@@ -15,7 +15,8 @@ func init() {
 
 type pickerBuilder struct{}
 
-// Build is called by gRPC whenever a connection comes or goes, and after each answer of the resolver.
+// Build creates a picker. gRPC calls it after every resolver update and whenever the set of ready connections
+// changes.
 func (pickerBuilder) Build(info base.PickerBuildInfo) balancer.Picker {
 	var p picker
 	for conn, ready := range info.ReadySCs {
@@ -29,7 +30,7 @@ func (pickerBuilder) Build(info base.PickerBuildInfo) balancer.Picker {
 	return p
 }
 
-// picker sends writes to the leader and reads to the others, and either to any node if there is none of these.
+// picker routes writes to the leader and reads to followers. If no such node is available, it picks any node.
 type picker struct {
 	leader balancer.SubConn
 	others []balancer.SubConn
@@ -40,7 +41,7 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	isWrite := info.FullMethodName == api.KV_Set_FullMethodName || info.FullMethodName == api.KV_Delete_FullMethodName
 	switch {
 	case len(p.all) == 0:
-		// gRPC picks again when there is a connection.
+		// Make gRPC wait and retry the pick once a connection is ready.
 		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
 	case isWrite && p.leader != nil:
 		return balancer.PickResult{SubConn: p.leader}, nil

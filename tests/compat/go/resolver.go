@@ -13,17 +13,18 @@ import (
 	"mokv/compat/api"
 )
 
-// The scheme of the targets, and the name of the balancer that they use.
+// scheme is both the URL scheme of the custom resolver and the name of its load balancer.
 const scheme = "mokv"
 
-// Says of an address whether its node is the leader.
+// leaderAttribute is the key of the address attribute that marks the leader.
 const leaderAttribute = "is_leader"
 
 const (
 	resolveTimeout = time.Second
-	// Leadership can change without a lost connection, so it is looked up now and then.
+	// refreshPause is the interval between leader lookups. Polling is needed because the leader can change without any
+	// connection being lost.
 	refreshPause = 500 * time.Millisecond
-	// Where there is no leader.
+	// retryPause is the delay before the next lookup when no leader was found.
 	retryPause = 100 * time.Millisecond
 )
 
@@ -37,7 +38,7 @@ func (resolverBuilder) Scheme() string {
 	return scheme
 }
 
-// Build takes mokv://HOST:PORT: the node there is asked for the others.
+// Build creates a resolver for mokv://HOST:PORT. The resolver fetches the member list from the node at that address.
 func (resolverBuilder) Build(
 	target resolver.Target, client resolver.ClientConn, options resolver.BuildOptions,
 ) (resolver.Resolver, error) {
@@ -58,7 +59,7 @@ type nodeResolver struct {
 	cancel context.CancelFunc
 }
 
-// ResolveNow is called by gRPC whenever it loses a connection.
+// ResolveNow triggers an immediate lookup. gRPC calls it whenever a connection is lost.
 func (r *nodeResolver) ResolveNow(resolver.ResolveNowOptions) {
 	select {
 	case r.again <- struct{}{}:

@@ -1,6 +1,6 @@
-"""Calls every method of the original contract on the leader and on a follower, in each way that Python programs reach them.
+"""Calls every method of the original API on the leader and a follower, using several gRPC channel configurations.
 
-usage: client.py NODES.json COMMAND...     COMMAND kill NAME ends a node, COMMAND revive lets it start again.
+usage: client.py NODES.json COMMAND...     "COMMAND kill NAME" must kill a node, and "COMMAND revive" must restart it.
 """
 
 import json
@@ -16,7 +16,7 @@ from google.protobuf import empty_pb2
 
 KEY = "59°19'14.7\"N"
 
-# What a channel is opened with: the address of the node to call, then those of the others.
+# Functions that open a channel in different ways. Each takes a list of node addresses, with the target node first.
 OPEN: dict[str, Callable[[list[str]], grpc.Channel]] = {
     "one address": lambda nodes: grpc.insecure_channel(nodes[0]),
     "a list of addresses": lambda nodes: grpc.insecure_channel("ipv4:" + ",".join(nodes)),
@@ -28,12 +28,12 @@ OPEN: dict[str, Callable[[list[str]], grpc.Channel]] = {
 
 
 def exercise(kv: original_pb2_grpc.KVStub, nodes: list[str], which: str) -> None:
-    # Long enough to be worth compressing: what is not goes as it is.
+    # Use a long, repetitive value, because gRPC skips compression if it would not shrink the message.
     value = f"Stockholm by {which}".encode() * 100 + bytes([0, 255])
     assert kv.Set(api.SetRequest(key=KEY, value=value), timeout=10).ok
     assert kv.Set(api.SetRequest(key="empty", value=b""), timeout=10).ok
 
-    # What was acknowledged is seen through every node at once.
+    # An acknowledged write must be visible on every node immediately.
     for node in nodes:
         with grpc.insecure_channel(node) as other:
             got = original_pb2_grpc.KVStub(other).Get(api.GetRequest(key=KEY), timeout=10)
@@ -76,7 +76,8 @@ def main() -> None:
                 exercise(original_pb2_grpc.KVStub(channel), nodes, f"{way}, {which}")
         print(f"Python, {way}: Get, Set, Delete, List and GetServers work on the leader and on a follower")
 
-    # With a list the client moves on to the next node; with one address its node has to stay up.
+    # Only the channel with an address list can fail over, so connect it to the leader. Connect the other channels to
+    # a follower, which stays up.
     channels = {way: open_(leader_first if "list" in way else follower_first) for way, open_ in OPEN.items()}
     command = sys.argv[2:]
     failover.play(channels, kill=lambda: subprocess.run([*command, "kill", leader.id], check=True))

@@ -1,4 +1,4 @@
-"""1,000 calls through each of several channels, half way through which the leader is killed."""
+"""Sends 1,000 requests on each of several channels and kills the leader halfway through."""
 
 import threading
 import time
@@ -12,7 +12,7 @@ import original_pb2_grpc
 
 ROUNDS = 250
 CALLS_PER_ROUND = 4
-# After a process is gone, its clients take a moment to notice: a call that begins meanwhile counts as in flight.
+# Time that clients get to detect a killed node. Requests that start within this window may fail.
 NOTICE_SECONDS = 0.1
 
 
@@ -23,7 +23,7 @@ class Failure(NamedTuple):
 
 
 class Caller:
-    """Makes one call after the other, and checks the values that it reads."""
+    """Sends requests sequentially and verifies the values that it reads."""
 
     def __init__(self, channel: grpc.Channel, name: str, is_half_way: threading.Event) -> None:
         self.kv = original_pb2_grpc.KVStub(channel)
@@ -42,7 +42,7 @@ class Caller:
         return self.failures
 
     def play_round(self, key: str) -> None:
-        """On a key that no other round uses. A write that failed may have taken effect or not."""
+        """Sets and deletes a unique key, reading it back each time. A failed write may still have been applied."""
         value = f"value of {key}".encode() * 20
         is_set = self.call(lambda: self.kv.Set(api.SetRequest(key=key, value=value), timeout=10))
         self.check(key, {value} if is_set else {value, None})
@@ -72,7 +72,7 @@ class Caller:
 
 
 def play(channels: dict[str, grpc.Channel], kill: Callable[[], object]) -> None:
-    """Only calls that are in flight when `kill` is called may fail."""
+    """Runs the workload on all channels and checks that only requests in flight during `kill` fail."""
     is_half_way = threading.Event()
     with ThreadPoolExecutor(len(channels)) as threads:
         callers = {name: threads.submit(Caller(channel, name, is_half_way).run) for name, channel in channels.items()}

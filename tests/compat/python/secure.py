@@ -1,6 +1,6 @@
-"""Has other people's software speak TLS with a node: gRPC's C library with and without a certificate, openssl, curl.
+"""Tests TLS against third-party clients: openssl, curl, and gRPC's C library with and without a client certificate.
 
-usage: secure.py PATH-TO-MOKV PORT     the node and its metrics take this port and one 50 higher
+usage: secure.py PATH-TO-MOKV PORT     The node serves gRPC on PORT and metrics on PORT + 50.
 """
 
 import json

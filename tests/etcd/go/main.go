@@ -1,5 +1,5 @@
-// Has etcd's own client in Go do what programs do with it: sessions, locks and elections of its concurrency package, watches that ask for
-// progress, and the calls of Kubernetes.
+// Tests mökv with etcd's official Go client. Covers the sessions, locks and elections of the concurrency package,
+// watch progress requests, and the calls that Kubernetes makes.
 //
 // usage: client ENDPOINTS
 package main
@@ -55,7 +55,7 @@ func locks(ctx context.Context, client *clientv3.Client) {
 	}
 	taken := make(chan error)
 	go func() { taken <- other.Lock(ctx) }()
-	// A lock goes with its session.
+	// Closing the first session must release its lock, so that the waiting client acquires it.
 	check(first.Close())
 	check(<-taken)
 	check(other.Unlock(ctx))
@@ -90,7 +90,7 @@ func watches(ctx context.Context, client *clientv3.Client) {
 	check(err)
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
-	// From the revision that was just read.
+	// Start the watch at the revision of the write, so that the write is delivered as the first event.
 	watch := client.Watch(ctx, "go/watched", clientv3.WithRev(written.Header.Revision), clientv3.WithPrevKV())
 	first := <-watch
 	check(first.Err())

@@ -1,4 +1,5 @@
-// Has the storage of Kubernetes' API server, with its watch cache, create, list, watch and delete objects, while the store's leader dies.
+// Tests mökv with the storage layer and watch cache of the Kubernetes API server. The test creates, lists, watches
+// and deletes objects, and kills the leader along the way.
 //
 // usage: machinery ENDPOINTS PID-OF-LEADER
 package main
@@ -63,7 +64,7 @@ func open(endpoints []string) (storage.Interface, func()) {
 		func() runtime.Object { return &example.Pod{} }, func() runtime.Object { return &example.PodList{} },
 		attributes, nil, nil)
 	check(err)
-	// The cache reads everything first.
+	// Wait for the watch cache to finish its initial list.
 	for deadline := time.Now().Add(time.Minute); opened.ReadinessCheck() != nil; time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			log.Fatal(opened.ReadinessCheck())
@@ -72,7 +73,8 @@ func open(endpoints []string) (storage.Interface, func()) {
 	return opened, destroy
 }
 
-// each does something for every object, side by side, and again until it is done: calls may fail while there is no leader.
+// each calls do for every object concurrently. Failed calls are retried, because they are expected during an
+// election.
 func each(what string, do func(name string) error) {
 	var next, failures atomic.Int64
 	var all sync.WaitGroup
@@ -119,14 +121,14 @@ func main() {
 	each("created", func(name string) error {
 		pod := &example.Pod{ObjectMeta: metav1.ObjectMeta{Name: name}}
 		err := store.Create(ctx, prefix+name, pod, &example.Pod{}, 0)
-		// An attempt without an answer may have taken effect.
+		// Treat "already exists" as success, because an earlier attempt may have been applied without a response.
 		if storage.IsExist(err) {
 			return nil
 		}
 		return err
 	})
 	pages(ctx, store)
-	// Without a revision: as fresh as the store, from the cache.
+	// A list without a resource version is served from the cache, but must still include the latest write.
 	list = example.PodList{}
 	check(store.GetList(ctx, prefix, storage.ListOptions{Predicate: storage.Everything, Recursive: true}, &list))
 	if len(list.Items) != objects {
@@ -144,7 +146,7 @@ func main() {
 	fmt.Println("Kubernetes' storage: each was seen by the watch once when it came, and once when it went")
 }
 
-// follow reads a watch until everything has come and gone.
+// follow consumes watch events until every object has been created and deleted.
 func follow(events watch.Interface) {
 	there := map[string]bool{}
 	gone := 0

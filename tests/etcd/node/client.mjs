@@ -1,4 +1,4 @@
-// Has JavaScript's etcd3 do what programs do with it: transactions, leases, locks and watches.
+// Tests transactions, leases, locks and watches with the etcd3 client for Node.js.
 //
 // usage: node client.mjs ENDPOINTS
 import assert from 'node:assert/strict';

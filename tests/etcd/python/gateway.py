@@ -1,4 +1,4 @@
-"""Has Python's etcd3gw use the JSON over HTTP/1.1: keys, leases, locks and watches.
+"""Tests keys, leases, locks and watches with the etcd3gw client, which uses etcd's JSON API over HTTP/1.1.
 
 usage: gateway.py PORT
 """

@@ -1,4 +1,4 @@
-"""Has Python's etcd3 do what programs do with it: transactions, leases, locks and watches with callbacks.
+"""Tests transactions, leases, locks and watch callbacks with the etcd3 client for Python.
 
 usage: native.py PORT
 """

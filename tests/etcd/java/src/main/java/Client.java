@@ -10,7 +10,7 @@ import java.util.Arrays;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 
-/** Has jetcd do what programs do with it: transactions, leases, locks and watches. */
+/** Tests transactions, leases, locks and watches with the jetcd client. */
 public final class Client {
   private static ByteSequence bytes(String text) {
     return ByteSequence.from(text, UTF_8);
@@ -32,7 +32,7 @@ public final class Client {
       var kv = client.getKVClient();
       long revision = get(kv.put(bytes("java/a"), bytes("1"))).getHeader().getRevision();
       CompletableFuture<String> watched = new CompletableFuture<>();
-      // From the revision that was just read.
+      // Start the watch at the revision of the write, so that the write is delivered as the first event.
       var from = io.etcd.jetcd.options.WatchOption.builder().withRevision(revision).build();
       try (Watch.Watcher watcher = client.getWatchClient().watch(bytes("java/a"), from, answer ->
           watched.complete(answer.getEvents().get(0).getKeyValue().getValue().toString(UTF_8)))) {
