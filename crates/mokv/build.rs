@@ -1,17 +1,18 @@
-//! Names the commit that a release is built from, for `mokv version`. Other builds don't: they would be built anew with each commit.
+//! Embeds the commit hash in release builds for `mokv version`. Debug builds omit it to avoid a rebuild after every
+//! commit.
 
-#![allow(clippy::print_stdout, reason = "that is how a build script speaks")]
+#![allow(clippy::print_stdout, reason = "build scripts send instructions to Cargo on stdout")]
 
 use std::env;
 use std::process::Command;
 
-/// As many letters as people copy.
+/// Git option that abbreviates the commit hash to 12 characters.
 const LETTERS: &str = "--short=12";
 
 fn main() {
     println!("cargo::rerun-if-env-changed=MOKV_COMMIT");
     let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    // Outside of a repository, as in an image, the variable says it.
+    // `MOKV_COMMIT` provides the hash for builds outside a Git repository, such as container builds.
     let named = env::var("MOKV_COMMIT").ok().filter(|commit| !commit.is_empty());
     let commit = named.or_else(|| if is_release { git(&["rev-parse", LETTERS, "HEAD"]) } else { None });
     if is_release && let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {

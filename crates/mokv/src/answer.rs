@@ -1,11 +1,11 @@
-//! What writes answer, as JSON has it.
+//! JSON output of the write commands.
 
 use mokv_client::{DeleteRangeResult, DeleteResult, IncrementResult, SetResult};
 use serde::Serialize;
 
 use crate::pair::Found;
 
-/// Of a set.
+/// JSON output for a set operation.
 #[derive(Debug, Serialize)]
 pub(crate) struct SetAnswer {
     ok: bool,
@@ -30,7 +30,7 @@ impl From<SetResult> for SetAnswer {
     }
 }
 
-/// Of the delete of a key.
+/// JSON output for the deletion of a single key.
 #[derive(Debug, Serialize)]
 pub(crate) struct DeleteAnswer {
     ok: bool,
@@ -47,7 +47,7 @@ impl From<DeleteResult> for DeleteAnswer {
     }
 }
 
-/// Of the delete of a range.
+/// JSON output for the deletion of a key range.
 #[derive(Debug, Serialize)]
 pub(crate) struct DeleteRangeAnswer {
     deleted: u64,
@@ -60,7 +60,7 @@ impl From<DeleteRangeResult> for DeleteRangeAnswer {
     }
 }
 
-/// Of an increment.
+/// JSON output for an increment operation.
 #[derive(Debug, Serialize)]
 pub(crate) struct IncrementAnswer {
     value: i64,
@@ -80,7 +80,7 @@ impl From<IncrementResult> for IncrementAnswer {
     }
 }
 
-/// `deleted 3 keys`
+/// Formats the number of deleted keys, e.g. `deleted 3 keys`.
 pub(crate) fn deleted_keys(count: u64) -> String {
     if count == 1 { "deleted 1 key".to_owned() } else { format!("deleted {count} keys") }
 }

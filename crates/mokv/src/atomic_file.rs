@@ -1,10 +1,11 @@
-//! A file that is written whole or not at all.
+//! Atomic file writes.
 //!
-//! The data goes into a temporary file in the same folder, `NAME.RANDOM.partial`, which gets the name once it is complete and synced.
-//! So the file at a path is always one that some process has written to its end, also if several processes on several machines
-//! write to that path at the same time, and a file that was there before stays whole if the new one fails.
+//! Data is written to a temporary file, `NAME.RANDOM.partial`, in the destination directory. The file is renamed once
+//! it is complete and synced. Readers therefore never see a partial file, even if processes on several machines write
+//! to the same path concurrently. A failed write leaves any existing file intact.
 //!
-//! A temporary file is removed when its [`AtomicFile`] is dropped. The next write to the same path removes those of killed processes.
+//! Dropping an [`AtomicFile`] removes its temporary file. Temporary files left by killed processes are removed by a
+//! later write to the same path.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -16,30 +17,31 @@ use std::time::Duration;
 
 use crate::exit::Failure;
 
-/// End of the name of a temporary file.
+/// File name suffix of temporary files.
 const SUFFIX: &[u8] = b".partial";
 
-/// Hexadecimal digits of the random number in the name of a temporary file.
+/// Number of random hex digits in a temporary file's name.
 const RANDOM_DIGITS: usize = 16;
 
-/// Minimum time since the last write to a temporary file after which its process counts as killed. A lock would tell sooner, but
-/// not on every network file system.
+/// A temporary file is considered abandoned if it has not been modified for this long. File locks would detect a dead
+/// writer sooner, but some network file systems do not support them.
 const LEFTOVER_AGE_MIN: Duration = Duration::from_secs(3600);
 
-/// Paths of files that this process has open already.
+/// Special paths that refer to this process's open file descriptors.
 const OPEN_FILES: [&str; 4] = ["/dev/fd", "/dev/stderr", "/dev/stdout", "/proc/self/fd"];
 
-/// A file under a temporary name, until [`AtomicFile::replace`] or [`AtomicFile::create_new`] gives it its own.
+/// A file that is written under a temporary name. Call [`AtomicFile::replace`] or [`AtomicFile::create_new`] to move it
+/// to its final path.
 #[derive(Debug)]
 pub(crate) struct AtomicFile {
     path: PathBuf,
     file: File,
-    /// `None` for a device or a pipe, which is written in place, and once the file has its own name.
+    /// Path of the temporary file. `None` after the rename, and for devices and pipes, which are written directly.
     temporary: Option<PathBuf>,
 }
 
 impl AtomicFile {
-    /// Creates the temporary file, with these permissions less the umask.
+    /// Creates a temporary file for `path` with the permissions `mode`, subject to the umask.
     pub(crate) fn open(path: &Path, mode: u32) -> io::Result<Self> {
         if is_stream(path) {
             let file = OpenOptions::new().append(true).open(path)?;
@@ -54,26 +56,27 @@ impl AtomicFile {
         let temporary = PathBuf::from(temporary);
         let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         let created = Self { path: path.to_owned(), file, temporary: Some(temporary) };
-        // Leftovers only take space: whether they can be removed does not matter to this file.
+        // Cleanup is best effort, because abandoned temporary files only waste disk space.
         drop(created.remove_leftovers());
         Ok(created)
     }
 
-    /// Gives the file its name, durably. A file that has this name is replaced.
+    /// Syncs the file and renames it to its final path, replacing any existing file.
     pub(crate) fn replace(self) -> io::Result<()> {
         self.name(|temporary, path| fs::rename(temporary, path))
     }
 
-    /// Gives the file its name, durably, or fails with [`ErrorKind::AlreadyExists`] if there is a file with this name by now.
+    /// Syncs the file and moves it to its final path. Fails with [`ErrorKind::AlreadyExists`] if the path already
+    /// exists.
     pub(crate) fn create_new(self) -> io::Result<()> {
         self.name(|temporary, path| match fs::hard_link(temporary, path) {
             Ok(()) => {
-                // The file has both names if this fails.
+                // Ignore errors: at worst, the temporary file remains as an extra hard link.
                 drop(fs::remove_file(temporary));
                 Ok(())
             }
             Err(_) if exists(path) => Err(ErrorKind::AlreadyExists.into()),
-            // Some file systems have no hard links.
+            // Fall back to a rename, because some file systems do not support hard links.
             Err(_) => fs::rename(temporary, path),
         })
     }
@@ -84,7 +87,7 @@ impl AtomicFile {
         rename(temporary, &self.path)?;
         self.temporary = None;
         match File::open(folder(&self.path)).and_then(|folder| folder.sync_all()) {
-            // The folder is not readable, or its file system can't sync folders. Syncs the whole file system instead.
+            // If the directory is unreadable or does not support `fsync`, sync the whole file system instead.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -97,8 +100,10 @@ impl AtomicFile {
         }
     }
 
-    /// Removes temporary files for the same path to which nothing was written for [`LEFTOVER_AGE_MIN`]. Their age is the difference
-    /// to the new file's time, because the clock of a file server may differ from that of this machine.
+    /// Removes temporary files for this path that have not been modified for [`LEFTOVER_AGE_MIN`].
+    ///
+    /// The new file's modification time is used as the current time, because a file server's clock may differ from the
+    /// local clock.
     fn remove_leftovers(&self) -> io::Result<()> {
         let now = self.file.metadata()?.modified()?;
         let name = self.path.file_name().unwrap_or_default();
@@ -129,42 +134,44 @@ impl Write for AtomicFile {
 impl Drop for AtomicFile {
     fn drop(&mut self) {
         if let Some(temporary) = &self.temporary {
-            // The error that ended the write is the one to report.
+            // Ignore cleanup errors, so that the caller reports the original write error.
             drop(fs::remove_file(temporary));
         }
     }
 }
 
-/// Describes why a file could not be written, and what to do.
+/// Converts a file write error into a `Failure` with a hint on how to fix it.
 pub(crate) fn write_failure(path: &Path, error: &io::Error) -> Failure {
     let hint = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ". Free some space, or write to another disk",
         ErrorKind::ReadOnlyFilesystem => ". Write to another disk",
-        ErrorKind::PermissionDenied => ". Files must be allowed to be created in its folder",
-        ErrorKind::AlreadyExists => ": name another file, or replace it with --force",
+        ErrorKind::PermissionDenied => ". You need permission to create files in its directory",
+        ErrorKind::AlreadyExists => ": choose a different file name, or use --force to overwrite it",
         _ => "",
     };
     Failure::error(format!("can't write {}: {error}{hint}", path.display()))
 }
 
-/// Whether the path is that of a device, a pipe, or a file that is open already. These can't be replaced, only written to.
+/// Returns whether `path` is a device, a pipe or an open file descriptor. Such paths must be written in place because
+/// they cannot be replaced.
 pub(crate) fn is_stream(path: &Path) -> bool {
     OPEN_FILES.iter().any(|open| path.starts_with(open))
         || fs::metadata(path).is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
-/// Whether there is anything at the path, a dangling symbolic link included.
+/// Returns whether `path` exists. Unlike `Path::exists`, this also returns `true` for a dangling symlink.
 pub(crate) fn exists(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok()
 }
 
-/// Writes everything to disk that is in memory for the file system of a file.
+/// Flushes the entire file system that contains `file` to disk.
 #[cfg(target_os = "linux")]
 fn sync_file_system(file: &File) -> io::Result<()> {
     Ok(rustix::fs::syncfs(file)?)
 }
 
-/// Does the same for all file systems, then waits for the disk of this one.
+/// Flushes all file systems, then waits for `file` to reach the disk. This is the fallback for platforms without
+/// `syncfs`.
 #[cfg(not(target_os = "linux"))]
 fn sync_file_system(file: &File) -> io::Result<()> {
     rustix::fs::sync();
@@ -175,7 +182,8 @@ fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Whether `found` is the name of a temporary file for `name`. Earlier releases used `NAME.partial`.
+/// Returns whether `found` is a temporary file name for `name`. Matches both `NAME.RANDOM.partial` and the legacy form
+/// `NAME.partial`.
 fn is_temporary(found: &OsStr, name: &OsStr) -> bool {
     let middle = found.as_bytes().strip_prefix(name.as_bytes()).and_then(|rest| rest.strip_suffix(SUFFIX));
     match middle {
@@ -203,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_the_whole_of_one_write_whoever_else_writes() {
+    fn concurrent_writers_do_not_mix_contents() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("f");
         let [mut one, mut other] = [(); 2].map(|()| AtomicFile::open(&path, MODE).expect("open"));
@@ -221,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_replaces_none_and_a_dropped_one_leaves_nothing() {
+    fn create_new_does_not_overwrite_and_drop_cleans_up() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("f");
         let [one, other, dropped] = [(); 3].map(|()| AtomicFile::open(&path, MODE).expect("open"));
@@ -234,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_files_of_killed_processes_are_removed_but_no_others() {
+    fn only_abandoned_temporary_files_are_removed() {
         let dir = tempfile::tempdir().expect("directory");
         let digits = "0123456789abcdef";
         let leftovers = ["f.partial".to_owned(), format!("f.{digits}.partial")];
@@ -253,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_written_to_and_stays() {
+    fn pipe_is_written_in_place() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("pipe");
         assert!(Command::new("mkfifo").arg(&path).status().expect("mkfifo").success());

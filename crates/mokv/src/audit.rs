@@ -1,4 +1,4 @@
-//! The audit log apart from the node's log: a line of JSON for each event.
+//! Writes audit events to a dedicated log, one JSON object per line.
 
 use std::fmt::Debug;
 use std::io::{self, Write};
@@ -16,11 +16,11 @@ use crate::log_file::LogFile;
 use crate::log_text::escaped;
 use crate::log_writer::LogWriter;
 
-/// Writes each event as a line of JSON. It needs a filter that selects the audit events.
+/// A `tracing` layer that writes each event as a line of JSON. Combine it with a filter that selects only audit events.
 pub(crate) struct AuditLog(pub(crate) LogWriter);
 
 impl AuditLog {
-    /// Appends to the file at `path`; `-` is standard output.
+    /// Opens the audit log at `path` for appending. The path `-` selects standard output.
     pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::error(format!("audit-log: {}: {error}", path.display()));
         let writer = match path == Path::new("-") {
@@ -35,35 +35,35 @@ impl<S: Subscriber> Layer<S> for AuditLog {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut fields = Fields::now();
         event.record(&mut fields);
-        // Lines that can't be written are counted there.
+        // Ignore the result, because `LogWriter` already counts the lines that it drops.
         self.0.clone().write_all(fields.line().as_bytes()).unwrap_or_default();
     }
 }
 
-/// Returns the line that says how many lines are missing.
+/// Builds an audit record that reports the number of dropped lines.
 fn report(dropped: u64) -> String {
     let mut fields = Fields::now();
-    let detail = format!("{dropped} lines were dropped since the start, because they could not be written");
+    let detail = format!("{dropped} lines have been dropped since startup because they could not be written");
     for (name, value) in [("call", "audit log"), ("result", "incomplete"), ("detail", &detail)] {
         fields.0.insert(name.into(), value.into());
     }
     fields.line()
 }
 
-/// The fields of an event.
+/// The fields of a `tracing` event, collected into a JSON object.
 struct Fields(Map<String, Value>);
 
 impl Fields {
-    /// Returns the field that all events have: the time.
+    /// Creates a field set that contains only the current timestamp.
     fn now() -> Self {
         let mut time = String::new();
-        // A string takes everything.
+        // Writing to a `String` cannot fail.
         SystemTime.format_time(&mut Writer::new(&mut time)).unwrap_or_default();
         Self(Map::from_iter([("time".to_owned(), time.into())]))
     }
 
     fn line(self) -> String {
-        // JSON leaves some control characters as they are.
+        // Also escape the control characters that JSON serialization leaves unescaped.
         format!("{}\n", escaped(&Value::Object(self.0).to_string()))
     }
 }

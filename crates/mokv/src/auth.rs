@@ -1,4 +1,4 @@
-//! `mokv auth`
+//! Implements the `mokv auth` command.
 
 use clap::{Args, Subcommand};
 use mokv_client::Client;
@@ -12,14 +12,14 @@ use crate::role::Entry;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv auth enable --report-only   nothing is refused yet: the log of each node names what would be
+  mokv auth enable --report-only   allow all requests, but log those that would be denied
   mokv auth enable
-  mokv auth status                 whom the cluster takes you for, and what you may do
+  mokv auth status                 show your user, roles and permissions
 
-Whoever has the certificate of a node may do everything. So if the password of root is lost, on a node's machine:
+Node certificates have full access. To reset a lost root password, run this on one of the nodes:
   mokv user passwd root --tls-dir /etc/mokv/tls";
 
-/// Turn permissions on and off, and show who you are
+/// Enable or disable access control, and show your own permissions
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct AuthArgs {
@@ -29,20 +29,20 @@ pub(crate) struct AuthArgs {
 
 #[derive(Debug, Subcommand)]
 enum AuthCommand {
-    /// Turn permissions on, for every node at once. All nodes have to require TLS
+    /// Enable access control on all nodes. Every node must be configured to require TLS
     Enable {
-        /// Refuse nothing, and log what would be refused
+        /// Allow all requests, but log the ones that would be denied
         #[arg(long)]
         report_only: bool,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Turn permissions off: every user may do everything
+    /// Disable access control, giving every user full access
     Disable {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Show whether permissions are on, and whom the cluster takes you for
+    /// Show whether access control is enabled and which user you are authenticated as
     Status {
         #[command(flatten)]
         output: TableOutput,
@@ -61,7 +61,7 @@ impl AuthArgs {
                 let rules = client.access_rules().await?;
                 if !rules.users.iter().any(|user| user.roles.iter().any(|role| role == "root")) {
                     note(format_args!(
-                        "no user has the role root: only who has the certificate of a node can change anything now"
+                        "no user has the root role, so administering the cluster now requires a node certificate"
                     ));
                 }
                 Ok(())
@@ -75,7 +75,7 @@ impl AuthArgs {
     }
 }
 
-/// Who asks, for machines.
+/// JSON output of `mokv auth status`.
 #[derive(Debug, Serialize)]
 struct Status<'a> {
     permissions: &'static str,

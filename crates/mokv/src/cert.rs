@@ -1,4 +1,4 @@
-//! `mokv cert`: the certificates of a cluster, from the authority to the folder that a node or a user needs.
+//! The `mokv cert` command, which creates and inspects CA, node and client certificates.
 
 use std::fs;
 use std::io::{self, Write};
@@ -17,20 +17,20 @@ use crate::atomic_file::{AtomicFile, write_failure};
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput, note};
 
-/// Bytes of the key that encrypts gossip.
+/// Length of the gossip encryption key in bytes.
 const GOSSIP_KEY_BYTES: usize = 32;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv cert create-ca                              certs/ca.crt, and certs/ca.key, which signs all others: keep it apart
-  mokv cert create-node node-0 10.0.0.1 db-0.lan   certs/node-0: what node-0 gets as its --tls-dir
-  mokv cert create-client app                      certs/app: what programs of the user app get as theirs
+  mokv cert create-ca                              create certs/ca.crt and the secret signing key certs/ca.key
+  mokv cert create-node node-0 10.0.0.1 db-0.lan   create certs/node-0, the --tls-dir for node-0
+  mokv cert create-client app                      create certs/app, the --tls-dir for the user app
   mokv cert show certs/app/tls.crt
-  mokv cert show 10.0.0.1:8400                     what a node presents
+  mokv cert show 10.0.0.1:8400                     show a running node's certificate
 
-Nodes notice new files by themselves. Create a certificate again to renew it.";
+To renew a certificate, create it again. Nodes reload changed files automatically.";
 
-/// Make and show the certificates of a cluster
+/// Create and inspect TLS certificates
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CertArgs {
@@ -40,47 +40,47 @@ pub(crate) struct CertArgs {
 
 #[derive(Debug, Subcommand)]
 enum CertCommand {
-    /// Make the authority that signs the certificates of one cluster
+    /// Create the certificate authority (CA) for a cluster
     CreateCa {
-        /// Its name
+        /// Name of the certificate authority
         #[arg(long, default_value = "mokv")]
         name: String,
 
-        /// Replace an authority: both are in ca.crt from now on, and the new one signs. Create all certificates again, and
-        /// hand them out
+        /// Rotate the CA. The new CA is added to ca.crt next to the old one and signs all future certificates.
+        /// Afterwards, recreate and redistribute all certificates
         #[arg(long)]
         next: bool,
 
         #[command(flatten)]
         place: Place,
     },
-    /// Make a node's folder
+    /// Create a directory with the certificate and keys for a node
     CreateNode {
-        /// The node's name
+        /// Name of the node
         name: String,
 
-        /// Names and addresses by which clients reach it
+        /// Host names and IP addresses that clients use to connect to the node
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
 
-        /// The name that makes a certificate a node's, as in the setting tls-node-name
+        /// Name that identifies a certificate as a node certificate. Must match the tls-node-name setting
         #[arg(long, value_name = "NAME", default_value = NODE_NAME)]
         tls_node_name: String,
 
         #[command(flatten)]
         place: Place,
     },
-    /// Make a user's folder
+    /// Create a directory with the certificate and key for a user
     CreateClient {
-        /// The user's name
+        /// Name of the user
         user: String,
 
         #[command(flatten)]
         place: Place,
     },
-    /// Show what a certificate says
+    /// Show the details of a certificate
     Show {
-        /// A file, or a server's address
+        /// Certificate file, or the address of a server to fetch the certificate from
         #[arg(value_name = "FILE|HOST:PORT")]
         what: String,
 
@@ -89,10 +89,10 @@ enum CertCommand {
     },
 }
 
-/// Where the authority is.
+/// The `--dir` option, which gives the location of the CA files.
 #[derive(Debug, Args)]
 struct Place {
-    /// Folder of the authority, in which each node and user gets one
+    /// Directory that contains the CA files. Each node and user gets a subdirectory
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 }
@@ -104,7 +104,7 @@ impl CertArgs {
                 create_authority(&place.dir, &name, next)?;
                 let dir = place.dir.display();
                 note(format_args!(
-                    "{dir}/ca.crt is for everybody; {dir}/ca.key signs certificates: keep it where no node runs"
+                    "{dir}/ca.crt can be shared freely. {dir}/ca.key signs certificates: keep it secret and do not store it on a node"
                 ));
                 Ok(())
             }
@@ -127,7 +127,7 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Makes an authority, and the key that encrypts gossip.
+/// Creates a certificate authority in `dir`. Also creates a gossip encryption key if none exists.
 pub(crate) fn create_authority(dir: &Path, name: &str, is_next: bool) -> Result<(), Failure> {
     let (cert, key) = (dir.join("ca.crt"), dir.join("ca.key"));
     let former = match fs::read_to_string(&cert) {
@@ -135,7 +135,7 @@ pub(crate) fn create_authority(dir: &Path, name: &str, is_next: bool) -> Result<
         Ok(_) => {
             let cert = cert.display();
             return Err(Failure::error(format!(
-                "{cert} is there already. --next makes another authority that follows it"
+                "{cert} already exists. To rotate the certificate authority, use --next"
             )));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound && !is_next => String::new(),
@@ -153,7 +153,8 @@ pub(crate) fn create_authority(dir: &Path, name: &str, is_next: bool) -> Result<
     Ok(())
 }
 
-/// Makes a node's folder, with all that its `tls-dir` may have.
+/// Creates a node's TLS directory and returns its path. The directory contains the node's certificate and key, the CA
+/// certificate and the gossip key.
 pub(crate) fn create_node(dir: &Path, name: &str, hosts: &[String], node_name: &str) -> Result<PathBuf, Failure> {
     let made = authority(dir)?.node(name, hosts, node_name, now()).map_err(Failure::error)?;
     let own = folder(dir, name, Owner::Node, &made)?;
@@ -164,7 +165,7 @@ pub(crate) fn create_node(dir: &Path, name: &str, hosts: &[String], node_name: &
     Ok(own)
 }
 
-/// Makes a user's folder.
+/// Creates a TLS directory with a client certificate for `user` and returns its path.
 pub(crate) fn create_client(dir: &Path, user: &str) -> Result<PathBuf, Failure> {
     let made = authority(dir)?.client(user, now()).map_err(Failure::error)?;
     folder(dir, user, Owner::User, &made)
@@ -175,7 +176,7 @@ fn authority(dir: &Path) -> Result<Authority, Failure> {
         let path = dir.join(name);
         fs::read_to_string(&path).map_err(|error| {
             Failure::error(format!(
-                "{}: {error}. mokv cert create-ca makes an authority; --dir says where it is",
+                "{}: {error}. Create a CA with `mokv cert create-ca`, or use --dir to point to an existing one",
                 path.display()
             ))
         })
@@ -183,30 +184,33 @@ fn authority(dir: &Path) -> Result<Authority, Failure> {
     Authority::read(&read("ca.crt")?, &read("ca.key")?).map_err(Failure::error)
 }
 
-/// Owner of a folder of certificates. A node may do everything, a user only what its roles allow.
+/// Whether a certificate directory belongs to a node or a user. Nodes have full access, while users are limited by
+/// their roles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
     Node,
     User,
 }
 
-/// Makes or renews the folder of a node or a user. A folder never changes its kind of owner, because its programs would get or lose all
-/// permissions.
+/// Creates or updates the TLS directory of a node or user.
+///
+/// Fails if a user certificate would be replaced by a node certificate, or vice versa. Programs that use the directory
+/// would otherwise silently gain or lose full access.
 fn folder(dir: &Path, name: &str, owner: Owner, made: &Created) -> Result<PathBuf, Failure> {
     if name.is_empty() || name.starts_with('.') || name.contains('/') {
-        return Err(Failure::usage(format!("{name:?} can't be the name of a folder")));
+        return Err(Failure::usage(format!("{name:?} is not a valid directory name")));
     }
     let own = dir.join(name);
     match (present_owner(&own)?, owner) {
         (Some(Owner::User), Owner::Node) => {
             return Err(Failure::error(format!(
-                "{} has the certificate of the user {name:?}: choose another name for the node, or remove that folder first",
+                "{} already contains a certificate for user {name:?}: choose another name for the node, or remove the directory first",
                 own.display()
             )));
         }
         (Some(Owner::Node), Owner::User) => {
             return Err(Failure::error(format!(
-                "{} has the certificate of the node {name:?}: choose another name for the user, or remove that folder first",
+                "{} already contains a certificate for node {name:?}: choose another name for the user, or remove the directory first",
                 own.display()
             )));
         }
@@ -220,7 +224,8 @@ fn folder(dir: &Path, name: &str, owner: Owner, made: &Created) -> Result<PathBu
     Ok(own)
 }
 
-/// Returns the owner of the certificate in a folder, if there is one. Only certificates of nodes have host names.
+/// Returns whether the certificate in `dir` belongs to a node or a user, or `None` if there is no certificate. Node
+/// certificates are recognized by having host names.
 fn present_owner(dir: &Path) -> Result<Option<Owner>, Failure> {
     let cert = dir.join("tls.crt");
     if !cert.exists() {
@@ -232,7 +237,7 @@ fn present_owner(dir: &Path) -> Result<Option<Owner>, Failure> {
     Ok(Some(if has_hosts { Owner::Node } else { Owner::User }))
 }
 
-/// Makes a folder that only its owner reads.
+/// Creates `dir` with owner-only permissions. An existing directory is left unchanged.
 fn make_folder(dir: &Path) -> Result<(), Failure> {
     let cannot = |error: io::Error| Failure::error(format!("{}: {error}", dir.display()));
     let is_new = !dir.exists();
@@ -243,7 +248,7 @@ fn make_folder(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes a file whole, so that a node never reads half of it.
+/// Writes a file atomically, so that a running node never loads a partial certificate or key.
 fn write(path: &Path, text: &str, is_secret: bool) -> Result<(), Failure> {
     let mode = if is_secret { 0o600 } else { 0o644 };
     let written = AtomicFile::open(path, mode).and_then(|mut file| {
@@ -253,7 +258,7 @@ fn write(path: &Path, text: &str, is_secret: bool) -> Result<(), Failure> {
     written.map_err(|error| write_failure(path, &error))
 }
 
-/// What is shown of a certificate.
+/// Certificate details printed by `mokv cert show`.
 #[derive(Debug, Serialize)]
 struct Shown {
     user: String,
@@ -282,7 +287,9 @@ async fn show(what: &str, format: TableFormat) -> Result<(), Failure> {
     let certificates = match Path::new(what).exists() {
         true => Files::certificates_in(Path::new(what)).map_err(Failure::error)?,
         false if what.contains(':') => mokv_tls::presented_by(what).await.map_err(Failure::error)?,
-        false => return Err(Failure::usage(format!("{what}: there is no such file, and host:port would be a server"))),
+        false => {
+            return Err(Failure::usage(format!("{what}: no such file. To show a server's certificate, use HOST:PORT")));
+        }
     };
     let shown: Vec<Shown> = certificates.into_iter().map(Shown::from).collect();
     if format == TableFormat::Json {

@@ -1,24 +1,26 @@
-//! How much memory this process may use before the kernel ends it: what Kubernetes, Docker and systemd set.
+//! Reads this process's cgroup memory limit, as set by Kubernetes, Docker or systemd.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// Where version 1 says it, which has no directory of the process' own inside a container.
+/// Path of the cgroup v1 memory limit. Inside a container, the process's own cgroup is mounted at the root, so the path
+/// is fixed.
 const LIMIT_OF_VERSION_1: &str = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
 
-/// Version 1 has no word for "none": its largest number is near this one.
+/// Memory limits at or above this value are treated as unlimited, because cgroup v1 reports "no limit" as a very large
+/// number.
 const NO_LIMIT: u64 = 1 << 60;
 
-/// The lowest limit of the groups that the process is in; `None` if there is none.
+/// Returns the lowest memory limit of this process's cgroups in bytes, or `None` if no limit is set.
 pub(crate) fn memory_limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let files = limit_files(&groups).into_iter().chain([PathBuf::from(LIMIT_OF_VERSION_1)]);
     files.filter_map(|file| parse(&fs::read_to_string(file).ok()?)).min()
 }
 
-/// The files of the group that the process is in, and of those around it.
+/// Returns the `memory.max` paths of this process's cgroup and all its ancestors.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let own = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
     let own = Path::new(ROOT).join(own.trim_start_matches('/'));
@@ -34,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_group_around_the_process_counts() {
+    fn limit_files_include_ancestor_cgroups() {
         let files = limit_files("1:name=systemd:/x\n0::/system.slice/mokv.service\n");
         let expected = ["system.slice/mokv.service/memory.max", "system.slice/memory.max", "memory.max"];
         assert_eq!(files, expected.map(|file| Path::new(ROOT).join(file)));

@@ -1,4 +1,4 @@
-//! Changes of keys as lines: what `mokv watch` and `mokv history` print.
+//! Formats key changes for `mokv watch` and `mokv history`.
 
 use std::io::{self, Write};
 
@@ -8,15 +8,15 @@ use serde::Serialize;
 use crate::output::TableFormat;
 use crate::pair::{Found, for_stdout, line_key, line_key_of, readable};
 
-/// How changes are printed.
+/// Output options for printing key changes, one per line.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lines {
     pub(crate) format: TableFormat,
-    /// Without values.
+    /// Whether to omit values from the output.
     pub(crate) keys_only: bool,
 }
 
-/// What happened to a key.
+/// JSON output for a key that was written, or that already existed when the watch started.
 #[derive(Debug, Serialize)]
 struct Change {
     kind: &'static str,
@@ -26,7 +26,7 @@ struct Change {
     previous: Option<Found>,
 }
 
-/// A key that was deleted.
+/// JSON output for a delete event.
 #[derive(Debug, Serialize)]
 struct Deletion<'a> {
     kind: &'static str,
@@ -36,7 +36,7 @@ struct Deletion<'a> {
     previous: Option<Found>,
 }
 
-/// All that there is has been told.
+/// JSON output that marks the end of a watch's listing of existing keys.
 #[derive(Debug, Serialize)]
 struct Listed {
     kind: &'static str,
@@ -46,7 +46,8 @@ struct Listed {
 }
 
 impl Lines {
-    /// A key that has a value: since this revision (`put`), or since before (`have`).
+    /// Formats a key-value pair as an output line. `kind` is `put` for a new write, or `have` for a pair that already
+    /// existed.
     pub(crate) fn pair(
         self,
         kind: &'static str,
@@ -78,7 +79,7 @@ impl Lines {
         }
     }
 
-    /// A key that was deleted.
+    /// Formats a delete event as an output line.
     pub(crate) fn deletion(self, revision: u64, key: &str, previous: Option<Pair>) -> io::Result<Vec<u8>> {
         match self.format {
             TableFormat::Json => json(&Deletion { kind: "delete", key, revision, previous: previous.map(Found::from) }),
@@ -90,13 +91,13 @@ impl Lines {
         }
     }
 
-    /// The previous value, for people.
+    /// Formats the previous value for table output. Returns an empty string if there is nothing to show.
     fn previous(self, previous: Option<Pair>) -> String {
         let shown = previous.filter(|_| !self.keys_only).map(|pair| format!("  (before: {})", readable(&pair.value)));
         shown.unwrap_or_default()
     }
 
-    /// The end of what there is: changes follow.
+    /// Formats the `listed` marker, which separates the listing of existing keys from subsequent changes.
     pub(crate) fn listed(self, revision: u64, count: usize, again: bool) -> io::Result<Vec<u8>> {
         Ok(match self.format {
             TableFormat::Json => json(&Listed { kind: "listed", revision, count, again })?,
@@ -106,7 +107,7 @@ impl Lines {
     }
 }
 
-/// Prints a line at once.
+/// Writes a line to standard output and flushes it.
 pub(crate) fn print(line: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(line)?;

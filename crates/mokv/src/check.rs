@@ -1,4 +1,4 @@
-//! `mokv check`
+//! Implements the `mokv check` command.
 
 use std::time::Instant;
 
@@ -9,12 +9,12 @@ use crate::exit::Failure;
 use crate::output;
 
 const EXAMPLES: &str = "\
-Writes a key of its own (mokv-check/...), reads it, and deletes it again. `helm test` does this through the clients' service.
+Writes, reads and deletes a temporary key under mokv-check/. `helm test` runs this check against the client Service.
 
 Examples:
   mokv check --endpoints 10.0.0.1:8400";
 
-/// Test whether the cluster accepts writes and answers reads
+/// Check that the cluster can serve reads and writes
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CheckArgs {
@@ -32,7 +32,7 @@ impl CheckArgs {
         let found = client.get(&key).await?;
         client.delete(&key).await?;
         if found.is_none_or(|found| found.value != value.as_bytes()) {
-            return Err(Failure::error("what was read is not what was written just before"));
+            return Err(Failure::error("reading the test key did not return the value that was just written"));
         }
         Ok(output::line(format_args!("wrote, read and deleted a key in {} ms", began.elapsed().as_millis()))?)
     }

@@ -1,9 +1,11 @@
-//! Commands that `lock`, `elect` and `watch` run: their environment says what it is about, and what they exit with is what `mokv` exits
-//! with.
+//! Runs the user's command for `mokv lock`, `mokv elect` and `mokv watch`.
 //!
-//! A command runs in a process group of its own, so that it can be ended with all that it has started, before somebody else's begins.
-//! Signals go on to that group. It gets the terminal when it asks for it: see [`Terminal`]. Where this process can't end the group,
-//! because it is gone or stands still, its [`guard`](crate::guard) does.
+//! The command receives details such as the lock's key in environment variables. Its exit code becomes the exit code of
+//! `mokv`.
+//!
+//! The command runs in its own process group, so that it can be killed together with its children before another client
+//! acquires the lock. Signals are forwarded to the group, and the group is given the [`Terminal`] on demand. If `mokv`
+//! itself is killed or suspended, a separate [`guard`](crate::guard) process kills the group.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -24,57 +26,61 @@ use crate::guard::{Guard, own_program};
 use crate::signals::{Signals, is_ignored};
 use crate::terminal::Terminal;
 
-/// How long a command may take to end if nobody waits for what it holds.
+/// Maximum grace period between SIGTERM and SIGKILL during a normal shutdown.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// The same if somebody else may hold it already.
+/// Maximum grace period between SIGTERM and SIGKILL after the lock is lost. It is short because another client may
+/// already hold the lock.
 const LOST_GRACE: Duration = Duration::from_secs(1);
 
-/// When only this part of the ttl is certain, the command is told to end.
-const TELL_PART: u32 = 3;
+/// The child process receives SIGTERM when its lease has only `ttl / TERM_DIVISOR` left.
+const TERM_DIVISOR: u32 = 3;
 
-/// And when only this part is, it is killed.
-const KILL_PART: u32 = 10;
+/// The child process receives SIGKILL when its lease has only `ttl / KILL_DIVISOR` left.
+const KILL_DIVISOR: u32 = 10;
 
-/// How often it is looked whether a group has ended.
+/// Interval between checks for whether a process group has exited.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What goes on to the command, unless this process, and so the command, was started to ignore it.
+/// Signals that are forwarded to the child process. Any that were ignored at startup (e.g. under `nohup`) remain
+/// ignored.
 pub(crate) const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
-/// What a process that runs commands is told by signals, from before the first one until after the last.
-pub(crate) struct Orders {
+/// Signal listeners for supervising child processes. One instance is reused for all children, so that no signal is
+/// missed between two of them.
+pub(crate) struct ChildSignals {
     forwarded: Signals,
     stops: Signals,
     children: Signals,
-    /// One of them was to end.
-    is_to_end: bool,
+    /// Whether a termination signal has been received.
+    should_exit: bool,
 }
 
-impl Orders {
+impl ChildSignals {
     pub(crate) fn new() -> Result<Self, Failure> {
         let forwarded: Vec<_> = FORWARDED.into_iter().filter(|signal| !is_ignored(*signal)).collect();
         Ok(Self {
             forwarded: Signals::of(&forwarded)?,
             stops: Signals::of(&[Signal::TSTP])?,
             children: Signals::of(&[Signal::CHILD])?,
-            is_to_end: false,
+            should_exit: false,
         })
     }
 
-    /// Waits until this process is told to end, if it was not while a command ran. For the time without one.
+    /// Waits for a termination signal, or returns immediately if one was already received. Call this only while no
+    /// child process is running.
     pub(crate) async fn end(&mut self) {
-        while !self.is_to_end {
+        while !self.should_exit {
             tokio::select! {
-                _ = self.forwarded.next() => self.is_to_end = true,
+                _ = self.forwarded.next() => self.should_exit = true,
                 _ = self.stops.next() => stop(),
             }
         }
     }
 }
 
-/// What a command may run for as long as it is held.
+/// A lock or election leadership that must be held while a child process runs.
 pub(crate) trait Held {
     fn is_lost(&self) -> bool;
     fn certain_for(&self) -> Duration;
@@ -109,38 +115,40 @@ impl Held for LeaderGuard {
     }
 }
 
-/// A command and what it is told.
+/// A command to run, with its environment variables and input.
 pub(crate) struct Run<'a> {
     pub(crate) command: &'a [OsString],
     pub(crate) variables: Vec<(&'static str, OsString)>,
-    /// What it reads; `None`: whatever `mokv` would.
+    /// Data for the child's standard input. If `None`, the child inherits standard input.
     pub(crate) stdin: Option<Vec<u8>>,
 }
 
 impl Run<'_> {
-    /// Runs it to its end, for as long as that takes.
-    pub(crate) async fn until_ended(self, orders: &mut Orders) -> Result<(), Failure> {
-        let mut running = self.launch(orders).await?;
+    /// Runs the command to completion, with no time limit.
+    pub(crate) async fn until_ended(self, signals: &mut ChildSignals) -> Result<(), Failure> {
+        let mut running = self.launch(signals).await?;
         running.begin(None);
         let ended = running.ended().await;
         running.end_rest(GRACE).await;
         ended
     }
 
-    /// Runs it to its end, or until `held` is about to be lost: then it is ended while that is still certain, and the answer is `None`.
+    /// Runs the command for as long as the lock or leadership `held` is valid.
+    ///
+    /// If the lease is about to expire, the command is terminated before the expiry and `None` is returned.
     pub(crate) async fn while_held(
         self,
         held: &impl Held,
         ttl: Duration,
-        orders: &mut Orders,
+        signals: &mut ChildSignals,
     ) -> Result<Option<()>, Failure> {
-        let mut running = self.launch(orders).await?;
-        if held.is_lost() || held.certain_for() <= ttl / TELL_PART {
-            tell(running.group, Signal::KILL);
+        let mut running = self.launch(signals).await?;
+        if held.is_lost() || held.certain_for() <= ttl / TERM_DIVISOR {
+            signal_group(running.group, Signal::KILL);
             running.ended().await.unwrap_or_default();
             return Ok(None);
         }
-        let kill_margin = ttl / KILL_PART;
+        let kill_margin = ttl / KILL_DIVISOR;
         let left = || held.certain_for().saturating_sub(kill_margin);
         running.begin(Some(left()));
         loop {
@@ -150,13 +158,13 @@ impl Run<'_> {
                     running.end_rest(left().min(GRACE)).await;
                     return ended.map(Some);
                 }
-                () = held.lost_within(ttl / TELL_PART) => break,
+                () = held.lost_within(ttl / TERM_DIVISOR) => break,
                 () = sleep(kill_margin) => running.guard.allow(running.group, Some(left())),
             }
         }
         let grace = if held.is_lost() { left().min(LOST_GRACE) } else { left() };
         let kill_at = Instant::now() + grace;
-        tell_to_end(running.group);
+        terminate(running.group);
         drop(timeout_at(kill_at, running.ended()).await);
         kill_rest(running.group, kill_at).await;
         running.ended().await.unwrap_or_default();
@@ -164,8 +172,8 @@ impl Run<'_> {
         Ok(None)
     }
 
-    /// Starts a process that becomes the command in [`Running::begin`].
-    async fn launch(self, orders: &mut Orders) -> Result<Running<'_>, Failure> {
+    /// Spawns the child process in a stopped state. Call [`Running::begin`] to let it execute the command.
+    async fn launch(self, signals: &mut ChildSignals) -> Result<Running<'_>, Failure> {
         let cannot = |error: io::Error| Failure::error(format!("can't start a process for the command: {error}"));
         let mut command = Command::new(own_program().map_err(cannot)?);
         command.arg("launch").arg(getpid().to_string()).arg("--").args(self.command);
@@ -175,37 +183,42 @@ impl Run<'_> {
         }
         let mut child = command.spawn().map_err(cannot)?;
         feed(&mut child, self.stdin);
-        let group =
-            i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or_else(|| Failure::error("no process id"))?;
+        let group = i32::try_from(child.id())
+            .ok()
+            .and_then(Pid::from_raw)
+            .ok_or_else(|| Failure::error("the child process has no valid process ID"))?;
         let guard = Guard::start().await?;
-        // It stops when it is ready. If it has ended instead, `ended` finds that out.
+        // Wait for the child to stop itself, which signals that it is ready. If the child exits instead, `NOWAIT`
+        // leaves the exit status for `Running::ended` to collect.
         waitid(WaitId::Pid(group), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)
             .map_err(|error| cannot(error.into()))?;
-        Ok(Running { group, guard, terminal: Terminal::default(), orders })
+        Ok(Running { group, guard, terminal: Terminal::default(), signals })
     }
 }
 
-/// A command that runs.
+/// A running child process.
 struct Running<'a> {
-    /// Its process, and that of its group.
+    /// The child's process ID, which is also its process group ID.
     group: Pid,
     guard: Guard,
     terminal: Terminal,
-    orders: &'a mut Orders,
+    signals: &'a mut ChildSignals,
 }
 
 impl Running<'_> {
-    /// Has the command begin. It may run for `time`: see [`Guard::allow`].
+    /// Resumes the stopped child so that it executes the command. `time` is the time limit passed to [`Guard::allow`].
     fn begin(&mut self, time: Option<Duration>) {
         self.guard.allow(self.group, time);
-        tell(self.group, Signal::CONT);
+        signal_group(self.group, Signal::CONT);
     }
 
-    /// Waits for its end. May be given up and called again.
+    /// Waits for the child to exit, forwarding signals to it in the meantime. This method is cancel safe.
     async fn ended(&mut self) -> Result<(), Failure> {
         loop {
             let options = WaitOptions::NOHANG | WaitOptions::UNTRACED;
-            match waitpid(Some(self.group), options).map_err(|error| Failure::error(format!("can't wait: {error}")))? {
+            match waitpid(Some(self.group), options)
+                .map_err(|error| Failure::error(format!("can't wait for the child process: {error}")))?
+            {
                 None => {}
                 Some((_, status)) if status.stopped() => {
                     self.stopped(status);
@@ -218,32 +231,37 @@ impl Running<'_> {
             }
             tokio::select! {
                 biased;
-                _ = self.orders.children.next() => {}
-                signal = self.orders.forwarded.next() => {
-                    self.orders.is_to_end |= ![Signal::USR1, Signal::USR2].contains(&signal);
-                    tell(self.group, signal);
+                _ = self.signals.children.next() => {}
+                signal = self.signals.forwarded.next() => {
+                    self.signals.should_exit |= ![Signal::USR1, Signal::USR2].contains(&signal);
+                    signal_group(self.group, signal);
                 }
-                _ = self.orders.stops.next() => if has_shell() {
-                    tell(self.group, Signal::TSTP);
+                _ = self.signals.stops.next() => if has_shell() {
+                    signal_group(self.group, Signal::TSTP);
                     stop();
-                    tell(self.group, Signal::CONT);
+                    signal_group(self.group, Signal::CONT);
                 }
             }
         }
     }
 
-    /// After its end: what it has left in the background is ended, too, if it was told to end. Otherwise it may be a service that it has
-    /// started.
+    /// Cleans up after the child has exited.
+    ///
+    /// If a termination signal was received, the rest of the child's process group is terminated too. After a normal
+    /// exit, background processes keep running, because the child may have started a daemon on purpose.
     async fn end_rest(&mut self, grace: Duration) {
-        if self.orders.is_to_end {
-            tell_to_end(self.group);
+        if self.signals.should_exit {
+            terminate(self.group);
             kill_rest(self.group, Instant::now() + grace).await;
         }
         self.guard.end();
     }
 
-    /// The command stands still. If it wanted the terminal and this process has it, it gets it; else this process stops, too, so that
-    /// its shell learns of it. Without a shell it is up to who stopped the command to have it go on.
+    /// Handles job control when the child is stopped by a signal.
+    ///
+    /// If the child needs the terminal and `mokv` is in the foreground, the child is given the terminal and resumed.
+    /// Otherwise `mokv` suspends itself too, so that the shell sees a stopped job. If there is no parent shell, the
+    /// child is left stopped.
     fn stopped(&mut self, status: WaitStatus) {
         let wants_terminal =
             [Signal::TTIN, Signal::TTOU].map(|signal| Some(signal.as_raw())).contains(&status.stopping_signal());
@@ -257,66 +275,71 @@ impl Running<'_> {
                 self.terminal.give_to(self.group);
             }
         }
-        tell(self.group, Signal::CONT);
+        signal_group(self.group, Signal::CONT);
     }
 }
 
-/// Stops this process until its shell has it go on.
+/// Suspends this process until the shell resumes it. Does nothing if the parent is not a shell.
 fn stop() {
     if has_shell() {
-        // A signal to oneself is there before the call returns.
+        // This call blocks until the process is resumed, because a signal sent to the calling process is delivered
+        // before `kill` returns.
         kill_process(getpid(), Signal::STOP).unwrap_or_default();
     }
 }
 
-/// Whether the parent is one that has a process go on that stopped, as shells do: in another group of the same session.
+/// Returns whether the parent looks like a job-control shell, i.e. it is in the same session but in a different process
+/// group.
 fn has_shell() -> bool {
     let parent = getppid();
     parent.is_some() && getsid(parent).ok() == getsid(None).ok() && getpgid(parent).ok() != Some(getpgrp())
 }
 
-/// A command that does not read all of it has its reasons.
+/// Writes `stdin` to the child in the background. Write errors are ignored, because the child does not have to read its
+/// input.
 fn feed(child: &mut Child, stdin: Option<Vec<u8>>) {
     if let (Some(mut pipe), Some(bytes)) = (child.stdin.take(), stdin) {
-        // Not a task: nothing can interrupt a write to a pipe that nobody reads.
+        // Use a dedicated thread, because the write blocks indefinitely if the child never reads the pipe.
         thread::spawn(move || drop(pipe.write_all(&bytes)));
     }
 }
 
-/// Perhaps it has just ended.
-fn tell(group: Pid, signal: Signal) {
+/// Sends a signal to a process group. Errors are ignored, because the group may have already exited.
+fn signal_group(group: Pid, signal: Signal) {
     kill_process_group(group, signal).unwrap_or_default();
 }
 
-/// Tells all processes of a group to end.
-fn tell_to_end(group: Pid) {
-    tell(group, Signal::TERM);
-    // Who stands still can't end.
-    tell(group, Signal::CONT);
+/// Sends SIGTERM to every process in the group.
+fn terminate(group: Pid) {
+    signal_group(group, Signal::TERM);
+    // Resume any stopped processes so that they can handle SIGTERM.
+    signal_group(group, Signal::CONT);
 }
 
-/// Waits for the end of a group whose first process has ended, and kills those that are left at the given time.
+/// Waits for the remaining processes in the group to exit. Any that are still running at `kill_at` are killed.
 async fn kill_rest(group: Pid, kill_at: Instant) {
-    while is_there(group) && Instant::now() < kill_at {
+    while is_alive(group) && Instant::now() < kill_at {
         sleep_until(kill_at.min(Instant::now() + POLL)).await;
     }
-    tell(group, Signal::KILL);
+    signal_group(group, Signal::KILL);
 }
 
-/// Ends a group of somebody else's, at that time at the latest.
+/// Terminates a process group with SIGTERM. Sends SIGKILL after the grace period or at `until`, whichever comes first.
 pub(crate) async fn end_group(group: Pid, until: Option<Instant>) {
     let patient = Instant::now() + GRACE;
-    tell_to_end(group);
+    terminate(group);
     kill_rest(group, until.map_or(patient, |until| until.min(patient))).await;
 }
 
-/// Whether a process of the group lives. In a container, the first process inherits the others when they are dead.
-fn is_there(group: Pid) -> bool {
+/// Returns whether any process in the group is still running. Reaps zombies first, because `mokv` inherits orphaned
+/// processes when it runs as PID 1 in a container.
+fn is_alive(group: Pid) -> bool {
     while matches!(waitpgid(group, WaitOptions::NOHANG), Ok(Some(_))) {}
     test_kill_process_group(group).is_ok()
 }
 
-/// As a shell has it: who is killed by a signal has exit code 128 and the signal's number.
+/// Converts a wait status into a result. Following shell convention, a process killed by signal N has exit code 128 +
+/// N.
 fn exited(status: WaitStatus) -> Result<(), Failure> {
     let code = status.exit_status().or_else(|| status.terminating_signal().map(|signal| 128 + signal)).unwrap_or(1);
     match u8::try_from(code) {

@@ -1,4 +1,4 @@
-//! The options that every client command has: whom to ask, and how long to wait.
+//! Connection options shared by all client commands: endpoints, timeout and TLS.
 
 use std::env;
 use std::path::PathBuf;
@@ -16,12 +16,12 @@ use crate::password;
 const ENDPOINTS: &str = "127.0.0.1:8400";
 const TIMEOUT: &str = "10s";
 
-/// An option without a value counts as not given, as where a script sets a variable to nothing.
+/// Returns `default` if `text` is blank, so that an empty environment variable counts as unset.
 fn given<'a>(text: &'a str, default: &'a str) -> &'a str {
     if text.trim().is_empty() { default } else { text }
 }
 
-/// Also takes a list as people write it for etcd: URLs, and a comma at its end.
+/// Parses `--endpoints`. Also accepts etcd-style lists with `http://` or `https://` URLs and a trailing comma.
 fn parse_endpoints(text: &str) -> Result<String, String> {
     let text = given(text, ENDPOINTS);
     if text.starts_with("mokv://") {
@@ -33,17 +33,17 @@ fn parse_endpoints(text: &str) -> Result<String, String> {
         address.trim_end_matches('/').to_owned()
     };
     let addresses: Vec<String> = text.split(',').map(address).filter(|address| !address.is_empty()).collect();
-    if addresses.is_empty() { Err("there is no address in it".into()) } else { Ok(addresses.join(",")) }
+    if addresses.is_empty() { Err("expected at least one HOST:PORT address".into()) } else { Ok(addresses.join(",")) }
 }
 
 fn parse_given_timeout(text: &str) -> Result<Duration, String> {
     parse_timeout(given(text, TIMEOUT))
 }
 
-/// Whom to ask, and how long to wait.
+/// Options for connecting to a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
-    /// Addresses of one or more nodes, separated by commas
+    /// Comma-separated addresses of one or more nodes
     #[arg(long, env = "MOKV_ENDPOINTS", value_name = "HOST:PORT,...", default_value = ENDPOINTS, value_parser = parse_endpoints)]
     pub(crate) endpoints: String,
 
@@ -55,44 +55,45 @@ pub(crate) struct ClusterArgs {
     pub(crate) tls: TlsArgs,
 }
 
-/// A name and a password.
+/// A user name and password.
 pub(crate) type Login = (String, String);
 
-/// The certificates of a cluster with TLS.
+/// TLS and authentication options for connecting to a cluster.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct TlsArgs {
-    /// Directory with tls.crt, tls.key and ca.crt for a cluster with TLS: see mokv cert
+    /// Directory containing tls.crt, tls.key and ca.crt, as created by mokv cert
     #[arg(long, env = "MOKV_TLS_DIR", value_name = "DIR")]
     tls_dir: Option<PathBuf>,
 
-    /// The certificate authorities to accept, if they are not ca.crt in --tls-dir
+    /// File with the trusted CA certificates. Overrides ca.crt in --tls-dir
     #[arg(id = "tls_ca", long = "cacert", value_name = "FILE")]
     ca: Option<PathBuf>,
 
-    /// Your certificate, if it is not tls.crt in --tls-dir
+    /// Client certificate file. Overrides tls.crt in --tls-dir
     #[arg(id = "tls_cert", long = "cert", value_name = "FILE")]
     cert: Option<PathBuf>,
 
-    /// The key of your certificate, if it is not tls.key in --tls-dir
+    /// Private key file for the client certificate. Overrides tls.key in --tls-dir
     #[arg(id = "tls_key", long = "key", value_name = "FILE")]
     key: Option<PathBuf>,
 
-    /// Log in as this user, instead of that of your certificate. MOKV_PASSWORD has the password, or you are asked for it
+    /// Log in as this user instead of the certificate's user. If the password is omitted, it is read from MOKV_PASSWORD
+    /// or prompted for
     #[arg(id = "login", long = "user", env = "MOKV_USER", hide_env_values = true, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
 
-    /// So that it is asked for once.
+    /// Cached password, so that the user is prompted at most once.
     #[arg(skip)]
     password: OnceLock<String>,
 }
 
 impl TlsArgs {
-    /// All in one folder.
+    /// Creates options that load all TLS files from `dir`.
     pub(crate) fn in_dir(dir: PathBuf) -> Self {
         Self { tls_dir: Some(dir), ..Self::default() }
     }
 
-    /// A client that connects as these say.
+    /// Creates a client for `endpoints` using the configured TLS files and credentials.
     pub(crate) fn connect(&self, endpoints: &str) -> Result<Client, Failure> {
         let client = match self.parts()? {
             (None, _) => Client::connect(endpoints),
@@ -102,7 +103,7 @@ impl TlsArgs {
         client.map_err(Failure::usage)
     }
 
-    /// The certificates, if there is TLS, and name and password, if somebody logs in.
+    /// Returns the TLS configuration and the login credentials. Each is `None` if it is not configured.
     pub(crate) fn parts(&self) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
         let Self { tls_dir, ca, cert, key, user, .. } = self.clone();
         let dir = tls_dir.filter(|dir| !dir.as_os_str().is_empty());
@@ -114,7 +115,7 @@ impl TlsArgs {
                 Some(user) => {
                     let name = user.split(':').next().unwrap_or_default();
                     Err(Failure::usage(format!(
-                        "{name} can log in over TLS alone: set --tls-dir or --cacert, or leave out --user and MOKV_USER"
+                        "logging in as {name} requires TLS: set --tls-dir or --cacert, or remove --user and MOKV_USER"
                     )))
                 }
             };
@@ -123,7 +124,8 @@ impl TlsArgs {
         Ok((Some(tls), user.map(|user| self.login(&user)).transpose()?))
     }
 
-    /// Name and password, wherever that is from.
+    /// Returns the user name and password. The password is taken from `NAME:PASSWORD`, `MOKV_PASSWORD` or a prompt, in
+    /// that order.
     fn login(&self, user: &str) -> Result<Login, Failure> {
         if let Some((user, password)) = user.split_once(':') {
             return Ok((user.to_owned(), password.to_owned()));
@@ -140,37 +142,38 @@ impl TlsArgs {
 }
 
 impl ClusterArgs {
-    /// The client that the options describe. It does not wait for nodes where there are none.
+    /// Creates a client that fails immediately if no node is reachable.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         Ok(self.patient_client()?.fail_fast())
     }
 
-    /// A client that waits for nodes to come back.
+    /// Creates a client that retries unreachable nodes until the timeout expires.
     pub(crate) fn patient_client(&self) -> Result<Client, Failure> {
         Ok(self.tls.connect(&self.endpoints)?.with_timeout(self.timeout))
     }
 
-    /// A client for a command that goes on until it is told to end: somebody has to be there when it begins, from then on it
-    /// waits for nodes to come back.
+    /// Creates a client for a long-running command such as `mokv watch`. Fails immediately if no node is reachable at
+    /// startup, but retries during later outages.
     pub(crate) async fn lasting_client(&self) -> Result<Client, Failure> {
         self.client()?.servers().await?;
         self.patient_client()
     }
 
-    /// The addresses, one by one.
+    /// Splits `--endpoints` into individual `host:port` addresses.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let list = self.endpoints.split('?').next().unwrap_or_default();
         let list = list.trim_start_matches("mokv://").trim_end_matches('/');
         list.split(',').map(|address| address.trim().to_owned()).collect()
     }
 
-    /// Whether no other addresses may be asked: behind a port-forward, those of the members lead nowhere.
+    /// Returns whether `routing=single` is set, which restricts the client to the given endpoints. This is needed
+    /// behind a port forward, where the members' advertised addresses are unreachable.
     pub(crate) fn is_single(&self) -> bool {
         let options = self.endpoints.split_once('?').map_or("", |(_, options)| options);
         options.split('&').any(|option| option == "routing=single")
     }
 
-    /// A client of one node and no other, with the same timeout.
+    /// Creates a client that connects only to the node at `address`.
     pub(crate) fn client_of(&self, address: &str) -> Result<Client, Failure> {
         let client = self.tls.connect(&format!("{address}?routing=single"))?;
         Ok(client.with_timeout(self.timeout).fail_fast())
@@ -182,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_as_people_write_them_for_etcd() {
+    fn parses_etcd_style_endpoints() {
         let parsed = |text| parse_endpoints(text).expect("addresses");
         assert_eq!(parsed("http://a:8400,https://b:8400/, c:1,"), "a:8400,b:8400,c:1");
         assert_eq!(parsed("a:1?routing=single"), "a:1?routing=single");
@@ -191,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_addresses_and_options() {
+    fn splits_endpoints_into_addresses_and_options() {
         let args = |endpoints: &str| ClusterArgs {
             endpoints: endpoints.into(),
             timeout: Duration::ZERO,

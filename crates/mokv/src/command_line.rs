@@ -1,4 +1,4 @@
-//! The command line as people type it, where clap alone would misunderstand them.
+//! Extends clap with flexible option placement and better error messages for common mistakes.
 
 use std::ffi::{OsStr, OsString};
 
@@ -8,13 +8,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::exit::Failure;
 use crate::typography::DASHES;
 
-/// Options of all commands that ask a cluster. They may stand before the command, too.
+/// Options shared by all client commands. They may also be given before the subcommand.
 const COMMON: [&str; 2] = ["--endpoints", "--timeout"];
 
-/// Commands that write what they are given. A value that is taken for a question must not look like a success.
+/// Subcommands that modify data. For these, a command line like `mokv set KEY --help` is an error. Printing help and
+/// exiting with 0 would make a script assume that the value was written.
 const WRITES: [&str; 4] = ["set", "delete", "incr", "ttl"];
 
-/// Commands of other stores and of shells, and the command here that does the same.
+/// Maps command names from other key-value stores and from Unix shells to their `mokv` equivalents.
 const OTHER_NAMES: [(&str, &str); 36] = [
     ("agent", "serve"),
     ("backup", "snapshot save FILE"),
@@ -54,7 +55,7 @@ const OTHER_NAMES: [(&str, &str); 36] = [
     ("unset", "delete"),
 ];
 
-/// The arguments with the common options behind the command, where clap expects them.
+/// Moves leading `--endpoints` and `--timeout` options after the subcommand, where clap expects them.
 pub(crate) fn with_common_options_behind(mut args: Vec<OsString>, cli: &Command) -> Vec<OsString> {
     let mut at = 1;
     while let Some(option) = args.get(at).and_then(|arg| arg.to_str()) {
@@ -77,10 +78,11 @@ pub(crate) fn with_common_options_behind(mut args: Vec<OsString>, cli: &Command)
     args
 }
 
-/// Returns the failure of a command line that clap refused, after printing help or clap's message if there is nothing better to say.
+/// Converts a clap error into a `Failure`. Common mistakes get a tailored message. In all other cases, clap's own error
+/// or help text is printed.
 pub(crate) fn not_understood(mut error: clap::Error, args: &[OsString], cli: &Command) -> Failure {
     let mut cli = cli.clone();
-    // Names each command in full, as in `mokv lease grant`.
+    // Build the command tree so that subcommands have their full names, e.g. `mokv lease grant`.
     cli.build();
     let command = named_command(args, &cli);
     let written = WRITES.contains(&command.get_name()) && args.len() > 3;
@@ -90,30 +92,31 @@ pub(crate) fn not_understood(mut error: clap::Error, args: &[OsString], cli: &Co
             let name = command.get_name();
             let value = if name == "set" { " --value" } else { " --" };
             return Failure::usage(format!(
-                "nothing was written: is {asked} data, or a question? For data: mokv {name}{value} {asked}; for help: mokv {name} --help"
+                "{asked} is ambiguous here, so nothing was written. To pass it as data, use `mokv {name}{value} {asked}`. For help, run `mokv {name} --help`"
             ));
         }
         (_, Some(ContextValue::String(typed)), _) => {
             if let Some(suggestion) = suggestion(typed, command) {
-                return Failure::usage(format!("there is no command {typed}: {suggestion}"));
+                return Failure::usage(format!("unknown command {typed}: {suggestion}"));
             }
         }
         (_, _, Some(ContextValue::String(typed))) if typed.starts_with(DASHES) => {
             let option = typed.trim_start_matches(DASHES);
-            return Failure::usage(format!("{typed} begins with a typographic dash: write --{option}"));
+            return Failure::usage(format!("{typed} starts with a typographic dash: retype it as --{option}"));
         }
         _ => {}
     }
-    // Clap lists every option that has a value as required, also those from the environment.
+    // Show the command's general usage line. The line in clap's error presents every option that is set as required,
+    // even options set through environment variables.
     if error.get(ContextKind::Usage).is_some() {
         error.insert(ContextKind::Usage, ContextValue::StyledStr(command.clone().render_usage()));
     }
-    // Without an output there is nobody to tell.
+    // Ignore print errors, because there is nowhere left to report them.
     drop(error.print());
     Failure::of_command(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// Returns the command that the arguments name, as far as it exists.
+/// Returns the innermost valid subcommand named in `args`, or `cli` if there is none.
 fn named_command<'a>(args: &[OsString], cli: &'a Command) -> &'a Command {
     let (mut command, mut words) = (cli, args.iter().skip(1));
     while let Some(next) = words.next().and_then(|word| command.find_subcommand(word)) {
@@ -122,7 +125,7 @@ fn named_command<'a>(args: &[OsString], cli: &'a Command) -> &'a Command {
     command
 }
 
-/// Says which command of `parent` is meant by one that does not exist.
+/// Suggests a subcommand of `parent` to use instead of the unknown subcommand `typed`.
 fn suggestion(typed: &str, parent: &Command) -> Option<String> {
     let typed = typed.to_lowercase();
     let program = parent.get_bin_name().unwrap_or("mokv");
@@ -131,13 +134,13 @@ fn suggestion(typed: &str, parent: &Command) -> Option<String> {
     if let Some(ours) =
         Some(&typed[..]).filter(|name| known(name)).or(other.filter(|ours| ours.split(' ').next().is_some_and(known)))
     {
-        return Some(format!("`{program} {ours}` does that"));
+        return Some(format!("use `{program} {ours}` instead"));
     }
     let names = parent.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name);
     let near = names
         .min_by_key(|name| strsim::osa_distance(name, &typed))
         .filter(|name| strsim::osa_distance(name, &typed) == 1);
-    near.map(|name| format!("do you mean `{program} {name}`?"))
+    near.map(|name| format!("did you mean `{program} {name}`?"))
 }
 
 fn is_help(arg: &OsStr) -> bool {
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn common_options_may_stand_before_the_command() {
+    fn common_options_can_precede_subcommand() {
         for (line, expected) in [
             ("mokv --endpoints a:1 get k", "mokv get --endpoints a:1 k"),
             ("mokv --timeout=1s --endpoints a:1 lease grant 5s", "mokv lease grant --timeout=1s --endpoints a:1 5s"),
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_taken_for_a_question_is_no_success() {
+    fn help_flag_in_place_of_value_is_an_error() {
         let error = || clap::Error::new(ErrorKind::DisplayHelp);
         let told = |line: &str| not_understood(error(), &args(line), &cli()).to_string();
         assert!(told("mokv set note --help").contains("mokv set --value --help"));
@@ -184,7 +187,7 @@ mod tests {
         assert_eq!(told("mokv get note --help"), "");
     }
 
-    /// What is said about a line that clap refuses.
+    /// Returns the error message for an invalid command line.
     fn refused(line: &str) -> String {
         let error = cli().subcommand_required(true).try_get_matches_from(args(line)).expect_err(line);
         not_understood(error, &args(line), &cli()).to_string()
@@ -193,13 +196,13 @@ mod tests {
     #[test]
     fn unknown_commands_get_a_suggestion() {
         for (line, suggestion) in [
-            ("mokv SET k v", "there is no command SET: `mokv set` does that"),
-            ("mokv cat k", "there is no command cat: `mokv get` does that"),
-            ("mokv gte k", "there is no command gte: do you mean `mokv get`?"),
-            ("mokv lease Grant 5s", "there is no command Grant: `mokv lease grant` does that"),
+            ("mokv SET k v", "unknown command SET: use `mokv set` instead"),
+            ("mokv cat k", "unknown command cat: use `mokv get` instead"),
+            ("mokv gte k", "unknown command gte: did you mean `mokv get`?"),
+            ("mokv lease Grant 5s", "unknown command Grant: use `mokv lease grant` instead"),
             ("mokv lease cat", ""),
             ("mokv nonsense", ""),
-            ("mokv get —endpoints a:1", "—endpoints begins with a typographic dash: write --endpoints"),
+            ("mokv get —endpoints a:1", "—endpoints starts with a typographic dash: retype it as --endpoints"),
         ] {
             assert_eq!(refused(line), suggestion, "{line}");
         }

@@ -1,4 +1,4 @@
-//! `mokv completion`
+//! Implements the `mokv completion` command.
 
 use std::io;
 
@@ -13,11 +13,11 @@ Examples:
   mokv completion zsh > ~/.zfunc/_mokv
   mokv completion fish > ~/.config/fish/completions/mokv.fish";
 
-/// Print a completion script for a shell
+/// Generate a shell completion script
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CompletionArgs {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -1,4 +1,4 @@
-//! `mokv config`.
+//! Implements the `mokv config` command.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -14,11 +14,11 @@ use crate::serve::NodeArgs;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv config --config-file /etc/mokv/mokv.yaml    what a node with this file would use, and where each value comes from
-  mokv config -o json --config-file mokv.yaml      the same for a script; exit code 2 if the file is wrong, and 1 if a node would not
-                                                   start with the files that it names";
+  mokv config --config-file /etc/mokv/mokv.yaml    show each setting's effective value and source
+  mokv config -o json --config-file mokv.yaml      print JSON. Exits with code 2 if the configuration is invalid,
+                                                   or 1 if a file it refers to is missing or invalid";
 
-/// Check and show the settings of a node, without starting it
+/// Validate and print a node's configuration without starting the node
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ConfigArgs {
@@ -59,11 +59,12 @@ impl ConfigArgs {
     }
 }
 
-/// Checks the files that the settings name like a starting node. Files that only the node's user may read are only a warning.
+/// Validates the files referenced by the configuration, as a node does at startup. A permission error is only a
+/// warning, because the node may run as a different user.
 async fn check_files(config: &Config) -> Result<(), Failure> {
     let refused = |reason: &dyn fmt::Display| {
-        Failure::error(format!("a node does not start like this: {reason}"))
-            .and("for the settings of another machine, check them there")
+        Failure::error(format!("a node would fail to start with this configuration: {reason}"))
+            .and("if this configuration is for another machine, run the check on that machine")
     };
     if let Some((path, error)) = out_of_reach(config) {
         if error.kind() != io::ErrorKind::PermissionDenied {
@@ -80,13 +81,13 @@ async fn check_files(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the first file or folder of the settings that can't be opened on this machine.
+/// Returns the first configured path that is missing or unreadable, together with the error.
 fn out_of_reach(config: &Config) -> Option<(PathBuf, io::Error)> {
     let tls = config.tls.iter().map(|tls| &tls.files);
     let tls = tls.flat_map(|files| [&files.dir, &files.cert, &files.key, &files.ca, &files.crl]);
     let key =
         config.encrypt_key.iter().filter_map(|key| if let KeySource::File(path) = key { Some(path) } else { None });
-    // The audit log is created, but not its folder.
+    // Check only the audit log's parent directory, because the node creates the file itself.
     let audit_dir = config.audit_log.iter().filter_map(|log| log.parent()).filter(|dir| !dir.as_os_str().is_empty());
     let named: Vec<&Path> = tls.flatten().chain(key).map(PathBuf::as_path).chain(audit_dir).collect();
     let missing = named.iter().find_map(|path| Some((path.to_path_buf(), fs::metadata(path).err()?)));

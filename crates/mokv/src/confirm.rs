@@ -1,15 +1,15 @@
-//! Questions to whoever sits in front of the terminal.
+//! Interactive confirmation prompts.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use crate::exit::Failure;
 
-/// Whether there is anybody to ask.
-pub(crate) fn is_anybody_there() -> bool {
+/// Returns whether the user can be prompted, i.e. both stdin and stderr are terminals.
+pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Asks a person.
+/// Prompts the user with a yes/no question. The default is no.
 pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
     let mut err = io::stderr();
     write!(err, "{question} [y/N] ").and_then(|()| err.flush()).map_err(Failure::error)?;

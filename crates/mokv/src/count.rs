@@ -1,4 +1,4 @@
-//! `mokv count`
+//! Implements the `mokv count` command.
 
 use clap::Args;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! `mokv delete`
+//! Implements the `mokv delete` command.
 
 use std::io::{self, Write};
 
@@ -12,25 +12,25 @@ use crate::output::{self, ResultOutput, TableFormat, note};
 use crate::pair::{for_stdout, line_key_of};
 use crate::range_args::RangeArgs;
 
-/// Keys in which it is looked for what a prefix has matched unnoticed.
-const LOOKED_AT: u64 = 1000;
+/// Maximum number of deleted keys to scan when checking whether a prefix matched more than intended.
+const SCANNED_KEYS_MAX: u64 = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
   mokv delete greeting
-  mokv delete config --if-revision 12            exit code 5 if somebody else has changed it
-  mokv delete --prefix sessions/ --dry-run       which keys that would delete
-  mokv delete --prefix sessions/                 says how many there were
+  mokv delete config --if-revision 12            exit with code 5 if the key has changed
+  mokv delete --prefix sessions/ --dry-run       preview which keys would be deleted
+  mokv delete --prefix sessions/                 delete the keys and print the count
   mokv delete --all";
 
-/// Delete a key, or every key of a range in one revision
+/// Delete a key, or atomically delete a range of keys
 ///
-/// Deleting a missing key succeeds and prints that it did not exist. If a condition does not hold, nothing is deleted
-/// and the exit code is 5.
+/// Deleting a key that does not exist prints a notice and succeeds. If a condition such as --if-revision is not met,
+/// nothing is deleted and the exit code is 5.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DeleteArgs {
-    /// The key
+    /// Key to delete
     #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<String>,
 
@@ -45,11 +45,11 @@ pub(crate) struct DeleteArgs {
     #[arg(long, requires = "key", conflicts_with_all = ["if_revision", "prefix", "start", "end", "all"])]
     if_present: bool,
 
-    /// Delete only if the key's mod_revision is this
+    /// Delete only if the key's mod_revision equals this revision
     #[arg(long, value_name = "REVISION", requires = "key", conflicts_with_all = ["prefix", "start", "end", "all"])]
     if_revision: Option<u64>,
 
-    /// Print the keys that would be deleted, and delete none
+    /// Print the matching keys without deleting them
     #[arg(long, conflicts_with_all = ["if_present", "if_revision", "previous"])]
     dry_run: bool,
 
@@ -66,10 +66,10 @@ pub(crate) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(crate) async fn run(mut self) -> Result<(), Failure> {
-        // One write is not worth a place among the clients that the cluster remembers.
+        // Use at-most-once mode, so that the cluster does not have to track a client session for a single write.
         let client = self.cluster.client()?.at_most_once();
         if self.key.is_none() && self.range.is_all() && !self.all {
-            return Err(Failure::usage("say which keys: a KEY, --prefix, --start, --end, or --all for every one"));
+            return Err(Failure::usage("specify the keys to delete with KEY, --prefix, --start, --end or --all"));
         }
         if self.dry_run {
             return self.show(&client).await;
@@ -111,15 +111,16 @@ impl DeleteArgs {
         Ok(())
     }
 
-    /// Says what else a prefix has matched, and how to read what is gone.
+    /// Prints a hint on how to read the deleted keys at revision `before`. Also warns if the prefix may have matched
+    /// more keys than intended.
     async fn explain(&self, client: &Client, before: u64) {
         if let Some(prefix) = self.range.open_prefix()
             && let Some(longer) = longer_word(client, prefix, before).await
         {
-            note(format_args!("{prefix} is also the beginning of {longer}, which is deleted, too"));
+            note(format_args!("the prefix {prefix} also matched {longer}, which was deleted too"));
         }
         note(format_args!(
-            "for a while, `mokv list --revision {before}` and `mokv get` with the same option show what there was"
+            "you can still read the deleted keys with `mokv list --revision {before}` until that revision is compacted"
         ));
     }
 
@@ -134,14 +135,15 @@ impl DeleteArgs {
             output::line(format_args!("{}", line_key_of(&pair)))?;
             count += 1;
         }
-        note(format_args!("{count} would be deleted, and nothing was"));
+        note(format_args!("dry run: {count} key(s) would be deleted"));
         Ok(())
     }
 }
 
-/// A key in which the word goes on with which a prefix ends, as in `users/10` for `users/1`. Without an answer there is none to tell.
+/// Finds a key that `prefix` may have matched by accident, such as `users/10` for the prefix `users/1`. Returns `None`
+/// if there is no such key or the request fails.
 async fn longer_word(client: &Client, prefix: &str, revision: u64) -> Option<String> {
-    let keys = client.list(KeyRange::prefix(prefix)).keys_only().limit(LOOKED_AT).at_revision(revision);
+    let keys = client.list(KeyRange::prefix(prefix)).keys_only().limit(SCANNED_KEYS_MAX).at_revision(revision);
     let mut keys = keys.await.ok()?;
     while let Some(pair) = keys.next().await.ok()? {
         if pair.key[prefix.len()..].starts_with(char::is_alphanumeric) {

@@ -1,4 +1,4 @@
-//! `mokv doctor`
+//! Implements the `mokv doctor` command.
 
 use clap::Args;
 use mokv_client::messages::{DiagnoseResponse, Finding, Severity};
@@ -9,15 +9,15 @@ use crate::exit::Failure;
 use crate::output::{self, ValueFormat, ValueOutput};
 
 const EXIT: &str = "\
-Exit codes: 0 if nothing needs to be done, 1 if something does, 4 if no node answers.
+Exit codes: 0 if the cluster is healthy, 1 if a problem needs attention, 4 if no node is reachable.
 
 Examples:
   mokv doctor
   mokv doctor -o json | jq -r '.findings[].summary'";
 
-/// Say what is wrong with the cluster, why, and what helps
+/// Diagnose cluster problems and suggest fixes
 ///
-/// The first node that answers asks all others how they are and what they have noted.
+/// The first reachable node collects status reports and recent events from all other nodes.
 #[derive(Debug, Args)]
 #[command(after_help = EXIT)]
 pub(crate) struct DoctorArgs {
@@ -32,7 +32,7 @@ pub(crate) struct DoctorArgs {
 struct Answer {
     findings: Vec<FindingJson>,
     voters: u32,
-    /// How many more voters may fail before writes stop.
+    /// Number of additional voter failures that the cluster can tolerate without losing quorum.
     tolerates: u32,
 }
 
@@ -82,7 +82,7 @@ impl DoctorArgs {
     }
 }
 
-/// How many more nodes may fail.
+/// Describes the cluster's fault tolerance, e.g. `3 voters: 1 may fail`.
 pub(crate) fn redundancy(diagnosis: &DiagnoseResponse) -> String {
     let DiagnoseResponse { findings, voters, tolerates, .. } = diagnosis;
     let voters = format!("{voters} voter{}", if *voters == 1 { "" } else { "s" });
@@ -95,7 +95,7 @@ pub(crate) fn redundancy(diagnosis: &DiagnoseResponse) -> String {
     }
 }
 
-/// One line about the cluster, and a paragraph for each finding.
+/// Formats a diagnosis as a summary line followed by one paragraph per finding.
 fn report(diagnosis: &DiagnoseResponse) -> String {
     let findings = &diagnosis.findings;
     let mut text = format!("{}\n", redundancy(diagnosis));
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_has_the_evidence_and_the_command_of_each_finding() {
+    fn report_includes_evidence_and_commands() {
         let silent = Finding {
             severity: Severity::Warning.into(),
             summary: "node-3 does not answer".into(),

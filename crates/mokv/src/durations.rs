@@ -1,23 +1,26 @@
-//! Durations of commands where 0 does not mean "never", as it does in settings.
+//! Parsers for duration arguments that must not be zero. Zero means "never" in server settings, but here it would mean
+//! "immediately".
 
 use std::time::Duration;
 
 use mokv_server::server::config::parse_duration;
 
-/// Parses the time after which a key is deleted. 0 would delete it at once.
+/// Parses a key's TTL. Zero is rejected, because the key would expire immediately.
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
-        Duration::ZERO => Err("this would delete the key at once. To keep it for ever: `mokv set` without --ttl, or \
-             `mokv ttl KEY none`. To delete it: `mokv delete KEY`"
-            .into()),
+        Duration::ZERO => {
+            Err("a TTL of 0 would delete the key immediately. To keep the key, use `mokv set` without --ttl, or \
+             `mokv ttl KEY none`. To delete it, use `mokv delete KEY`"
+                .into())
+        }
         ttl => Ok(ttl),
     }
 }
 
-/// Parses the time in which an answer has to come. 0 would leave none.
+/// Parses a request timeout. Zero is rejected, because every request would time out.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
-        Duration::ZERO => Err("this leaves no time for an answer. To wait for long, use 1h".into()),
+        Duration::ZERO => Err("the timeout must be greater than 0. For a long wait, use a value such as 1h".into()),
         timeout => Ok(timeout),
     }
 }
@@ -27,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_is_no_time_to_live() {
+    fn rejects_zero_ttl_and_timeout() {
         assert_eq!(parse_ttl("1500ms"), Ok(Duration::from_millis(1500)));
         for zero in ["0", "0s", "0ms", "0.0001ms"] {
             let error = parse_ttl(zero).expect_err(zero);

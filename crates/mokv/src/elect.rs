@@ -1,4 +1,4 @@
-//! `mokv elect`
+//! Implements the `mokv elect` command.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use mokv_server::server::config::parse_duration;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::child::{Orders, Run};
+use crate::child::{ChildSignals, Run};
 use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{self, ResultOutput, TableFormat};
@@ -18,27 +18,27 @@ use crate::value;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv elect scheduler 10.0.0.7:9000 -- ./scheduler     runs it once the election is won
-  mokv elect scheduler 10.0.0.7:9000                    prints the key and the fencing token, and leads until Ctrl-C
-  mokv elect scheduler --observe                        prints who leads, whenever that changes
-  mokv elect scheduler --leader                         prints who leads now, or exit code 3
+  mokv elect scheduler 10.0.0.7:9000 -- ./scheduler     run the command after winning the election
+  mokv elect scheduler 10.0.0.7:9000                    print the key and fencing token, then lead until Ctrl-C
+  mokv elect scheduler --observe                        print the leader whenever it changes
+  mokv elect scheduler --leader                         print the current leader (exit code 3 if there is none)
 
-The command finds MOKV_ELECTION_KEY and MOKV_ELECTION_TOKEN in its environment. When the leadership is
-about to be lost, the command and all that it has started get SIGTERM, and SIGKILL before somebody
-else can lead. mokv then ends with exit code 5.";
+The command receives MOKV_ELECTION_KEY and MOKV_ELECTION_TOKEN in its environment. If leadership is
+about to be lost, the command and its child processes are sent SIGTERM, followed by SIGKILL before
+another candidate can take over. mokv then exits with code 5.";
 
-/// Campaign in an election and lead while a command runs, or watch the leader
+/// Join a leader election and run a command as the leader, or observe the election
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ElectArgs {
     /// Name of the election
     name: String,
 
-    /// Value that observers see while this process leads. @FILE reads it from a file, - from standard input
+    /// Value to publish while this process is the leader. Use @FILE to read a file, or - to read standard input
     #[arg(value_name = "VALUE|@FILE|-", required_unless_present_any = ["observe", "leader"])]
     value: Option<OsString>,
 
-    /// Command to run while this process leads
+    /// Command to run while this process is the leader
     #[arg(last = true, value_name = "COMMAND", requires = "value", conflicts_with_all = ["observe", "leader"])]
     command: Vec<OsString>,
 
@@ -50,7 +50,7 @@ pub(crate) struct ElectArgs {
     #[arg(long, conflicts_with = "value")]
     leader: bool,
 
-    /// How long after this process dies another one can lead
+    /// Lease TTL. If this process dies, another candidate takes over after this time
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     ttl: Duration,
 
@@ -61,14 +61,14 @@ pub(crate) struct ElectArgs {
     cluster: ClusterArgs,
 }
 
-/// What is held.
+/// The election key and fencing token, printed after winning an election.
 #[derive(Debug, Serialize)]
 struct Held<'a> {
     key: &'a str,
     token: u64,
 }
 
-/// Who leads.
+/// JSON output for the current leader of an election.
 #[derive(Debug, Serialize)]
 struct Led {
     #[serde(flatten)]
@@ -83,38 +83,39 @@ impl ElectArgs {
         match self.value.take() {
             Some(value) => {
                 let ended = self.lead(&election, value::read(value)?).await;
-                // Nobody waits longer for an answer than for the lease to run out.
+                // Wait for the client's background cleanup, but for at most one TTL. By then, the lease has expired
+                // anyway.
                 drop(timeout(self.ttl, client.settled()).await);
                 ended
             }
             None if self.observe => self.watch(&election).await,
             None => match election.leader().await? {
                 Some(leader) => print_leader(Some(leader), self.output.format),
-                None => Err(Failure::not_found(format!("nobody leads {}", self.name))),
+                None => Err(Failure::not_found(format!("election {} has no leader", self.name))),
             },
         }
     }
 
     async fn lead(&self, election: &Election, value: Vec<u8>) -> Result<(), Failure> {
-        let mut orders = Orders::new()?;
+        let mut signals = ChildSignals::new()?;
         let leadership = tokio::select! {
             biased;
-            () = orders.end() => return Err(Failure::error("given up")),
+            () = signals.end() => return Err(Failure::error("interrupted while waiting to become the leader")),
             leadership = election.campaign(value).ttl(self.ttl) => leadership?,
         };
-        let lost = || Failure::refused(format!("the leadership of {} is lost", self.name));
+        let lost = || Failure::refused(format!("lost leadership of election {}", self.name));
         let ended = if self.command.is_empty() {
             print_held(&leadership, self.output.format)?;
             tokio::select! {
                 biased;
-                () = orders.end() => Ok(()),
+                () = signals.end() => Ok(()),
                 () = leadership.lost() => Err(lost()),
             }
         } else {
             let token = leadership.token().to_string();
             let variables = vec![("MOKV_ELECTION_KEY", leadership.key().into()), ("MOKV_ELECTION_TOKEN", token.into())];
             let run = Run { command: &self.command, variables, stdin: None };
-            run.while_held(&leadership, self.ttl, &mut orders).await.and_then(|ended| ended.ok_or_else(lost))
+            run.while_held(&leadership, self.ttl, &mut signals).await.and_then(|ended| ended.ok_or_else(lost))
         };
         let resigned = timeout(self.ttl, leadership.resign()).await.unwrap_or(Ok(()));
         ended.and(resigned.map_err(Failure::from))
@@ -137,7 +138,7 @@ fn print_held(leadership: &LeaderGuard, format: TableFormat) -> Result<(), Failu
     Ok(output::answer(format, format_args!("{}\t{}", held.key, held.token), &held)?)
 }
 
-/// One line: nobody is `null`, or `-` for people.
+/// Prints the election's leader on one line. If there is no leader, prints `null` in JSON and `-` in other formats.
 fn print_leader(leader: Option<Leader>, format: TableFormat) -> Result<(), Failure> {
     match (leader, format) {
         (None, TableFormat::Json) => output::json(&())?,

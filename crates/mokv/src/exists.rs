@@ -1,4 +1,4 @@
-//! `mokv exists`
+//! Implements the `mokv exists` command.
 
 use clap::Args;
 use mokv_client::KeyRange;
@@ -14,13 +14,13 @@ Examples:
   mokv exists config && echo yes
   if mokv exists config > /dev/null; then ...";
 
-/// Tell whether a key exists
+/// Check whether a key exists
 ///
 /// Prints true or false. If the key does not exist, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ExistsArgs {
-    /// The key
+    /// Key to look up
     key: String,
 
     #[command(flatten)]
@@ -42,9 +42,9 @@ struct Answer {
 impl ExistsArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if self.key.is_empty() {
-            return Err(Failure::usage("an empty key is none"));
+            return Err(Failure::usage("the key must not be empty"));
         }
-        // Counted, not read: its value may be large.
+        // Use a count request to avoid transferring a potentially large value.
         let only = KeyRange::all().from(&self.key).before(format!("{}\0", self.key));
         let found = with_read_args!(self.cluster.client()?.count(only), self.read).await?;
         let answer = Answer { exists: found.count > 0, revision: found.revision };

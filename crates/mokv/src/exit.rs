@@ -1,4 +1,4 @@
-//! How a command ends: the exit codes, which scripts rely on, and the one or two lines that say what to do.
+//! Exit codes and error reporting for the CLI.
 
 use std::fmt::{self, Display, Formatter};
 use std::io::{self, Write};
@@ -7,31 +7,32 @@ use std::process::ExitCode;
 use mokv_client::Error;
 use rustix::process::Signal;
 
-/// For `--help`. The codes never change their meaning.
+/// The exit code table shown by `--help`. Scripts rely on these codes, so their meanings must not change.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed
-  2  the command line or the configuration is wrong
-  3  what was asked for does not exist
-  4  unavailable: no answer in time, or the outcome of a write is unknown
-  5  refused: a condition did not hold, or the cluster is in no state for what was asked
-lock, elect and watch end with the exit code of the command that they run.";
+  0  success
+  1  general error
+  2  invalid arguments or configuration
+  3  not found
+  4  unavailable: the cluster did not respond in time, or the outcome of a write is unknown
+  5  rejected: a condition was not met, or the cluster's current state does not allow the request
+lock, elect and watch return the exit code of the command they run.";
 
-/// What is said where nothing runs at the address that is asked by default.
-const NOBODY_HERE: &str = "127.0.0.1:8400: can't connect: ";
-const START_ONE: &str = "is the node on this machine running? --endpoints or MOKV_ENDPOINTS says where others are; `mokv dev` starts a cluster to try";
-const ASK_OTHERS: &str = "set MOKV_ENDPOINTS or --endpoints to the addresses of several nodes: one of them is enough";
-const LOOK: &str = "`mokv status` shows which nodes are ready, and why others are not; set MOKV_ENDPOINTS or --endpoints to all nodes, and each command finds one that is";
+/// Part of the error message that the client returns when nothing is listening on the default endpoint.
+const DEFAULT_ENDPOINT_DOWN: &str = "127.0.0.1:8400: can't connect: ";
+const START_ONE: &str = "is a node running on this machine? Set --endpoints or MOKV_ENDPOINTS to connect to a remote cluster, or run `mokv dev` to start a local one";
+const ASK_OTHERS: &str = "list several nodes in --endpoints or MOKV_ENDPOINTS; only one of them needs to be reachable";
+const LOOK: &str = "run `mokv status` to see which nodes are ready. List all nodes in --endpoints or MOKV_ENDPOINTS so that commands can fail over";
 
-/// What the client says of a server that does not speak HTTP/2, as that of gossip, and of a node that has just ended.
+/// Part of the error message that the client returns when a node has just exited, or when the port does not speak
+/// HTTP/2 (e.g. the gossip port).
 const BROKEN: &str = "the connection broke";
-const OTHER_PORT: &str = "`mokv status` shows which nodes are ready. By default, clients use port 8400: 8401 is for gossip, and 4000 for metrics";
+const OTHER_PORT: &str = "run `mokv status` to see which nodes are ready, and check the port: by default, 8400 is for clients, 8401 is for gossip and 4000 is for metrics";
 
-/// A shell adds this to the number of the signal that ended a process.
+/// By shell convention, a process killed by signal N has exit code 128 + N.
 const SIGNAL_CODES: i32 = 128;
 
-/// Why a command failed.
+/// A command failure, consisting of an exit code, an error message and an optional hint.
 #[derive(Debug)]
 pub(crate) struct Failure {
     code: u8,
@@ -40,44 +41,46 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// The command line or the configuration is wrong.
+    /// Exit code for invalid arguments or an invalid configuration.
     pub(crate) const USAGE: u8 = 2;
 
-    /// What was asked for does not exist.
+    /// Exit code for a key, lease or other item that does not exist.
     pub(crate) const NOT_FOUND: u8 = 3;
 
-    /// Anything that has no code of its own.
+    /// Creates a generic failure with exit code 1.
     pub(crate) fn error(message: impl Display) -> Self {
         Self { code: 1, message: message.to_string(), hint: None }
     }
 
-    /// The user asked for something that can't be meant.
+    /// Creates a failure for invalid arguments or configuration (exit code 2).
     pub(crate) fn usage(message: impl Display) -> Self {
         Self { code: Self::USAGE, message: message.to_string(), hint: None }
     }
 
-    /// What was asked for does not exist.
+    /// Creates a "not found" failure (exit code 3).
     pub(crate) fn not_found(message: impl Display) -> Self {
         Self { code: Self::NOT_FOUND, message: message.to_string(), hint: None }
     }
 
-    /// Nobody answered.
+    /// Creates a "cluster unavailable" failure (exit code 4), with a hint based on the error message.
     pub(crate) fn unavailable(message: impl Display) -> Self {
         let message = message.to_string();
         let hint = match &message {
-            message if message.contains(NOBODY_HERE) => START_ONE,
+            message if message.contains(DEFAULT_ENDPOINT_DOWN) => START_ONE,
             message if message.contains(BROKEN) || message.contains("the metrics port") => OTHER_PORT,
             _ => LOOK,
         };
         Self { code: 4, message, hint: Some(hint) }
     }
 
-    /// The same failure of `mokv status`, which can't be told to ask itself.
+    /// Replaces the hint to run `mokv status` with a hint to add endpoints. Used when a status command itself has
+    /// failed.
     pub(crate) fn of_status(self) -> Self {
         Self { hint: self.hint.map(|hint| if hint == LOOK { ASK_OTHERS } else { hint }), ..self }
     }
 
-    /// A write that failed.
+    /// Converts a write error into a failure. If the cluster was unavailable, the message adds that nothing was
+    /// written.
     pub(crate) fn of_write(error: Error) -> Self {
         let had_no_effect = matches!(&error, Error::Unavailable(_));
         let failure = Self::from(error);
@@ -88,7 +91,8 @@ impl Failure {
         }
     }
 
-    /// A condition of a write did not hold: of a key whose last write has this revision, 0 if it has no value.
+    /// Creates a failure for a conditional write whose condition was not met. `mod_revision` is the key's current
+    /// revision, or 0 if the key does not exist.
     pub(crate) fn condition(key: &str, mod_revision: u64) -> Self {
         match mod_revision {
             0 => Self::refused(format!("the condition did not hold: no value for key: {key}")),
@@ -96,40 +100,41 @@ impl Failure {
         }
     }
 
-    /// What was asked for can't be had now.
+    /// Creates a failure for a rejected request (exit code 5).
     pub(crate) fn refused(message: impl Display) -> Self {
         Self { code: 5, message: message.to_string(), hint: None }
     }
 
-    /// A command that was run has failed, and said so itself.
+    /// Creates a failure with an exit code but no message, e.g. when a child process has already printed its own error.
     pub(crate) fn of_command(code: u8) -> Self {
         Self { code, message: String::new(), hint: None }
     }
 
-    /// A signal ended the command before it was done. The exit code is the one that a shell has for such a process.
+    /// Creates a failure for a command that was interrupted by a signal. The exit code is 128 plus the signal number,
+    /// as in a shell.
     pub(crate) fn interrupted(signal: Signal) -> Self {
         let code = u8::try_from(SIGNAL_CODES + signal.as_raw()).unwrap_or(1);
         Self { code, message: "interrupted: no file was written".into(), hint: None }
     }
 
-    /// The same failure, said of something.
+    /// Prefixes the error message with context, such as a file name.
     pub(crate) fn of(self, what: impl Display) -> Self {
         Self { message: format!("{what}: {}", self.message), ..self }
     }
 
-    /// The same failure, with more to say.
+    /// Appends more detail to the error message.
     pub(crate) fn and(self, more: impl Display) -> Self {
         Self { message: format!("{}; {more}", self.message), ..self }
     }
 
-    /// Tells the user, and returns what the process exits with.
+    /// Prints the error to standard error and returns the process exit code.
     pub(crate) fn report(&self) -> ExitCode {
         self.write_to(&mut io::stderr());
         ExitCode::from(self.code)
     }
 
-    /// Tells the user elsewhere, and is silent from then on.
-    pub(crate) fn told_to(self, out: &mut impl Write) -> Self {
+    /// Writes the error to `out`. The returned failure keeps only the exit code, so the message is not printed twice.
+    pub(crate) fn report_to(self, out: &mut impl Write) -> Self {
         self.write_to(out);
         Self::of_command(self.code)
     }
@@ -138,7 +143,7 @@ impl Failure {
         if self.code == 0 {
             return;
         }
-        // Without standard error there is nobody left to tell.
+        // Ignore write errors, because there is nowhere left to report them.
         if !self.message.is_empty() {
             drop(out.write_all(format!("error: {}\n", self.message).as_bytes()));
         }
@@ -148,7 +153,7 @@ impl Failure {
     }
 }
 
-/// What the user is told.
+/// Formats the error message without the hint.
 impl Display for Failure {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
@@ -162,7 +167,7 @@ impl From<Error> for Failure {
             Error::OutcomeUnknown(_) => Self {
                 code: 4,
                 message: error.to_string(),
-                hint: Some("read the key to find out, or send the write again if doing it twice is harmless"),
+                hint: Some("read the key to check whether the write succeeded, or retry if it is safe to apply twice"),
             },
             Error::NotFound(_) | Error::Compacted { .. } => Self::not_found(error),
             Error::Refused(_)
@@ -170,18 +175,18 @@ impl From<Error> for Failure {
             | Error::OtherCluster(_)
             | Error::Unauthenticated(_)
             | Error::PermissionDenied(_) => Self::refused(error),
-            // The API's name of a time, which nobody typed.
+            // Strip the API field name `ttl_ms`, which means nothing to CLI users.
             Error::Invalid(reason) => Self::error(reason.trim_start_matches("ttl_ms: ")),
             _ => Self::error(error),
         }
     }
 }
 
-/// Of standard output. Who no longer reads (`mokv list | head`) got what they wanted.
+/// Converts an error from writing to standard output. A broken pipe, as in `mokv list | head`, is treated as success.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self { code: 0, message: "nobody reads the output any more".into(), hint: None };
+            return Self { code: 0, message: "the output pipe was closed".into(), hint: None };
         }
         Self::error(format!("can't write the output: {error}"))
     }
@@ -192,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_the_documented_ones() {
+    fn errors_map_to_documented_exit_codes() {
         let table = [
             (Error::Unavailable(String::new()), 4),
             (Error::OutcomeUnknown(String::new()), 4),

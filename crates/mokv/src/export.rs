@@ -1,4 +1,4 @@
-//! `mokv export`
+//! Implements the `mokv export` command.
 
 use std::fs;
 use std::io::{self, BufWriter, Write};
@@ -10,7 +10,7 @@ use mokv_client::{KeyRange, List};
 
 use crate::atomic_file::{AtomicFile, write_failure};
 use crate::cluster_args::ClusterArgs;
-use crate::confirm::{confirm, is_anybody_there};
+use crate::confirm::{confirm, is_interactive};
 use crate::etcd::{self, EtcdArgs};
 use crate::exit::Failure;
 use crate::exported;
@@ -23,23 +23,23 @@ Examples:
   mokv export --prefix users/ | gzip > users.jsonl.gz
   mokv export --to-etcd 10.0.0.9:2379
 
-A line is {\"key\": ..., \"value\": ...}; a value that is no text stands in \"value_base64\". \"ttl_ms\" is how long the key has
-still to live, and \"lease_id\" says that it ends with a lease. `mokv import` reads it back, without the keys of leases.
+Each line has the form {\"key\": ..., \"value\": ...}. Binary values use \"value_base64\" instead. \"ttl_ms\" is the
+remaining TTL, and \"lease_id\" is set if the key has a lease. `mokv import` reads this format but skips keys with a lease.
 
-Earlier releases import only what --plain writes: keys and values.";
+To import the file with an older release, export it with --plain.";
 
-/// Permissions of a new file, less the umask: those that the shell gives to an output file.
+/// Permissions for a new export file, before the umask is applied. Shell redirection uses the same mode.
 const FILE_MODE: u32 = 0o666;
 
-/// Write all pairs of one revision as JSON Lines
+/// Export a consistent snapshot of all key-value pairs as JSON Lines
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ExportArgs {
-    /// Output file, created once it is complete. Use - for standard output
+    /// Output file, or - for standard output. The file appears only once the export is complete
     #[arg(value_name = "FILE|-", default_value = "-", value_hint = clap::ValueHint::FilePath)]
     file: PathBuf,
 
-    /// Copy everything to a running etcd, leases too. Its other keys stay
+    /// Copy all keys and leases to a running etcd cluster. Keys that exist only in etcd are kept
     #[arg(
         id = "etcd",
         long = "to-etcd",
@@ -52,15 +52,16 @@ pub(crate) struct ExportArgs {
     #[command(flatten)]
     etcd: EtcdArgs,
 
-    /// Do not ask before a file is replaced
+    /// Overwrite an existing file without asking
     #[arg(long)]
     force: bool,
 
-    /// Only keys with this prefix
+    /// Export only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// Write only keys and values, for other programs and earlier releases. Leaves out keys that end with a lease or are not UTF-8
+    /// Write only keys and values, for compatibility with other tools and older releases. Skips keys that have a lease
+    /// or are not valid UTF-8
     #[arg(long)]
     plain: bool,
 
@@ -88,16 +89,18 @@ impl ExportArgs {
         output::note(format_args!("exported {} pairs{revision}", exported.pairs));
         let Count { leased, expiring, not_text, .. } = exported;
         if leased > 0 && self.plain {
-            output::note(format_args!("left out {leased} pairs that end with a lease"));
+            output::note(format_args!("skipped {leased} pairs that are attached to a lease"));
         } else if leased > 0 {
-            output::note(format_args!("{leased} of them end with a lease (\"lease_id\"): an import leaves them out"));
+            output::note(format_args!(
+                "{leased} exported pairs are attached to a lease (\"lease_id\") and will be skipped on import"
+            ));
         }
         if not_text > 0 {
-            output::note(format_args!("left out {not_text} pairs whose keys are not UTF-8"));
+            output::note(format_args!("skipped {not_text} pairs whose keys are not valid UTF-8"));
         }
         if expiring > 0 {
             output::note(format_args!(
-                "{expiring} of them have a time to live, which is not in the file: imported, they stay"
+                "{expiring} pairs were exported without their TTL and will not expire after an import"
             ));
         }
         Ok(())
@@ -105,43 +108,45 @@ impl ExportArgs {
 }
 
 impl ExportArgs {
-    /// That the argument is a file name, and that nobody misses what is in the file. Only people are asked: scripts replace their files.
+    /// Validates the output path. Prompts for confirmation if the file exists or if its name looks like a key prefix.
+    /// Non-interactive runs overwrite the file without prompting.
     fn check_file(&self) -> Result<(), Failure> {
         let name = self.file.to_string_lossy();
         if name.ends_with('/') {
             return Err(Failure::usage(format!(
-                "{name} is no file. For the keys that begin so: mokv export --prefix {name}"
+                "{name} is not a file name. To export the keys with this prefix, run: mokv export --prefix {name}"
             )));
         }
-        if self.force || name == "-" || !is_anybody_there() {
+        if self.force || name == "-" || !is_interactive() {
             return Ok(());
         }
         let question = match (self.file.exists(), self.file.extension()) {
             (true, _) => format!("{name} exists. Replace it?"),
             (false, None) if self.prefix.is_empty() => {
                 format!(
-                    "This writes all pairs to a file called {name}. (For the keys that begin so: --prefix {name}.) Go on?"
+                    "This will export all keys to a file named {name}. To filter by prefix instead, use --prefix {name}. Continue?"
                 )
             }
             (false, _) => return Ok(()),
         };
-        if confirm(&question)? { Ok(()) } else { Err(Failure::error("nothing was written")) }
+        if confirm(&question)? { Ok(()) } else { Err(Failure::error("export cancelled: nothing was written")) }
     }
 }
 
-/// How many pairs were written.
+/// Statistics reported at the end of an export.
 #[derive(Default)]
 struct Count {
     pairs: u64,
-    /// Pairs that end with a lease.
+    /// Number of pairs that are attached to a lease.
     leased: u64,
-    /// Pairs that lost their time to live, because only keys and values were written.
+    /// Number of pairs that were exported without their TTL because of `--plain`.
     expiring: u64,
-    /// Pairs that were left out because their keys are not UTF-8.
+    /// Number of pairs that were skipped because their keys are not valid UTF-8.
     not_text: u64,
 }
 
-/// Writes the pairs to a file, which appears once it is complete. It can be read by no more users than a file that it replaces.
+/// Writes the pairs to `path` atomically. When replacing a file, the new file's permissions are no broader than the old
+/// file's.
 async fn write_file(list: List, path: &Path, is_plain: bool) -> Result<Count, Failure> {
     let failed = |error: io::Error| write_failure(path, &error);
     let mode = fs::metadata(path).map_or(FILE_MODE, |replaced| replaced.permissions().mode() & FILE_MODE);

@@ -1,7 +1,7 @@
-//! A line of an export: what `mokv export` writes and `mokv import` reads.
+//! The JSON Lines format written by `mokv export` and read by `mokv import`.
 //!
-//! It has what lasts: key, value, and how long the key has still to live. A key that ends with a lease is marked, because nobody who
-//! imports it could keep that lease alive.
+//! Each line contains a key, its value and its remaining TTL. Keys attached to a lease are marked so that an import can
+//! skip them, because no client would renew the lease afterwards.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::pair::{Key, Pair, millis};
 
-/// A pair as a line has it.
+/// One line of an export file, for serialization.
 #[derive(Debug, Serialize)]
 struct Written {
     #[serde(flatten)]
@@ -24,18 +24,18 @@ struct Written {
     lease_id: Option<u64>,
 }
 
-/// A pair as `mokv export`, `get` and `list` print it, or `consul kv export`.
+/// A key-value pair in the JSON format of `mokv export`, `mokv get`, `mokv list` or `consul kv export`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Read {
     key: Option<String>,
-    /// A key that is not UTF-8.
+    /// Present instead of `key` if the key is not valid UTF-8. Such keys cannot be imported.
     key_base64: Option<IgnoredAny>,
     value: Option<String>,
     value_base64: Option<String>,
     ttl_ms: Option<u64>,
     lease_id: Option<u64>,
-    /// Consul's: then the value is in base64.
+    /// Present only in Consul exports, where `value` is base64-encoded.
     flags: Option<IgnoredAny>,
     #[serde(rename = "revision", alias = "namespace")]
     _revision: Option<IgnoredAny>,
@@ -49,7 +49,7 @@ struct Read {
     _served: Option<IgnoredAny>,
 }
 
-/// A pair in an answer of etcd: all bytes are in base64.
+/// A key-value pair from an etcd JSON response. Both key and value are base64-encoded.
 #[derive(Debug, Deserialize)]
 struct EtcdPair {
     key: String,
@@ -59,72 +59,72 @@ struct EtcdPair {
     lease: u64,
 }
 
-/// A pair in an answer of Consul's API.
+/// A key-value pair from a Consul HTTP API response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConsulPair {
     key: String,
-    /// `null` if it is empty.
+    /// The base64-encoded value. Consul returns `null` for an empty value.
     value: Option<String>,
 }
 
-/// What was exported.
+/// A key-value pair parsed from an import file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Exported {
     pub(crate) key: String,
     pub(crate) value: Vec<u8>,
-    /// How long the key had still to live.
+    /// The key's remaining TTL at the time of the export.
     pub(crate) ttl: Option<Duration>,
-    /// It ended with a lease.
+    /// Whether the key was attached to a lease when it was exported.
     pub(crate) is_leased: bool,
 }
 
-/// Why a line is none of an export.
+/// An error from parsing a line of an export file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LineError {
-    #[error("not a JSON object with a \"key\" and a \"value\" or \"value_base64\", all texts: {0}")]
+    #[error("not a JSON object with the string fields \"key\" and either \"value\" or \"value_base64\": {0}")]
     Json(#[from] serde_json::Error),
     #[error("not a JSON object like {{\"key\": \"a\", \"value\": \"1\"}}")]
     NoObject,
-    #[error("exactly one of \"value\" and \"value_base64\" is needed")]
+    #[error("exactly one of \"value\" and \"value_base64\" is required")]
     Value,
-    #[error("\"key\" is missing")]
+    #[error("the \"key\" field is missing")]
     NoKey,
-    #[error("a key that is no text: write it with a client of etcd's API, which takes such keys")]
+    #[error("binary keys can't be imported from a file: write them through etcd's API instead")]
     KeyBytes,
-    #[error("the time to live can't be 0: leave it out for a key that stays")]
+    #[error("the TTL must be greater than 0: omit it if the key should not expire")]
     NoTime,
-    #[error("the value is no base64: {0}")]
+    #[error("the value is not valid base64: {0}")]
     Base64(#[from] base64::DecodeError),
 }
 
-/// The line of a pair, without its end.
+/// Serializes a pair as one line of JSON, without a trailing newline.
 pub(crate) fn line(pair: mokv_client::Pair) -> Result<String, serde_json::Error> {
     let (ttl_ms, lease_id) = (pair.ttl.map(millis), pair.lease_id);
     serde_json::to_string(&Written { pair: Pair::new(Key::of(&pair), &pair.value), ttl_ms, lease_id })
 }
 
-/// As `line`, but only key and value, so that the first release with an import can read it.
+/// Serializes only the key and value of a pair, so that older releases can import the line.
 pub(crate) fn plain_line(pair: &mokv_client::Pair) -> Result<String, serde_json::Error> {
     serde_json::to_string(&Pair::new(Key::of(pair), &pair.value))
 }
 
 impl Exported {
-    /// A pair that lives until it is deleted.
+    /// Creates a pair with no TTL or lease.
     pub(crate) fn lasting(key: String, value: Vec<u8>) -> Self {
         Self { key, value, ttl: None, is_leased: false }
     }
 
-    /// Reads a line.
+    /// Parses one line of a JSON Lines file.
     pub(crate) fn parse(line: &[u8]) -> Result<Self, LineError> {
-        // An array would do for a list of the fields.
+        // Require a JSON object, because serde would also deserialize the struct from an array.
         match line.trim_ascii_start().first() {
             Some(b'{') => Self::of(serde_json::from_slice(line)?),
             _ => Err(LineError::NoObject),
         }
     }
 
-    /// The same of what was read already.
+    /// Converts a parsed JSON object in mökv or Consul format into a pair.
     pub(crate) fn of_json(item: Value) -> Result<Self, LineError> {
         if item.get("Key").is_some() {
             let ConsulPair { key, value } = serde_json::from_value(item)?;
@@ -133,14 +133,14 @@ impl Exported {
         if item.is_object() { Self::of(serde_json::from_value(item)?) } else { Err(LineError::NoObject) }
     }
 
-    /// A pair in an answer of etcd.
+    /// Converts an element of the `kvs` array in an etcd response into a pair.
     pub(crate) fn of_etcd(item: Value) -> Result<Self, String> {
         let EtcdPair { key, value, lease } = serde_json::from_value(item).map_err(|error| error.to_string())?;
-        let key = String::from_utf8(Self::decode(&key)?).map_err(|_| "the key is not UTF-8 text".to_owned())?;
+        let key = String::from_utf8(Self::decode(&key)?).map_err(|_| "the key is not valid UTF-8".to_owned())?;
         Ok(Self { is_leased: lease != 0, ..Self::lasting(key, Self::decode(&value)?) })
     }
 
-    /// Reads base64.
+    /// Decodes base64, ignoring surrounding whitespace.
     pub(crate) fn decode(encoded: &str) -> Result<Vec<u8>, String> {
         BASE64_STANDARD.decode(encoded.trim()).map_err(|error| LineError::from(error).to_string())
     }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_lines_are_refused() {
+    fn rejects_invalid_lines() {
         let bad = [
             "",
             "[]",
@@ -196,7 +196,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pairs_come_back_as_they_were(key in ".*", value: Vec<u8>, ttl_ms in 0..9_u64, lease_id in 0..3_u64) {
+        fn pairs_round_trip(key in ".*", value: Vec<u8>, ttl_ms in 0..9_u64, lease_id in 0..3_u64) {
             let pair = GetResponse { key: key.clone(), value: value.clone().into(), ttl_ms, lease_id, ..GetResponse::default() };
             let line = line(pair.into()).expect("JSON");
             prop_assert!(!line.contains('\n'));
@@ -206,7 +206,7 @@ mod tests {
         }
 
         #[test]
-        fn no_line_is_too_strange(line: Vec<u8>) {
+        fn arbitrary_input_does_not_panic(line: Vec<u8>) {
             drop(Exported::parse(&line));
         }
     }

@@ -1,4 +1,4 @@
-//! What a command has to say of one thing: named facts, as a table, in lines, or as one JSON object.
+//! Prints a list of named values as a table, as tab-separated lines or as a JSON object.
 
 use std::fmt::{self, Display};
 use std::io;
@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::output::{self, TableFormat};
 
-/// Facts in the order in which they are shown. Displayed, they are one line for people.
+/// An ordered list of named values. `Display` formats them on a single human-readable line.
 #[derive(Debug, Default)]
 pub(crate) struct Facts(Vec<Fact>);
 
@@ -24,25 +24,25 @@ impl fmt::Display for Facts {
 #[derive(Debug)]
 struct Fact {
     name: &'static str,
-    /// For machines.
+    /// The raw value, used for JSON and plain output.
     value: Value,
-    /// For people.
+    /// The human-readable value, used for table output.
     text: String,
 }
 
 impl Facts {
-    /// A text. Ids are texts, too: JSON's numbers are too short for them.
+    /// Adds a string field. Also use this for 64-bit IDs, which can lose precision as JSON numbers.
     pub(crate) fn fact(self, name: &'static str, text: impl Display) -> Self {
         let text = text.to_string();
         self.with(name, text.clone().into(), text)
     }
 
-    /// A number.
+    /// Adds a numeric field.
     pub(crate) fn number(self, name: &'static str, number: u64) -> Self {
         self.with(name, number.into(), number.to_string())
     }
 
-    /// A number of bytes.
+    /// Adds a size in bytes. Tables display it with a unit such as MiB.
     pub(crate) fn bytes(self, name: &'static str, bytes: u64) -> Self {
         self.with(name, bytes.into(), output::bytes(bytes))
     }
@@ -52,7 +52,7 @@ impl Facts {
         self
     }
 
-    /// Prints them: for people with units, otherwise without.
+    /// Prints the fields in the given format. Only the table format includes units.
     pub(crate) fn print(self, format: TableFormat) -> io::Result<()> {
         match format {
             TableFormat::Json => {
@@ -77,7 +77,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// The facts of a new cluster.
+/// Adds the IDs and statistics of a newly restored or recovered cluster to `facts`.
 pub(crate) fn founded(facts: Facts, made: &Founded) -> Facts {
     facts
         .fact("cluster_id", &made.cluster_id)

@@ -1,4 +1,4 @@
-//! `mokv get`
+//! Implements the `mokv get` command.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -15,24 +15,24 @@ use crate::read_args::{ReadArgs, level_name, with_read_args};
 const EXAMPLES: &str = "\
 Examples:
   mokv get greeting
-  mokv get picture > picture.png       the value's bytes and nothing else
-  mokv get greeting --revision 7       what it was
+  mokv get picture > picture.png       save the raw value to a file
+  mokv get greeting --revision 7       read an earlier value
   mokv get greeting --local --max-staleness 5s
-  mokv get users/1 users/2             key, tab and value of each, of one revision
-  mokv get --prefix users/             as `mokv list users/`";
+  mokv get users/1 users/2             read several keys at the same revision
+  mokv get --prefix users/             same as `mokv list users/`";
 
-/// Print the value of a key, or several pairs
+/// Print the value of one or more keys
 ///
-/// Of one key it prints the exact bytes of the value. On a terminal, control characters are escaped and a newline follows. If a key does not exist, the exit
-/// code is 3.
+/// For a single key, the raw bytes of the value are printed. On a terminal, control characters are escaped and a
+/// newline is added. If a key does not exist, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct GetArgs {
-    /// The key
+    /// Keys to read
     #[arg(value_name = "KEY", required_unless_present = "prefix")]
     keys: Vec<String>,
 
-    /// All keys with this prefix
+    /// Read all keys with this prefix
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = "")]
     prefix: Option<String>,
 
@@ -52,10 +52,10 @@ impl GetArgs {
         match (&self.prefix, &self.keys[..]) {
             (None, [key]) => self.print_value(&client, key).await,
             (None, _) => self.print_pairs(&client).await,
-            // `get users/ --prefix` is as good.
+            // Accept the etcdctl-style order `get users/ --prefix` as well.
             (Some(prefix), [key]) if prefix.is_empty() => self.print_range(&client, key).await,
             (Some(prefix), []) => self.print_range(&client, prefix).await,
-            (Some(_), _) => Err(Failure::usage("--prefix has all keys that begin so: leave out the others")),
+            (Some(_), _) => Err(Failure::usage("--prefix can't be combined with individual keys")),
         }
     }
 
@@ -79,7 +79,7 @@ impl GetArgs {
         let mut absent = Vec::new();
         for key in &self.keys {
             let get = with_read_args!(client.get(key), self.read);
-            // The first one says of which revision the others are.
+            // Read all keys at the revision of the first response, so that the results are consistent.
             let get = if revision > 0 { get.at_revision(revision) } else { get };
             let found = get.found().await?;
             revision = revision.max(found.revision);
@@ -90,7 +90,7 @@ impl GetArgs {
         if absent.is_empty() { Ok(()) } else { Err(missing(&absent.join(", "))) }
     }
 
-    /// Whether there was one.
+    /// Prints the key and value if the key was found. Returns whether it was found.
     fn print_pair(&self, found: GetResult) -> Result<bool, Failure> {
         let Some(pair) = found.pair else { return Ok(false) };
         if self.output.format == TableFormat::Plain {

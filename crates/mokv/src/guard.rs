@@ -1,8 +1,9 @@
-//! The process that ends a command when the `mokv` that runs it can't: because it was killed, or stands still while what it holds runs
-//! out.
+//! A watchdog process that terminates the user's command when `mokv` cannot. This happens if `mokv` is killed, or if it
+//! is suspended while its lease expires.
 //!
-//! It is `mokv`, too. It prints one byte when it is ready, then reads lines from its standard input: a process group, and until when that
-//! group may run, in milliseconds of the system's monotonic clock. When its input ends, its parent is gone.
+//! The watchdog runs as the hidden `mokv guard` subcommand. It prints one byte when it is ready, then reads lines from
+//! standard input. Each line contains a process group ID and a deadline in milliseconds on the system's monotonic
+//! clock. EOF means that the parent has exited.
 
 use std::fmt::Arguments;
 use std::io::{self, BufRead, Write};
@@ -25,19 +26,21 @@ use crate::child::{FORWARDED, end_group};
 use crate::exit::Failure;
 use crate::signals::Signals;
 
-/// The guard of a command, as the process that runs it has it.
+/// Handle to the watchdog process that terminates the user's command if `mokv` is killed or suspended.
 pub(crate) struct Guard {
     process: Child,
-    /// Closed first: then the guard ends.
+    /// The watchdog's standard input. Closing this pipe makes the watchdog exit.
     pipe: Option<ChildStdin>,
 }
 
 impl Guard {
-    /// Starts a guard and waits until it is ready: a command that runs before that would outlive a `mokv` that is killed.
+    /// Spawns the watchdog and waits until it is ready. Start the user's command only afterwards, or the command would
+    /// keep running if `mokv` were killed.
     pub(crate) async fn start() -> Result<Self, Failure> {
-        let cannot = |error: io::Error| Failure::error(format!("can't start the guard of the command: {error}"));
+        let cannot =
+            |error: io::Error| Failure::error(format!("can't start the watchdog process for the command: {error}"));
         let mut command = Command::new(own_program().map_err(cannot)?);
-        // Not in this group: what ends that is not meant for the guard.
+        // Give the watchdog its own process group, so that it survives signals sent to the parent's group.
         command.arg("guard").process_group(0).current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = command.spawn().map_err(cannot)?;
@@ -45,7 +48,7 @@ impl Guard {
         let stdout = process.stdout.take();
         let guard = Self { process, pipe };
         if let Some(pipe) = &guard.pipe {
-            // A guard that stands still must not block this process.
+            // Make the pipe non-blocking, so that a suspended watchdog cannot block this process.
             ioctl_fionbio(pipe, true).map_err(|error| cannot(error.into()))?;
         }
         if let Some(stdout) = stdout {
@@ -55,20 +58,21 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Lets the group run for `time` from now; `None`: for as long as this process does.
+    /// Instructs the watchdog to kill `group` after `time`. If `time` is `None`, the group may run until this process
+    /// exits.
     pub(crate) fn allow(&mut self, group: Pid, time: Option<Duration>) {
         let until = time.map_or(u64::MAX, |time| millis(monotonic_clock().saturating_add(time)));
         self.say(format_args!("{group} {until}\n"));
     }
 
-    /// The group has ended.
+    /// Notifies the watchdog that the command has finished and no longer needs to be monitored.
     pub(crate) fn end(&mut self) {
         self.say(format_args!("0 0\n"));
     }
 
     fn say(&mut self, line: Arguments<'_>) {
         if let Some(pipe) = &mut self.pipe {
-            // Without a guard the command goes on all the same.
+            // Ignore write errors, so that the user's command keeps running even if the watchdog has died.
             drop(pipe.write_all(line.to_string().as_bytes()));
         }
     }
@@ -81,24 +85,25 @@ impl Drop for Guard {
     }
 }
 
-/// The file of this program.
+/// Returns the path of the current executable.
 pub(crate) fn own_program() -> io::Result<PathBuf> {
-    // This name works even after the file was replaced.
+    // Prefer `/proc/self/exe`, which still works after the binary has been replaced on disk.
     let own = PathBuf::from("/proc/self/exe");
     if own.exists() { Ok(own) } else { std::env::current_exe() }
 }
 
-/// End a command whose mokv is gone
+/// Internal watchdog that terminates a command if the parent mokv process dies
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {}
 
 impl GuardArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // Who ends all processes of this name means the commands, not the guards.
+        // Ignore termination signals, so that the watchdog survives `pkill mokv` and can still terminate the user's
+        // command.
         let _unheeded = Signals::of(&FORWARDED)?;
         let mut told = read_lines();
         if io::stdout().write_all(b"!").and_then(|()| io::stdout().flush()).is_err() {
-            // Its parent is gone already, and has started nothing.
+            // The parent exited before it started the command, so there is nothing to monitor.
             return Ok(());
         }
         let mut watched = None;
@@ -133,7 +138,7 @@ impl GuardArgs {
 
 fn read_lines() -> mpsc::UnboundedReceiver<String> {
     let (lines, told) = mpsc::unbounded_channel();
-    // Not a task: nothing can interrupt a read from a pipe that stays silent.
+    // Use a dedicated thread, because a blocking read from stdin cannot be cancelled.
     thread::spawn(move || {
         for line in io::stdin().lock().lines().map_while(Result::ok) {
             if lines.send(line).is_err() {
@@ -144,7 +149,7 @@ fn read_lines() -> mpsc::UnboundedReceiver<String> {
     told
 }
 
-/// The clock that all processes of a machine share. An `Instant` can't be sent to another process.
+/// Reads the system-wide monotonic clock. Unlike an `Instant`, the result can be sent to another process.
 fn monotonic_clock() -> Duration {
     clock_gettime(ClockId::Monotonic).try_into().unwrap_or_default()
 }
@@ -153,7 +158,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The group of a line, and how long it may still run.
+/// Parses a `GROUP DEADLINE` line. Returns the process group and the time left until the deadline, if there is one.
 fn parse(line: &str, clock: Duration) -> Option<(Pid, Option<Duration>)> {
     let (group, until) = line.split_once(' ')?;
     let group = Pid::from_raw(group.parse().ok()?)?;
@@ -166,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_that_is_read_late_gives_no_more_time() {
+    fn late_read_does_not_extend_deadline() {
         let group = Pid::from_raw(7);
         let left = |clock| parse("7 1500", Duration::from_millis(clock)).unzip();
         assert_eq!(left(0), (group, Some(Some(Duration::from_millis(1500)))));
@@ -175,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_a_time_runs_as_long_as_its_parent() {
+    fn parses_lines_without_deadline_or_group() {
         assert_eq!(parse(&format!("7 {}", u64::MAX), Duration::ZERO).unzip(), (Pid::from_raw(7), Some(None)));
         assert!(parse("0 0", Duration::ZERO).is_none() && parse("", Duration::ZERO).is_none());
     }

@@ -1,4 +1,4 @@
-//! `mokv history`
+//! Implements the `mokv history` command.
 
 use std::time::Duration;
 
@@ -10,24 +10,25 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{ResultOutput, note};
 
-/// How soon a node says that there is nothing more.
+/// Idle timeout for the history watch. A short timeout makes the node send progress updates sooner, so the end of the
+/// history is detected quickly.
 const SILENCE: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
-A line has revision, put or delete, key and value, as those of `mokv watch`. Nodes remember changes for as long as `history-size` has
-room for them.
+Each line shows the revision, event type (put or delete), key and value, as in `mokv watch`. The `history-size` setting
+limits how much history the nodes retain.
 
 Examples:
   mokv history config
-  mokv get config --revision 17        one of them";
+  mokv get config --revision 17        read the value at one of the listed revisions";
 
-/// Print the remembered changes of a key, the oldest first
+/// Print the change history of a key, oldest first
 ///
-/// If there is none, the exit code is 3.
+/// If the retained history has no changes to the key, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct HistoryArgs {
-    /// The key
+    /// Key to show the history of
     key: String,
 
     #[command(flatten)]
@@ -56,19 +57,23 @@ impl HistoryArgs {
             }
         }
         if oldest > 1 {
-            note(format_args!("changes before revision {oldest} are no longer remembered"));
+            note(format_args!("changes before revision {oldest} have been compacted"));
         }
-        if count > 0 { Ok(()) } else { Err(Failure::not_found(format!("no change of {} is remembered", self.key))) }
+        if count > 0 {
+            Ok(())
+        } else {
+            Err(Failure::not_found(format!("the retained history has no changes to key {}", self.key)))
+        }
     }
 }
 
-/// A watch from the oldest revision on that is remembered, and which that is.
+/// Starts watching `key` from the oldest retained revision. Returns the watch and its start revision.
 async fn begin(client: &Client, key: &str) -> Result<(Watch, u64), Failure> {
     let mut from = 1;
     loop {
         match client.watch(key).from_revision(from).silence(SILENCE).await {
             Ok(watch) => return Ok((watch, from)),
-            // It may be forgotten while this asks.
+            // Retry from the oldest retained revision. This can repeat if another compaction happens in between.
             Err(Error::Compacted { oldest, .. }) if oldest > from => from = oldest,
             Err(error) => return Err(error.into()),
         }

@@ -1,7 +1,8 @@
-//! `mokv import`: many writes in flight, each tried until it is answered, nothing skipped.
+//! The `mokv import` command.
 //!
-//! A thread reads and checks the lines, in whichever format they are (`import/format.rs`); one task a write sends them through one
-//! session. Two lines with the same key are written one after the other, so the last one wins, as a reader of the file expects.
+//! A reader thread parses the input (see `import/format.rs`). The pairs are written concurrently through a single
+//! client session, and failed writes are retried. Writes to the same key are sent in file order, so the last occurrence
+//! wins.
 
 mod env;
 mod format;
@@ -33,25 +34,25 @@ use crate::text::Text;
 use format::Format;
 use record::{BadLine, Record};
 
-/// Lines that are read ahead of the writes.
+/// Maximum number of parsed records buffered between the reader thread and the writers.
 const READ_AHEAD: usize = 256;
 
 const EXAMPLES: &str = "\
 Examples:
   mokv import everything.jsonl
-  mokv import users.csv --keep-going       a table whose first line names the columns key and value
+  mokv import users.csv --keep-going       import a CSV file with key and value columns
   etcdctl get --prefix '' -w json | mokv import -
-  mokv import --from-etcd 10.0.0.9:2379    everything that a running etcd has, and what changes there until you stop
+  mokv import --from-etcd 10.0.0.9:2379    copy a running etcd and mirror its changes until Ctrl-C
   mokv import everything.jsonl.gz --endpoints 10.0.0.1:8400,10.0.0.2:8400,10.0.0.3:8400
 
-A line of JSON is {\"key\": ..., \"value\": ...} with a text, or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" is how long the key
-shall live. Pairs that ended with a lease are left out: whoever holds the lease has to write them. Running an import again is harmless.
-With several endpoints it goes on when a node dies.";
+Each JSON line is {\"key\": ..., \"value\": ...} or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" sets an optional TTL.
+Keys that were attached to a lease are skipped and must be recreated by the lease holder. It is safe to repeat an import.
+With several endpoints, the import continues even if a node fails.";
 
-/// Write the pairs of a file to the cluster
+/// Import key-value pairs from a file
 ///
-/// Reads what `mokv export`, `etcdctl get -w json` and `consul kv export` print, JSON, CSV and KEY=VALUE lines, also in UTF-16 or
-/// compressed with gzip.
+/// Supports JSON, CSV, KEY=VALUE lines, and the output of `mokv export`, `etcdctl get -w json` and `consul kv export`.
+/// The input may be UTF-16 or gzip-compressed.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ImportArgs {
@@ -59,7 +60,7 @@ pub(crate) struct ImportArgs {
     #[arg(value_name = "FILE|-", value_hint = clap::ValueHint::FilePath, required_unless_present = "etcd")]
     file: Option<PathBuf>,
 
-    /// Copy everything from a running etcd, leases too, and follow its changes until Ctrl-C
+    /// Copy all keys and leases from a running etcd cluster, then mirror its changes until Ctrl-C
     #[arg(
         id = "etcd",
         long = "from-etcd",
@@ -69,22 +70,22 @@ pub(crate) struct ImportArgs {
     )]
     from_etcd: Vec<String>,
 
-    /// With --from-etcd: end when everything is copied
+    /// With --from-etcd, exit after the initial copy instead of mirroring changes
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     once: bool,
 
-    /// With --from-etcd: delete the keys that are not in etcd
+    /// With --from-etcd, delete keys that do not exist in etcd
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     delete_others: bool,
 
     #[command(flatten)]
     etcd: EtcdArgs,
 
-    /// Format of the input, if it is not recognised
+    /// Input format. Detected automatically by default
     #[arg(long, value_name = "FORMAT")]
     format: Option<Format>,
 
-    /// Skip lines that can't be read, and list them at the end
+    /// Skip invalid lines and list them at the end
     #[arg(long)]
     keep_going: bool,
 
@@ -96,8 +97,8 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     retry_for: Duration,
 
-    /// Append each key to this file when its write is acknowledged: one per line, with backslash, newline and carriage
-    /// return written as \\, \n and \r
+    /// Append each key to this file once its write is acknowledged, one key per line. Backslashes, newlines and
+    /// carriage returns are escaped as \\, \n and \r
     #[arg(long, value_name = "FILE")]
     ack_log: Option<PathBuf>,
 
@@ -113,7 +114,7 @@ impl ImportArgs {
         let (input, size) = open(file)?;
         let (sender, mut records) = mpsc::channel(READ_AHEAD);
         let format = self.format;
-        // Not a task: nothing can interrupt a read from a pipe that stays silent.
+        // Use a dedicated thread, because a blocking read from a pipe cannot be cancelled.
         thread::spawn(move || read_records(input, format, &sender));
 
         let mut import =
@@ -125,7 +126,7 @@ impl ImportArgs {
             output::note(format_args!("line {line}: {reason}"));
         }
         if import.leased > 0 {
-            output::note(format_args!("left out {} pairs that ended with a lease", import.leased));
+            output::note(format_args!("skipped {} pairs that were attached to a lease", import.leased));
         }
         ended.map_err(|failure| failure.of(format_args!("stopped after {count} pairs were imported")))?;
         match import.bad_lines.len() {
@@ -148,18 +149,18 @@ impl ImportArgs {
     }
 }
 
-/// A running import.
+/// State of an import in progress.
 struct Import {
     client: Client,
     writing: JoinSet<(Record, Result<(), Error>)>,
     keys_in_flight: BTreeSet<String>,
     ack_log: Option<(PathBuf, File)>,
     progress: Progress,
-    /// Pairs that were left out because they ended with a lease.
+    /// Number of pairs that were skipped because they were attached to a lease.
     leased: u64,
-    /// Whether lines that are wrong are skipped.
+    /// Whether to skip invalid lines instead of aborting the import.
     keeps_going: bool,
-    /// Those that were.
+    /// The invalid lines skipped so far.
     bad_lines: Vec<BadLine>,
 }
 
@@ -187,7 +188,7 @@ impl Import {
         loop {
             tokio::select! {
                 biased;
-                // Acknowledgements and errors show when they arrive, also while the input has no more lines yet.
+                // Handle completed writes immediately, even while waiting for more input.
                 done = self.complete_one(), if !self.writing.is_empty() => done?,
                 record = records.recv() => match record {
                     Some(Ok(record)) if record.pair.is_leased => self.leased += 1,
@@ -201,7 +202,8 @@ impl Import {
                 },
             }
         }
-        // What came before a bad line is still answered, so that the count and the log of acknowledgements are right.
+        // Wait for all in-flight writes, even after an invalid line, so that the final count and the `--ack-log` file
+        // are accurate.
         while !self.writing.is_empty() {
             self.complete_one().await?;
         }
@@ -231,7 +233,7 @@ impl Import {
         self.keys_in_flight.remove(&record.pair.key);
         match written {
             Ok(()) => {}
-            // No other attempt would be answered differently, as with a key that is too long.
+            // The pair itself is invalid (e.g. the key is too long), so skip it instead of retrying.
             Err(Error::Invalid(reason)) if self.keeps_going => {
                 self.bad_lines.push(BadLine { line: record.line, reason });
                 return Ok(());
@@ -247,7 +249,7 @@ impl Import {
     }
 }
 
-/// The input, and its size if that says how far an import has come.
+/// Opens the input. For a regular file, also returns its size for progress reporting.
 fn open(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     if file == Path::new("-") {
         return Ok((Box::new(io::stdin()), None));
@@ -255,17 +257,18 @@ fn open(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     let cannot = |error| Failure::error(format!("can't read {}: {error}", file.display()));
     let input = File::open(file).map_err(cannot)?;
     let metadata = input.metadata().map_err(cannot)?;
-    // A named pipe has no size.
+    // Only regular files have a meaningful size. Named pipes and devices do not.
     let size = Some(metadata.len()).filter(|_| metadata.is_file());
     Ok((Box::new(input), size))
 }
 
-/// What a file holds, if that is something that can be imported.
+/// Detects the import format of a file. Returns `None` if the file does not look importable.
 pub(crate) fn format_of(file: &Path) -> Option<Format> {
     let (input, _) = open(file).ok()?;
     let (format, begun) = Format::recognise(&mut Text::read(input).ok()?.reader).ok()?;
     let is_text = std::str::from_utf8(&begun).is_ok_and(|text| !text.contains('\0'));
-    // Text of no kind counts as lines of JSON, too.
+    // Format detection falls back to JSON Lines for unknown text, so accept that result only if the file starts with
+    // `{`.
     format.filter(|format| is_text && (*format != Format::Jsonl || begun.trim_ascii_start().starts_with(b"{")))
 }
 
@@ -276,7 +279,7 @@ fn open_ack_log(path: &Path) -> Result<(PathBuf, File), Failure> {
     }
 }
 
-/// Sends all records and what is wrong, as long as somebody takes them.
+/// Parses `input` and sends each record or parse error to `records`. Stops early if the receiver is dropped.
 fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, records: &mpsc::Sender<Result<Record, BadLine>>) {
     let send = |record| records.blocking_send(record).is_ok();
     let read = || -> io::Result<_> {
@@ -289,12 +292,13 @@ fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, records: &m
             if format != Format::Jsonl {
                 output::note(format_args!("reading {format}"));
             }
-            // Of other bytes than those of the file nobody can tell which part they are.
+            // Discard offsets for compressed or UTF-16 input, because positions in the decoded text do not match
+            // positions in the file.
             let measured = |record: Record| Record { offset: if is_plain { record.offset } else { 0 }, ..record };
             format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
         }
         Ok((None, ..)) => {}
-        Err(error) => drop(send(Err(BadLine { line: 1, reason: format!("can't read: {error}") }))),
+        Err(error) => drop(send(Err(BadLine { line: 1, reason: format!("can't read the input: {error}") }))),
     }
 }
 
@@ -318,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_numbered_and_measured() {
+    fn records_have_line_numbers_and_offsets() {
         let first = (1, "a".to_owned(), 24);
         assert_eq!(read("{\"key\":\"a\",\"value\":\"1\"}\n"), [Ok(first.clone())]);
         let second = (3, "b".to_owned(), 48);
@@ -327,13 +331,13 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_does_not_hide_the_next() {
+    fn parsing_continues_after_invalid_line() {
         let read = read("{\"key\":\"a\",\"value\":\"1\"}\n{}\n{\"key\":\"c\",\"value\":\"1\"}\n");
         assert_eq!(read, [Ok((1, "a".into(), 24)), Err(2), Ok((3, "c".into(), 51))]);
     }
 
-    /// What is begun stays under way until its time is over.
-    fn import_to_nobody() -> Import {
+    /// Creates an import to an unreachable address, so that every write stays in flight until it times out.
+    fn unreachable_import() -> Import {
         let retry_for = Duration::from_millis(200);
         let client = Client::connect("127.0.0.1:1").expect("client").with_timeout(retry_for);
         Import::new(client, None, Progress::new(None, "imported"))
@@ -344,8 +348,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_key_waits_for_its_earlier_line() {
-        let mut import = import_to_nobody();
+    async fn writes_to_same_key_are_sequential() {
+        let mut import = unreachable_import();
         import.begin(record(1, "a"), 64).await.expect("begun");
         import.begin(record(2, "b"), 64).await.expect("another key");
         assert_eq!(import.writing.len(), 2);
@@ -354,14 +358,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_more_than_the_limit_is_in_flight() {
-        let mut import = import_to_nobody();
+    async fn in_flight_writes_are_limited() {
+        let mut import = unreachable_import();
         import.begin(record(1, "a"), 1).await.expect("begun");
         import.begin(record(2, "b"), 1).await.expect_err("the failure of the first");
     }
 
     #[test]
-    fn acknowledged_keys_stay_on_their_line() {
+    fn ack_log_escapes_line_breaks() {
         assert_eq!(escaped("a\\b\nc\rd"), "a\\\\b\\nc\\rd");
     }
 }

@@ -1,4 +1,4 @@
-//! `mokv incr`
+//! Implements the `mokv incr` command.
 
 use std::time::Duration;
 
@@ -14,23 +14,23 @@ const EXAMPLES: &str = "\
 Examples:
   mokv incr visits
   mokv incr stock/7 -3
-  mokv incr rate/alice --ttl 1m        a window that begins with the first one";
+  mokv incr rate/alice --ttl 1m        expire one minute after the first increment";
 
-/// Add to a number and print the result
+/// Increment the integer value of a key and print the result
 ///
 /// The number is stored as decimal text. A missing key counts as 0. If the value is not a 64-bit signed integer,
 /// nothing is written and the exit code is 5.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct IncrArgs {
-    /// The key
+    /// Key to increment
     key: String,
 
     /// Number to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     delta: i64,
 
-    /// If this creates the key, delete the key after this time
+    /// TTL to set if the key does not exist yet
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
 
@@ -43,7 +43,7 @@ pub(crate) struct IncrArgs {
 
 impl IncrArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // One write is not worth a place among the clients that the cluster remembers.
+        // Use at-most-once mode, so that the cluster does not have to track a client session for a single write.
         let client = self.cluster.client()?.at_most_once();
         let mut increment = client.increment(&self.key, self.delta);
         if let Some(ttl) = self.ttl {

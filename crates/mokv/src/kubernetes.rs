@@ -1,8 +1,9 @@
-//! `mokv kubernetes`: what the Helm chart calls.
+//! The `mokv kubernetes` command, which implements the Helm chart's preStop hook.
 //!
-//! A StatefulSet that is scaled down stops pods whose nodes are members: each would count as failed, and two at once may
-//! be a majority. So a pod that is stopped asks how many there are to be, and leaves the cluster first if it is none of
-//! them. A pod that is restarted, moved or deleted with its release stays a member.
+//! Scaling down a StatefulSet stops pods that are still cluster members. They would count as failed, and the cluster
+//! could lose quorum. The hook therefore reads the desired replica count, and leaves the cluster if this pod is no
+//! longer part of the set. A pod remains a member if it is restarted or rescheduled, or if the Helm release is
+//! uninstalled.
 
 use std::env;
 use std::fs::{self, OpenOptions};
@@ -31,19 +32,20 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output;
 
-/// Where Kubernetes puts what a pod needs to talk to it.
+/// Directory where Kubernetes mounts the pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Standard error of the container's first process, which is the container's log.
+/// Standard error of the container's main process. Output written here appears in the container log.
 const CONTAINER_LOG: &str = "/proc/1/fd/2";
 
-/// How often a question that failed is asked again, within the timeout.
+/// Delay between retries of a failed Kubernetes API request.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// An API server that is up answers in far less. A pod that is stopped while there is none should not wait for it.
-const API_PATIENCE: Duration = Duration::from_secs(5);
+/// Total timeout for querying the Kubernetes API. Kept short so that an API server outage does not hold up pod
+/// shutdown.
+const API_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Commands that the Helm chart uses
+/// Helper commands for the Helm chart
 #[derive(Debug, Args)]
 pub(crate) struct KubernetesArgs {
     #[command(subcommand)]
@@ -55,22 +57,22 @@ enum Command {
     PreStop(PreStopArgs),
 }
 
-/// Leave the cluster if this pod was scaled away, else do nothing
+/// Leave the cluster if this pod is being removed by a scale-down
 #[derive(Debug, Args)]
 struct PreStopArgs {
-    /// The StatefulSet that the pod is of
+    /// Name of the StatefulSet that owns the pod
     #[arg(long, value_name = "NAME")]
     stateful_set: String,
 
-    /// Its namespace
+    /// Namespace of the StatefulSet
     #[arg(long, value_name = "NAME")]
     namespace: String,
 
-    /// The pod's name, which ends with its ordinal
+    /// Name of the pod, including its ordinal suffix
     #[arg(long, env = "MOKV_NODE_NAME", value_name = "NAME")]
     pod: String,
 
-    /// The folder of the service account
+    /// Directory containing the service account token and CA certificate
     #[arg(long, value_name = "DIR", default_value = SERVICE_ACCOUNT, hide = true)]
     service_account: String,
 
@@ -86,30 +88,32 @@ impl KubernetesArgs {
     }
 }
 
-/// Writes the reason of a failure to the container's log, because the event of a kubelet says only "PreStopHook failed".
+/// Writes the error to the container log, because the kubelet's event only says "PreStopHook failed".
 fn log_failure(failure: &Failure, log: &Path) {
-    // A full pipe must not delay the end of the pod.
+    // Use non-blocking mode, so that a full log pipe cannot delay pod shutdown.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let opened = OpenOptions::new().append(true).custom_flags(flags).open(log);
-    // Not every runtime lets the container's user write to this file. The exit code reports the failure in any case.
+    // Ignore errors, because some container runtimes deny write access to the log. The exit code still reports the
+    // failure.
     drop(opened.and_then(|mut log| log.write_all(format!("error: preStop hook failed: {failure}\n").as_bytes())));
 }
 
 impl PreStopArgs {
     async fn run(self) -> Result<(), Failure> {
         let ordinal = ordinal(&self.pod).ok_or_else(|| {
-            Failure::usage(format!("{} does not end with an ordinal, as the pods of a StatefulSet do", self.pod))
+            Failure::usage(format!("pod name {} does not end with a StatefulSet ordinal, such as -0", self.pod))
         })?;
         let deadline = Instant::now() + self.cluster.timeout;
         let api = Api::of_pod(Path::new(&self.service_account))?;
         let path = format!("/apis/apps/v1/namespaces/{}/statefulsets/{}", self.namespace, self.stateful_set);
-        let was_scaled_away = match api.get::<StatefulSet>(&path, deadline.min(Instant::now() + API_PATIENCE)).await {
+        let was_scaled_away = match api.get::<StatefulSet>(&path, deadline.min(Instant::now() + API_TIMEOUT)).await {
             Ok(stateful_set) => stateful_set.was_scaled_away(ordinal),
-            // With a release its service account and its role go, too, and often first.
-            Err(Unanswered::Refused) => false,
-            Err(Unanswered::Failed(error)) => {
+            // Assume that the Helm release is being uninstalled, not scaled down. Uninstalling often deletes the
+            // service account and role before the pods stop.
+            Err(ApiError::Refused) => false,
+            Err(ApiError::Failed(error)) => {
                 return Err(Failure::error(format!(
-                    "{error}; {} stays a member. If it was scaled away, it is removed when remove-failed-after is over, or by `mokv member remove`",
+                    "{error}; {} stays a member. If this was a scale-down, run `mokv member remove` or wait for the remove-failed-after timeout",
                     self.pod
                 )));
             }
@@ -119,7 +123,7 @@ impl PreStopArgs {
         }
         let client = self.cluster.client()?;
         let status = client.status().await?;
-        // An operator may have removed it before.
+        // There is nothing to do if an operator has already removed this node from the cluster.
         if status.cluster_id.is_empty() {
             return Ok(output::line(format_args!("{} is in no cluster", self.pod))?);
         }
@@ -132,7 +136,7 @@ fn ordinal(pod: &str) -> Option<u32> {
     pod.rsplit_once('-')?.1.parse().ok()
 }
 
-/// What matters of a StatefulSet.
+/// The subset of a Kubernetes StatefulSet that the preStop hook needs.
 #[derive(Debug, Deserialize)]
 struct StatefulSet {
     metadata: Metadata,
@@ -158,8 +162,10 @@ struct Ordinals {
 }
 
 impl StatefulSet {
-    /// Whether it is to go on without the pod with this ordinal. One that is deleted, or scaled to nothing, does not go on: all
-    /// of its nodes stay members, so that their disks are a cluster when they come back.
+    /// Returns whether a scale-down is removing the pod with this ordinal.
+    ///
+    /// Returns `false` if the StatefulSet is being deleted or scaled to zero. All nodes then remain members, so that
+    /// the cluster can later restart from its volumes.
     fn was_scaled_away(&self, ordinal: u32) -> bool {
         let start = self.spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
         let replicas = self.spec.replicas.unwrap_or(1);
@@ -169,15 +175,15 @@ impl StatefulSet {
     }
 }
 
-/// Why the API server says nothing of what it was asked.
+/// An error from a Kubernetes API request.
 #[derive(Debug)]
-enum Unanswered {
-    /// It does not know the pod any more, or what the pod is of.
+enum ApiError {
+    /// The API server denied access or did not find the resource (HTTP 401, 403 or 404).
     Refused,
     Failed(String),
 }
 
-/// The API server, as a pod reaches it.
+/// A minimal Kubernetes API client that authenticates with the pod's service account.
 struct Api {
     host: String,
     port: u16,
@@ -187,16 +193,22 @@ struct Api {
 
 impl Api {
     fn of_pod(service_account: &Path) -> Result<Self, Failure> {
-        let variable = |name| env::var(name).map_err(|_| Failure::error(format!("{name} is not set: this is no pod")));
+        let variable = |name| {
+            env::var(name).map_err(|_| {
+                Failure::error(format!("{name} is not set: this command must run inside a Kubernetes pod"))
+            })
+        };
         let read = |name: &str| {
             let path = service_account.join(name);
-            let hint = "is automountServiceAccountToken on?";
+            let hint = "is automountServiceAccountToken enabled?";
             fs::read(&path).map_err(|error| Failure::error(format!("{}: {error}: {hint}", path.display())))
         };
         let port = variable("KUBERNETES_SERVICE_PORT")?;
-        let port = port.parse().map_err(|_| Failure::error(format!("KUBERNETES_SERVICE_PORT is {port}: no port")))?;
+        let port =
+            port.parse().map_err(|_| Failure::error(format!("KUBERNETES_SERVICE_PORT is not a valid port: {port}")))?;
         let token = String::from_utf8_lossy(&read("token")?).trim().to_owned();
-        let unusable = |error: &dyn std::fmt::Display| Failure::error(format!("the service account's ca.crt: {error}"));
+        let unusable =
+            |error: &dyn std::fmt::Display| Failure::error(format!("can't load the service account's ca.crt: {error}"));
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(&read("ca.crt")?) {
             roots.add(certificate.map_err(|error| unusable(&error))?).map_err(|error| unusable(&error))?;
@@ -209,24 +221,23 @@ impl Api {
         Ok(Self { host: variable("KUBERNETES_SERVICE_HOST")?, port, token, tls: TlsConnector::from(Arc::new(config)) })
     }
 
-    /// Asks until there is an answer, or until the deadline. What is forbidden or missing stays so.
-    async fn get<T: for<'de> Deserialize<'de>>(&self, path: &str, deadline: Instant) -> Result<T, Unanswered> {
+    /// Fetches and deserializes a resource, retrying until `deadline`. HTTP 401, 403 and 404 responses are not retried.
+    async fn get<T: for<'de> Deserialize<'de>>(&self, path: &str, deadline: Instant) -> Result<T, ApiError> {
         loop {
             let asked = timeout_at(deadline, self.ask(path));
             let error = match asked.await {
                 Ok(Ok((StatusCode::OK, body))) => {
-                    return serde_json::from_slice(&body)
-                        .map_err(|error| Unanswered::Failed(format!("{path}: {error}")));
+                    return serde_json::from_slice(&body).map_err(|error| ApiError::Failed(format!("{path}: {error}")));
                 }
                 Ok(Ok((StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _))) => {
-                    return Err(Unanswered::Refused);
+                    return Err(ApiError::Refused);
                 }
-                Ok(Ok((status, _))) => format!("the API server answers {status} to GET {path}"),
-                Ok(Err(error)) => format!("the API server at {}:{} does not answer: {error}", self.host, self.port),
-                Err(_) => format!("the API server at {}:{} does not answer in time", self.host, self.port),
+                Ok(Ok((status, _))) => format!("the API server returned {status} for GET {path}"),
+                Ok(Err(error)) => format!("can't reach the API server at {}:{}: {error}", self.host, self.port),
+                Err(_) => format!("the API server at {}:{} did not respond in time", self.host, self.port),
             };
             if Instant::now() + RETRY >= deadline {
-                return Err(Unanswered::Failed(error));
+                return Err(ApiError::Failed(error));
             }
             tokio::time::sleep(RETRY).await;
         }
@@ -236,7 +247,7 @@ impl Api {
         let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
         let tls = self.tls.connect(ServerName::try_from(self.host.clone())?, tcp).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tls)).await?;
-        // Ends with the sender.
+        // Drive the connection in the background. The task exits when `sender` is dropped.
         tokio::spawn(connection);
         let request = Request::get(path)
             .header(HOST, &self.host)
@@ -258,16 +269,16 @@ mod tests {
     }
 
     #[test]
-    fn only_who_was_scaled_away_leaves() {
+    fn only_scaled_down_pods_leave() {
         let table = [
             (r#"{"metadata": {}, "spec": {"replicas": 3}}"#, [false, false, false, true, true]),
             (r#"{"metadata": {}, "spec": {}}"#, [false, true, true, true, true]),
-            // Numbered from another ordinal on.
+            // The pod ordinals start at 1 instead of 0.
             (
                 r#"{"metadata": {}, "spec": {"replicas": 2, "ordinals": {"start": 1}}}"#,
                 [true, false, false, true, true],
             ),
-            // Uninstalled, or put to sleep.
+            // No pod leaves the cluster when the StatefulSet is deleted or scaled to zero.
             (r#"{"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {"replicas": 3}}"#, [false; 5]),
             (r#"{"metadata": {}, "spec": {"replicas": 0}}"#, [false; 5]),
         ];
@@ -278,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_log_has_why_the_hook_failed() {
+    fn hook_failure_is_written_to_container_log() {
         let dir = tempfile::tempdir().expect("directory");
         let log = dir.path().join("log");
         let failure = Failure::error("the API server does not answer");
@@ -291,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_ordinal_is_the_end_of_its_name() {
+    fn parses_ordinal_from_pod_name() {
         assert_eq!(ordinal("my-mokv-12"), Some(12));
         assert_eq!(ordinal("mokv"), None);
         assert_eq!(ordinal("mokv-a"), None);

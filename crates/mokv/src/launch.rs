@@ -1,6 +1,7 @@
-//! The process that becomes a user's command once the command's [guard](crate::guard) knows its process group.
+//! A launcher process that delays executing the user's command until the [watchdog](crate::guard) knows its process
+//! group.
 //!
-//! Without it, a `mokv` that is killed right after it started the command would leave the command running without a guard.
+//! Without this step, killing `mokv` right after it spawned the command would leave the command running unsupervised.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -11,10 +12,10 @@ use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 
 use crate::exit::Failure;
 
-/// Become a command when told to
+/// Internal launcher that waits for SIGCONT and then executes a command
 #[derive(Debug, Args)]
 pub(crate) struct LaunchArgs {
-    /// The process id of the mokv that starts it
+    /// Process ID of the parent mokv process
     parent: i32,
 
     #[arg(last = true, required = true)]
@@ -25,7 +26,7 @@ impl LaunchArgs {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let has_parent = || getppid().map(Pid::as_raw_pid) == Some(self.parent);
         if has_parent() {
-            // The parent waits for this stop, and has this process go on.
+            // Stop this process to signal that it is ready. The parent resumes it once the watchdog is set up.
             kill_process(getpid(), Signal::STOP).unwrap_or_default();
         }
         let [program, args @ ..] = self.command.as_slice() else {

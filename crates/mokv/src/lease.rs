@@ -1,4 +1,4 @@
-//! `mokv lease`
+//! Implements the `mokv lease` command.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ const EXAMPLES: &str = "\
 Examples:
   id=$(mokv lease grant 30s)
   mokv set workers/7 10.0.0.7:9000 --lease $id
-  mokv lease keep-alive $id            until Ctrl-C; then it runs out
-  mokv lease revoke $id                its keys are gone at once";
+  mokv lease keep-alive $id            renew the lease until Ctrl-C
+  mokv lease revoke $id                delete the lease and its keys immediately";
 
-/// Manage leases. A key that is set with a lease is deleted when the lease ends
+/// Manage leases. Keys attached to a lease are deleted when it expires or is revoked
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct LeaseArgs {
@@ -33,7 +33,7 @@ pub(crate) struct LeaseArgs {
 enum LeaseCommand {
     /// Grant a lease and print its ID
     Grant {
-        /// Time until it expires unless it is renewed; at least 1s
+        /// Time until the lease expires unless it is renewed (at least 1s)
         #[arg(value_parser = parse_duration)]
         ttl: Duration,
 
@@ -44,7 +44,7 @@ enum LeaseCommand {
         #[command(flatten)]
         common: Common,
     },
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
         id: u64,
 
@@ -62,11 +62,11 @@ enum LeaseCommand {
         #[command(flatten)]
         common: Common,
     },
-    /// Print the remaining time of a lease
+    /// Print the remaining TTL of a lease
     Ttl {
         id: u64,
 
-        /// Also print the keys of the lease
+        /// Also print the keys attached to the lease
         #[arg(long)]
         keys: bool,
 
@@ -89,7 +89,7 @@ struct Common {
     cluster: ClusterArgs,
 }
 
-/// A lease and its times.
+/// JSON output for a lease.
 #[derive(Debug, Serialize)]
 struct Lease {
     id: u64,
@@ -130,7 +130,7 @@ async fn grant(ttl: Duration, id: Option<u64>, common: &Common) -> Result<(), Fa
     if let Some(id) = id {
         grant = grant.id(id);
     }
-    // Dropped at the end: it is kept alive by those who are told the id.
+    // The lease is not renewed after this command exits. The user keeps it alive with the printed ID.
     let lease = grant.await?;
     let answer = Lease { id: lease.id(), ttl_ms: millis(lease.ttl()), remaining_ms: None, keys: None };
     Ok(output::answer(common.output.format, format_args!("{}", answer.id), &answer)?)
@@ -159,11 +159,11 @@ async fn keep_alive(id: u64, common: &Common) -> Result<(), Failure> {
     Err(missing(id))
 }
 
-/// Until the lease is lost, or it can't be said whether it is.
+/// Keeps the lease alive. Returns when the lease has ended, or when it may have expired because renewals failed.
 async fn keep(client: &Client, id: u64) -> Result<(), Failure> {
     let ttl = client.renew_lease(id).await?.ok_or_else(|| missing(id))?;
     let lease = client.keep_lease_alive(id).await?;
-    note(format_args!("lease {id} is kept alive, {}ms at a time; Ctrl-C ends that", ttl.as_millis()));
+    note(format_args!("keeping lease {id} alive with a TTL of {}ms; press Ctrl-C to stop", ttl.as_millis()));
     lease.lost().await;
     Ok(())
 }
@@ -198,5 +198,5 @@ async fn list(common: &Common) -> Result<(), Failure> {
 }
 
 fn missing(id: u64) -> Failure {
-    Failure::not_found(format!("there is no lease {id}"))
+    Failure::not_found(format!("lease {id} does not exist"))
 }

@@ -1,4 +1,4 @@
-//! `mokv leave`
+//! Implements the `mokv leave` command.
 
 use std::io::{self, IsTerminal};
 
@@ -11,12 +11,12 @@ use crate::member::consequence;
 use crate::output;
 
 const EXAMPLES: &str = "\
-A node that is stopped (SIGTERM) stays a member and comes back. One that leaves is none any more: leadership is handed over,
-the membership goes on without it, then its process ends. Refused where the rest could not go on.
+A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is
+removed from the cluster, and exits. The request is rejected if the remaining nodes would have no quorum.
 
 Examples:
-  mokv leave --endpoints 10.0.0.3:8400      the node that answers there
-  mokv leave --node node-2                  any other, asked of any node";
+  mokv leave --endpoints 10.0.0.3:8400      remove the node at this address
+  mokv leave --node node-2                  remove a node by name";
 
 /// Remove a node from its cluster permanently and stop it
 #[derive(Debug, Args)]
@@ -40,20 +40,24 @@ impl LeaveArgs {
         let named = match self.node {
             Some(node) => node,
             None if self.cluster.addresses().len() > 1 => {
-                return Err(Failure::usage("there are several endpoints: say with --node which node is to leave"));
+                return Err(Failure::usage(
+                    "multiple endpoints were given: use --node to specify which node should leave",
+                ));
             }
             None => client.status().await?.node_id.to_string(),
         };
         let members = client.members().await?;
         let Some(member) = members.iter().find(|member| member.name == named || member.node_id.to_string() == named)
         else {
-            return Err(Failure::not_found(format!("no member is called {named}: `mokv member list` shows them")));
+            return Err(Failure::not_found(format!(
+                "member {named} not found: run `mokv member list` to see all members"
+            )));
         };
         output::note(format_args!("{}", consequence(member, &members)));
-        if !self.yes && io::stdin().is_terminal() && !confirm("Let it leave for good?")? {
+        if !self.yes && io::stdin().is_terminal() && !confirm("Permanently remove this node from the cluster?")? {
             return Err(Failure::error("cancelled: the node is still a member"));
         }
-        // By its id: another node may take over the name meanwhile.
+        // Identify the member by ID, because another node may have taken over its name in the meantime.
         client.leave(&member.node_id.to_string()).await?;
         Ok(output::line(format_args!("{} has left", member.name))?)
     }

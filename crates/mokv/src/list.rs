@@ -1,4 +1,4 @@
-//! `mokv list`
+//! Implements the `mokv list` command.
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, Write};
@@ -15,23 +15,23 @@ use crate::read_args::{ReadArgs, with_read_args};
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv list                            every pair
+  mokv list                            list all keys and values
   mokv list users/ --keys-only
   mokv list --start a --end b --limit 100 -o json
-  mokv list events/ --reverse --limit 1    the last one
+  mokv list events/ --reverse --limit 1    show the last key with this prefix
   mokv list users/ --keys-only -0 | xargs -0 -n 1 mokv get
 
-plain prints key, tab, value and newline. A key with control characters, or that begins with a quote, is printed as a JSON string.
-json prints one object a line and is safe for every value.";
+The plain format separates key and value with a tab. Keys with control characters or a leading quote are printed as JSON strings.
+The json format prints one object per line and can represent any value.";
 
-/// List pairs of one revision, sorted by key
+/// List key-value pairs in key order, from a consistent snapshot
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
     keys: PrefixArgs,
 
-    /// Maximum number of pairs; 0 means all
+    /// Maximum number of pairs to list, or 0 for no limit
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     limit: u64,
 
@@ -63,20 +63,20 @@ impl ListArgs {
             list = list.keys_only();
         }
         if self.shown.null && self.output.format == TableFormat::Table {
-            return Err(Failure::usage("-0 is for -o plain and -o json: a table has lines for people"));
+            return Err(Failure::usage("-0 can't be used with -o table: use -o plain or -o json"));
         }
         print(list.await?, self.output.format, self.shown).await
     }
 }
 
-/// What of a pair is shown, and how lines end.
+/// Output options for listing key-value pairs.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct Shown {
     /// Print only the keys
     #[arg(long)]
     keys_only: bool,
 
-    /// End lines with a NUL, and print keys byte for byte: for `xargs -0` and `read -d ''`
+    /// Terminate entries with NUL instead of a newline and do not escape keys. Use with `xargs -0` or `read -d ''`
     #[arg(short = '0', long)]
     null: bool,
 }
@@ -100,7 +100,9 @@ async fn print_lines(mut list: List, shown: Shown) -> Result<(), Failure> {
         };
         if shown.null && (key.contains(&0) || (!shown.keys_only && pair.value.contains(&0))) {
             out.flush()?;
-            return Err(Failure::error(format!("{line_key} has a NUL itself: use -o json")));
+            return Err(Failure::error(format!(
+                "can't print {line_key} with -0 because its key or value contains a NUL byte: use -o json"
+            )));
         }
         out.write_all(key)?;
         if !shown.keys_only {

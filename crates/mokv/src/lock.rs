@@ -1,4 +1,4 @@
-//! `mokv lock`
+//! Implements the `mokv lock` command.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use mokv_server::server::config::parse_duration;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::child::{Orders, Run};
+use crate::child::{ChildSignals, Run};
 use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{self, ResultOutput, TableFormat};
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv lock jobs/nightly -- ./nightly.sh           one at a time, in the order in which they came
-  mokv lock jobs/nightly --try -- ./nightly.sh     or exit code 5
-  mokv lock jobs/nightly                           prints the key and the fencing token, and holds it until Ctrl-C
+  mokv lock jobs/nightly -- ./nightly.sh           wait for the lock (first come, first served), then run the script
+  mokv lock jobs/nightly --try -- ./nightly.sh     exit with code 5 if the lock is already held
+  mokv lock jobs/nightly                           print the key and fencing token, then hold the lock until Ctrl-C
 
-The command finds MOKV_LOCK_KEY and MOKV_LOCK_TOKEN in its environment. When the lock is about to be
-lost, the command and all that it has started get SIGTERM, and SIGKILL before somebody else can have
-the lock. mokv then ends with exit code 5.";
+The command receives MOKV_LOCK_KEY and MOKV_LOCK_TOKEN in its environment. If the lock is about to be
+lost, the command and its child processes are sent SIGTERM, followed by SIGKILL before another client
+can acquire the lock. mokv then exits with code 5.";
 
 /// Hold a lock while a command runs, or until Ctrl-C
 #[derive(Debug, Args)]
@@ -35,15 +35,15 @@ pub(crate) struct LockArgs {
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 
-    /// How long after this process dies the lock becomes free
+    /// Lease TTL. If this process dies, the lock is released after this time
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     ttl: Duration,
 
-    /// Do not wait. If the lock is held, the exit code is 5
+    /// Exit with code 5 instead of waiting if the lock is already held
     #[arg(long = "try")]
     is_try: bool,
 
-    /// How long to wait for the lock. After that, the exit code is 5
+    /// Maximum time to wait for the lock before exiting with code 5
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "is_try")]
     wait: Option<Duration>,
 
@@ -54,7 +54,7 @@ pub(crate) struct LockArgs {
     cluster: ClusterArgs,
 }
 
-/// What is held.
+/// The lock's key and fencing token, printed after acquiring the lock.
 #[derive(Debug, Serialize)]
 struct Held<'a> {
     key: &'a str,
@@ -65,40 +65,41 @@ impl LockArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.lasting_client().await?;
         let ended = self.hold(&client).await;
-        // Nobody waits longer for an answer than for the lease to run out.
+        // Wait for the client's background cleanup, but for at most one TTL. By then, the lease has expired anyway.
         drop(timeout(self.ttl, client.settled()).await);
         ended
     }
 
     async fn hold(&self, client: &Client) -> Result<(), Failure> {
-        let mut orders = Orders::new()?;
+        let mut signals = ChildSignals::new()?;
         let lock = client.lock(&self.name).ttl(self.ttl).value(holder());
         let guard = tokio::select! {
             biased;
-            () = orders.end() => return Err(Failure::error("given up")),
+            () = signals.end() => return Err(Failure::error("interrupted while waiting for the lock")),
             guard = self.take(lock) => guard?,
         };
-        let lost = || Failure::refused(format!("the lock {} is lost", self.name));
+        let lost = || Failure::refused(format!("lock {} was lost", self.name));
         let ended = if self.command.is_empty() {
             print_held(&guard, self.output.format)?;
             tokio::select! {
                 biased;
-                () = orders.end() => Ok(()),
+                () = signals.end() => Ok(()),
                 () = guard.lost() => Err(lost()),
             }
         } else {
             let token = guard.token().to_string();
             let variables = vec![("MOKV_LOCK_KEY", guard.key().into()), ("MOKV_LOCK_TOKEN", token.into())];
             let run = Run { command: &self.command, variables, stdin: None };
-            run.while_held(&guard, self.ttl, &mut orders).await.and_then(|ended| ended.ok_or_else(lost))
+            run.while_held(&guard, self.ttl, &mut signals).await.and_then(|ended| ended.ok_or_else(lost))
         };
         let released = timeout(self.ttl, guard.unlock()).await.unwrap_or(Ok(()));
         ended.and(released.map_err(Failure::from))
     }
 
     async fn take(&self, lock: Lock) -> Result<LockGuard, Failure> {
-        let busy = || Failure::refused(format!("somebody else has the lock {}", self.name));
-        // In no time, no answer would come: the lock would never be free.
+        let busy = || Failure::refused(format!("lock {} is held by another client", self.name));
+        // Treat `--wait 0` like `--try`. A zero timeout would expire before the response arrives, even if the lock is
+        // free.
         if self.is_try || self.wait == Some(Duration::ZERO) {
             return lock.try_lock().await?.ok_or_else(busy);
         }
@@ -109,7 +110,7 @@ impl LockArgs {
     }
 }
 
-/// What the key says: who to look for.
+/// Returns the host name and process ID, which are stored in the lock's value to identify the holder.
 pub(crate) fn holder() -> String {
     let host = rustix::system::uname();
     format!("{} pid {}", host.nodename().to_string_lossy(), std::process::id())

@@ -1,6 +1,8 @@
-//! The file of the audit log. It may be renamed, replaced or emptied while a node writes to it, as logrotate does.
+//! The audit log file, with support for log rotation. The file may be renamed, replaced or truncated while the node is
+//! running.
 //!
-//! Errors are reported in the node's log. So the name of this module must not begin with `mokv::audit`, the target of the audit events.
+//! This module's path must not start with `mokv::audit`, the `tracing` target for audit events. Otherwise its errors
+//! would go to the audit log instead of the node's log.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
@@ -9,33 +11,33 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Minimum interval between two checks of the path.
+/// Minimum interval between checks for whether the log file has been rotated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Appends lines to the file at a path. If the path leads to another file, or to none, it is opened again before the next line.
+/// An append-only log file that is reopened automatically after it is renamed, replaced or deleted.
 pub(crate) struct LogFile {
     path: PathBuf,
     file: Lines<File>,
     /// Device and inode of the open file.
     id: (u64, u64),
     checked_at: Instant,
-    /// Whether the path could not be opened again, which is logged once.
+    /// Whether reopening the file has failed. Used to log the error only once.
     is_outdated: bool,
-    /// Whether the last line could not be written, which is logged once.
+    /// Whether the last write failed. Used to log only the first of several consecutive errors.
     is_failing: bool,
 }
 
 impl LogFile {
-    /// Opens the file, and creates it if it is missing.
+    /// Opens the log file for appending, creating it if necessary.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
-        // Each line goes to the end of the file, also after the file was emptied.
+        // Use append mode so that writes go to the end of the file even after it has been truncated.
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&path)?;
         let id = id(&file.metadata()?);
         let file = Lines { out: file, is_cut: false };
         Ok(Self { path, file, id, checked_at: Instant::now(), is_outdated: false, is_failing: false })
     }
 
-    /// Opens the path again if it no longer leads to the open file. If that fails, the open file stays in use.
+    /// Reopens the log file if it has been rotated. If reopening fails, writes continue to go to the old file.
     fn follow_path(&mut self) {
         if self.checked_at.elapsed() < CHECK_INTERVAL {
             return;
@@ -45,14 +47,14 @@ impl LogFile {
             && id(&found) == self.id
         {
             self.is_outdated = false;
-            // If the file was emptied, its incomplete last line is gone, too.
+            // If the file was truncated, it no longer ends in a partial line.
             self.file.is_cut &= found.len() > 0;
             return;
         }
         match Self::open(self.path.clone()) {
             Ok(opened) => *self = opened,
             Err(error) if !mem::replace(&mut self.is_outdated, true) => tracing::error!(
-                "audit-log: {} can't be opened again: {error}. New lines go to the file that was there before",
+                "audit-log: {} can't be reopened: {error}. Continuing to write to the old file",
                 self.path.display()
             ),
             Err(_) => {}
@@ -60,14 +62,17 @@ impl LogFile {
     }
 }
 
-/// Each call of `write_all` is a line.
+/// Callers must pass exactly one complete line per write.
 impl Write for LogFile {
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         self.follow_path();
         let written = self.file.write(line);
         let was_failing = mem::replace(&mut self.is_failing, written.is_err());
         if let (Err(error), false) = (&written, was_failing) {
-            tracing::error!("audit-log: can't write to {}: {error}. Lines are lost", self.path.display());
+            tracing::error!(
+                "audit-log: can't write to {}: {error}. Audit events are being dropped",
+                self.path.display()
+            );
         }
         written
     }
@@ -85,10 +90,11 @@ fn id(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
-/// Writes whole lines: if a full disk cut the last one, the next line begins on a line of its own.
+/// A line writer that recovers from partial writes. If a line is cut short (e.g. by a full disk), a newline is inserted
+/// before the next line.
 struct Lines<W> {
     out: W,
-    /// Whether only a part of the last line was written.
+    /// Whether the last line was only partially written.
     is_cut: bool,
 }
 
@@ -116,7 +122,7 @@ impl<W: Write> Lines<W> {
 mod tests {
     use super::*;
 
-    /// Has space for some bytes.
+    /// A mock disk that reports `StorageFull` after `space` bytes.
     struct Disk {
         written: Vec<u8>,
         space: usize,
@@ -137,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_was_cut_does_not_spoil_the_next() {
+    fn partial_write_does_not_corrupt_next_line() {
         let mut lines = Lines { out: Disk { written: Vec::new(), space: 7 }, is_cut: false };
         lines.write(b"one\n").expect("there is space");
         lines.write(b"second\n").expect_err("there is space for a part");
@@ -147,14 +153,14 @@ mod tests {
         assert_eq!(String::from_utf8_lossy(&lines.out.written), "one\nsec\nfourth\n");
     }
 
-    /// Writes a line after a check of the path.
+    /// Writes a line, forcing a check for log rotation first.
     fn write(file: &mut LogFile, line: &str) {
         file.checked_at -= CHECK_INTERVAL;
         file.write_all(line.as_bytes()).expect("written");
     }
 
     #[test]
-    fn lines_go_where_the_path_leads() {
+    fn follows_log_rotation() {
         let dir = tempfile::tempdir().expect("directory");
         let [folder, path, old, new] = ["log", "log/audit", "log/audit.1", "new"].map(|name| dir.path().join(name));
         fs::create_dir(&folder).expect("created");

@@ -1,5 +1,7 @@
-//! The text of log lines. Names, keys and errors come from clients and other nodes: whatever they contain, an event stays one line, no
-//! value looks like another field, and none sends escape sequences to a terminal.
+//! Escapes untrusted text in log messages.
+//!
+//! Names, keys and errors can come from clients or other nodes. Escaping prevents them from forging log lines or
+//! fields, and from sending control sequences to a terminal.
 
 use std::borrow::Cow;
 use std::fmt::{self, Debug, Write};
@@ -8,10 +10,10 @@ use tracing::field::{Field, Visit};
 use tracing_subscriber::field::{MakeVisitor, VisitFmt, VisitOutput};
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
-/// The field with the backtrace of a panic. It is the only one that has several lines.
+/// Name of the log field that holds a panic backtrace. This is the only field that may span multiple lines.
 const BACKTRACE: &str = "backtrace";
 
-/// Escapes control characters, line separators and marks of the writing direction, as JSON does.
+/// Replaces control characters, Unicode line separators and bidirectional marks with JSON-style escapes.
 pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
     if !text.contains(is_escaped) {
         return Cow::Borrowed(text);
@@ -22,7 +24,7 @@ pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
             '\n' => escaped.push_str("\\n"),
             '\r' => escaped.push_str("\\r"),
             '\t' => escaped.push_str("\\t"),
-            // A string takes everything.
+            // Writing to a `String` cannot fail.
             c if is_escaped(c) => write!(escaped, "\\u{:04x}", u32::from(c)).unwrap_or_default(),
             c => escaped.push(c),
         }
@@ -36,7 +38,7 @@ fn is_escaped(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') || is_direction
 }
 
-/// Writes the message and the fields of an event as the logging library does, but escaped.
+/// A `tracing` field formatter that uses the default layout but escapes control characters.
 pub(crate) struct EscapedFields;
 
 impl<'a> MakeVisitor<Writer<'a>> for EscapedFields {
@@ -47,14 +49,14 @@ impl<'a> MakeVisitor<Writer<'a>> for EscapedFields {
     }
 }
 
-/// Writes the fields of one event.
+/// A visitor that escapes and writes the fields of one log event.
 pub(crate) struct FieldWriter<'a>(DefaultVisitor<'a>);
 
 impl Visit for FieldWriter<'_> {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => self.record_debug(field, &format_args!("{value}")),
-            // Written as a quoted string, with escapes.
+            // The default visitor already quotes and escapes string fields.
             _ => self.0.record_str(field, value),
         }
     }
@@ -64,7 +66,7 @@ impl Visit for FieldWriter<'_> {
         let text = match field.name() {
             "message" => escaped(&value),
             BACKTRACE => value.lines().fold(String::new(), |lines, line| lines + "\n" + &escaped(line)).into(),
-            // Without quotes, `alice result=ok` would look like two fields.
+            // Quote values that contain `=`, so that a name like `alice result=ok` cannot forge another field.
             _ if value.contains('=') => format!("{value:?}").into(),
             _ => escaped(&value),
         };
@@ -114,7 +116,7 @@ mod tests {
         }
     }
 
-    /// Returns what is logged, without the time.
+    /// Runs `log` and returns the captured log output, without timestamps.
     fn logged(has_colours: bool, log: impl FnOnce()) -> String {
         let lines = Lines::default();
         let subscriber = tracing_subscriber::fmt().with_writer(lines.clone()).with_ansi(has_colours);
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line_whatever_a_name_contains() {
+    fn control_characters_are_escaped() {
         const NAME: &str = "eve\n2026-01-01 INFO \x1b[2J\r\u{85}\u{9b}\u{2028}\u{202e}";
         const SHOWN: &str = r"eve\n2026-01-01 INFO \u001b[2J\r\u0085\u009b\u2028\u202e";
         let target = "INFO mokv::log_text::tests:";
@@ -134,13 +136,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_not_taken_for_other_fields() {
+    fn values_cannot_forge_fields() {
         let shown = logged(false, || tracing::info!(user = %"eve result=\"ok\"", result = "refused", count = 1));
         assert!(shown.ends_with(": user=\"eve result=\\\"ok\\\"\" result=\"refused\" count=1\n"), "{shown}");
     }
 
     #[test]
-    fn colours_and_backtraces_stay_as_they_are() {
+    fn colours_and_backtraces_are_preserved() {
         let shown =
             logged(true, || tracing::error!(backtrace = %"   0: main\n   1: \x1b[2J", user = %"grüße", "panicked"));
         assert!(shown.contains("\x1b[31mERROR\x1b[0m") && shown.contains("\x1b[3muser\x1b[0m"), "{shown}");

@@ -1,7 +1,7 @@
-//! Writes the lines of a log in a thread of its own.
+//! A non-blocking log writer backed by a dedicated thread.
 //!
-//! The program that reads the log may hang or have ended, and the disk may be full. No task waits for that or fails because of it: lines
-//! that can't be written, or that the queue has no room for, are dropped and counted.
+//! Logging never blocks or fails, even if the disk is full or the log consumer hangs or exits. If the queue is full or
+//! a write fails, the line is dropped and counted.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -12,25 +12,25 @@ use std::time::{Duration, Instant};
 
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Lines that wait to be written.
+/// Maximum number of log lines queued for the writer thread.
 const WAITING_MAX: usize = 4096;
 
-/// How long a process that ends waits for its last lines.
-const END_MAX: Duration = Duration::from_secs(1);
+/// Timeout for flushing queued log lines at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How soon it is said again that lines were dropped.
-const TOLD_AGAIN: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about dropped log lines.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often it looks whether there is room to ask for them.
+/// Interval between attempts to enqueue a flush request while the queue is full.
 const POLL: Duration = Duration::from_millis(5);
 
 enum Message {
     Line(Vec<u8>),
-    /// To be answered when everything before it is written.
+    /// A flush request. The writer thread acknowledges it after writing all earlier lines.
     End(SyncSender<()>),
 }
 
-/// Takes lines without waiting.
+/// A handle that queues log lines for the writer thread without blocking.
 #[derive(Clone)]
 pub(crate) struct LogWriter {
     waiting: SyncSender<Message>,
@@ -38,7 +38,7 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Starts the thread that writes. `report` makes the line that says how many lines were dropped since the start.
+    /// Spawns the writer thread. `report` formats a warning from the total number of dropped lines.
     pub(crate) fn start(out: impl Write + Send + 'static, report: fn(u64) -> String) -> io::Result<Self> {
         let (waiting, messages) = sync_channel(WAITING_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
@@ -47,9 +47,9 @@ impl LogWriter {
         Ok(writer)
     }
 
-    /// Waits until all lines are written, but not for long.
+    /// Waits until all queued lines are written, or until the flush timeout expires.
     pub(crate) fn end(&self) {
-        let until = Instant::now() + END_MAX;
+        let until = Instant::now() + FLUSH_TIMEOUT;
         let (told, written) = sync_channel(1);
         let mut message = Message::End(told);
         while let Err(TrySendError::Full(returned)) = self.waiting.try_send(message) {
@@ -78,15 +78,15 @@ fn write_all(mut out: impl Write, messages: &Receiver<Message>, dropped: &Atomic
             continue;
         }
         let lines = dropped.load(Ordering::Relaxed);
-        if lines > told && told_at.is_none_or(|at| at.elapsed() > TOLD_AGAIN) {
-            // Not through the log itself, where it would take the place of another line.
+        if lines > told && told_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+            // Write the warning directly, because queueing it could cause another line to be dropped.
             out.write_all(report(lines).as_bytes()).unwrap_or_default();
             (told, told_at) = (lines, Some(Instant::now()));
         }
     }
 }
 
-/// Each call is a line.
+/// Callers must pass exactly one complete line per write.
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.waiting.try_send(Message::Line(line.to_vec())).is_err() {
@@ -118,7 +118,7 @@ mod tests {
         format!("{lines} dropped\n")
     }
 
-    /// Takes lines only while it is told to.
+    /// A mock disk that rejects writes while `is_full` is set.
     #[derive(Clone, Default)]
     struct Disk {
         is_full: Arc<Mutex<bool>>,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_written_is_dropped_and_counted() {
+    fn failed_writes_are_dropped_and_counted() {
         let disk = Disk::default();
         let mut log = LogWriter::start(disk.clone(), report).expect("a thread");
         for (line, is_full) in [("a\n", false), ("b\n", true), ("c\n", true), ("d\n", false)] {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_reader_that_hangs() {
+    fn stalled_reader_does_not_block_logging() {
         let (reader, writer) = io::pipe().expect("a pipe");
         let mut log = LogWriter::start(writer, report).expect("a thread");
         let line = [b'x'; 1000];

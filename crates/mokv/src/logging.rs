@@ -1,4 +1,4 @@
-//! The server's log: the node's events on standard error, in colour on a terminal, and the audit log.
+//! Sets up the server log and the audit log. The server log goes to standard error and is coloured on a terminal.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::{io, panic};
@@ -19,25 +19,27 @@ use crate::output::use_colour;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// The writers of the logs.
+/// Handles to the writers of the server log and the audit log.
 #[derive(Clone)]
 pub(crate) struct Logs {
-    /// Writes the node's log.
+    /// Writer for the main server log.
     pub(crate) node: LogWriter,
-    /// Writes the audit log, if it has a file of its own.
+    /// Writer for the audit log, if a separate destination is configured.
     audit: Option<LogWriter>,
 }
 
 impl Logs {
-    /// Waits until all lines are written, but not for long.
+    /// Flushes the audit log and the server log, with a short timeout for each.
     pub(crate) fn end(&self) {
-        // The audit log reports its errors in the node's log.
+        // Flush the audit log first, because its write errors are reported in the server log.
         self.audit.iter().chain([&self.node]).for_each(LogWriter::end);
     }
 }
 
-/// Starts logging. `level` is the level of mökv's own events, such as `info`, or a filter of `target=level` parts. It does not apply to
-/// `audit_log`. Without `audit_log`, the audit events are in the node's log.
+/// Initializes logging.
+///
+/// `level` is either a level such as `info` or a list of `target=level` directives. It applies only to the server log.
+/// If `audit_log` is `None`, audit events go to the server log.
 pub(crate) fn start(level: &str, audit_log: Option<AuditLog>) -> Result<Logs, Failure> {
     let filter = parse(level).map_err(|reason| Failure::usage(format!("log-level: {reason}")))?;
     let filter = match audit_log {
@@ -52,7 +54,7 @@ pub(crate) fn start(level: &str, audit_log: Option<AuditLog>) -> Result<Logs, Fa
     let audit_log = audit_log.map(|log| log.with_filter(Targets::new().with_target(TARGET, Level::INFO)));
     tracing_subscriber::registry().with(node_log.with_filter(filter)).with(audit_log).init();
     panic::set_hook(Box::new(|panic| {
-        // The place and the reason stand on two lines.
+        // Join the panic location and the panic message into a single log line.
         let panic = panic.to_string().replacen('\n', " ", 1);
         let backtrace = Backtrace::capture();
         match backtrace.status() {
@@ -63,27 +65,27 @@ pub(crate) fn start(level: &str, audit_log: Option<AuditLog>) -> Result<Logs, Fa
     Ok(logs)
 }
 
-/// Returns the line that says how many lines are missing.
+/// Formats the warning about dropped log lines.
 fn report(dropped: u64) -> String {
-    format!("WARN mokv: {dropped} log lines were dropped since the start, because they could not be written\n")
+    format!("WARN mokv: {dropped} log lines have been dropped since startup because they could not be written\n")
 }
 
-/// Checks the setting `log-level`.
+/// Validates the `log-level` setting.
 pub(crate) fn check(level: &str) -> Result<(), Failure> {
     parse(level).map(drop).map_err(|reason| Failure::usage(format!("log-level: {reason}")))
 }
 
-/// Reads the setting `log-level`. The filter also selects the audit events.
+/// Parses the `log-level` setting into a filter. Audit events are included unless they are explicitly disabled.
 fn parse(level: &str) -> Result<EnvFilter, String> {
     let level = level.to_ascii_lowercase();
-    // The filter's own syntax has only the short word.
+    // Accept `warning` as an alias, because `EnvFilter` only understands `warn`.
     let level = level.split(',').map(|part| {
         part.trim().strip_suffix("warning").map_or_else(|| part.trim().to_owned(), |rest| format!("{rest}warn"))
     });
     let level = level.collect::<Vec<_>>().join(",");
-    // The filter's own syntax takes a misspelt level for the name of a target, and then logs nothing at all.
+    // Reject unknown levels. `EnvFilter` would treat a misspelled level as a target name and silently log nothing.
     if let Some(part) = level.split(',').find(|part| !part.contains('=') && !LEVELS.contains(part)) {
-        return Err(format!("{part:?} is no level: use one of {}, or target=level", LEVELS.join(", ")));
+        return Err(format!("{part:?} is not a valid log level: use one of {}, or target=level", LEVELS.join(", ")));
     }
     let mut directives = match level.as_str() {
         "info" | "debug" | "trace" => format!("warn,openraft=error,mokv={level}"),
@@ -95,11 +97,13 @@ fn parse(level: &str) -> Result<EnvFilter, String> {
     EnvFilter::builder().parse(directives).map_err(|error| error.to_string())
 }
 
-/// Returns whether to add the audit events to a filter. `warn` and `error` don't hide them, because people rely on them. Only `off` does,
-/// and a part of the filter for their own target.
+/// Returns whether the filter needs an extra directive to enable audit events.
+///
+/// Audit events must remain visible at the `warn` and `error` levels. Only `off` or an explicit directive for the audit
+/// target can hide them.
 fn needs_audit_events(directives: &str) -> bool {
     let parts = directives.split(',').map(|part| part.split_once('=').unwrap_or(("", part)));
-    // The part with the longest matching target counts.
+    // The directive with the longest matching target takes precedence.
     let deciding = parts.filter(|(target, _)| TARGET.starts_with(target)).max_by_key(|(target, _)| target.len());
     deciding.is_none_or(|(target, level)| target != TARGET && level.parse().ok() != Some(LevelFilter::OFF))
 }
@@ -109,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_and_filters_are_told_from_mistakes() {
+    fn validates_levels_and_filters() {
         for level in
             ["info", "WARN", "warning", "off", "info,openraft=warn", "mokv_server=debug", "Warning, openraft=warning"]
         {

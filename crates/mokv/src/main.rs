@@ -1,9 +1,12 @@
-//! mökv: the server, its command line, and a whole cluster on one machine, in one binary.
+//! The `mokv` binary, which contains the server, the command-line client and a local development cluster.
 //!
-//! One file a command: each has its arguments with their help, and `run`. What the commands share: whom to ask
-//! ([`cluster_args`]), which keys and how fresh ([`range_args`], [`read_args`]), how text is read ([`text`], [`words`],
-//! [`typography`]), how results look ([`output`], [`table`], [`answer`], [`pair`]), how a command ends ([`exit`]), and the
-//! commands of the user's that some run ([`child`], [`launch`], [`guard`], [`terminal`]).
+//! Each subcommand has its own module with a clap argument struct and a `run` method. The shared modules are:
+//!
+//! - Connection and read options: [`cluster_args`], [`range_args`], [`read_args`]
+//! - Input parsing: [`text`], [`words`], [`typography`]
+//! - Output formatting: [`output`], [`table`], [`answer`], [`pair`]
+//! - Errors and exit codes: [`exit`]
+//! - Child processes: [`child`], [`launch`], [`guard`], [`terminal`]
 
 mod answer;
 mod atomic_file;
@@ -90,15 +93,16 @@ use tokio::runtime::Runtime;
 
 use exit::{EXIT_CODES, Failure};
 
-/// The pairs are many small pieces of memory, written by one thread and read by others. The system's allocator, above all
-/// that of a static binary, takes a good part of a node's time for them: see docs/performance.md.
+/// Use mimalloc, because the store makes many small allocations that are shared between threads. The system allocator
+/// is slow for this workload, especially in static builds. See docs/performance.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Release builds name their commit: see build.rs.
+/// The version string. In release builds, it includes the commit hash provided by build.rs.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("MOKV_BUILT_FROM"));
 
-/// The settings of a node take several screens: who asks for help most often looks for a command.
+/// Help template that lists the subcommands last, so that the long list of server options does not push them off the
+/// screen.
 const COMMANDS_LAST: &str = "\
 {before-help}{about-with-newline}
 {usage-heading} {usage}
@@ -111,7 +115,7 @@ Commands:
 
 /// A distributed, strongly consistent, in-memory key-value store
 ///
-/// Without a command it runs a node, as `mokv serve` does. `mokv dev` runs a whole cluster on this machine.
+/// If no command is given, mokv runs a node, like `mokv serve`. Use `mokv dev` to run a local cluster.
 #[derive(Debug, Parser)]
 #[command(name = "mokv", version = VERSION, args_conflicts_with_subcommands = true)]
 #[command(after_help = EXIT_CODES, help_template = COMMANDS_LAST)]
@@ -173,7 +177,7 @@ enum Command {
     Guard(guard::GuardArgs),
     #[command(hide = true)]
     Launch(launch::LaunchArgs),
-    /// Print the version, and the commit that it was built from
+    /// Print the version and commit hash
     Version,
 }
 
@@ -189,7 +193,7 @@ fn main() -> ExitCode {
         Err(error) => return Failure::error(format!("can't start threads: {error}")).report(),
     };
     let ended = runtime.block_on(run(cli));
-    // Without waiting for a read of standard input that may never end.
+    // Do not wait for blocking tasks, because a read from standard input may never return.
     runtime.shutdown_background();
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -199,11 +203,10 @@ fn main() -> ExitCode {
 
 async fn run(cli: Cli) -> Result<(), Failure> {
     match cli.command.unwrap_or(Command::Serve(cli.serve)) {
-        // Without any argument it may be meant as a question.
-        Command::Serve(args) if env::args_os().len() == 1 => args
-            .run()
-            .await
-            .map_err(|failure| failure.and("`mokv --help` lists the commands, and `mokv shell` opens a prompt")),
+        // A user who runs `mokv` with no arguments may be looking for help, so mention `--help` if the server fails.
+        Command::Serve(args) if env::args_os().len() == 1 => args.run().await.map_err(|failure| {
+            failure.and("run `mokv --help` to list the commands, or `mokv shell` for an interactive prompt")
+        }),
         Command::Serve(args) => args.run().await,
         Command::Dev(args) => args.run().await,
         Command::Get(args) => args.run().await,
@@ -256,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_has_no_contradictions() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

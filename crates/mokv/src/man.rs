@@ -1,4 +1,4 @@
-//! `mokv man`
+//! Implements the `mokv man` command.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,18 +17,18 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ManArgs {
-    /// The command [default: mokv itself]
+    /// Command to print the manual page for [default: mokv itself]
     #[arg(value_name = "COMMAND")]
     of: Vec<String>,
 
-    /// Write the pages of all commands to this directory
+    /// Write the manual pages for all commands to this directory
     #[arg(long, value_name = "DIR", conflicts_with = "of", value_hint = clap::ValueHint::DirPath)]
     dir: Option<PathBuf>,
 }
 
 impl ManArgs {
     pub(crate) fn run(self, mut cli: Command) -> Result<(), Failure> {
-        // Names and usages of the commands within are made only then.
+        // Build the command tree so that clap fills in the subcommands' full names and usage strings.
         cli.build();
         if let Some(dir) = self.dir {
             let written = clap_mangen::generate_to(cli, &dir);
@@ -36,8 +36,7 @@ impl ManArgs {
         }
         let mut command = &cli;
         for name in &self.of {
-            command =
-                command.find_subcommand(name).ok_or_else(|| Failure::usage(format!("there is no command {name}")))?;
+            command = command.find_subcommand(name).ok_or_else(|| Failure::usage(format!("unknown command {name}")))?;
         }
         let mut page = Vec::new();
         clap_mangen::Man::new(command.clone()).render(&mut page)?;

@@ -1,4 +1,4 @@
-//! `mokv member`
+//! Implements the `mokv member` command.
 
 use std::io::{self, IsTerminal};
 
@@ -16,11 +16,11 @@ use crate::output::{self, TableFormat, TableOutput};
 const EXAMPLES: &str = "\
 Examples:
   mokv member list
-  mokv member add 10.0.0.4:8400        a node that runs with an empty data directory
+  mokv member add 10.0.0.4:8400        add a running node that has an empty data directory
   mokv member remove node-2
   mokv member transfer-leader node-1";
 
-/// List, add, promote and remove members, and move leadership
+/// List, add, promote and remove members, or transfer leadership
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct MemberArgs {
@@ -30,39 +30,39 @@ pub(crate) struct MemberArgs {
 
 #[derive(Debug, Subcommand)]
 enum MemberCommand {
-    /// List all nodes, as the cluster and gossip see them
+    /// List all nodes with their cluster role and gossip state
     ///
-    /// The table has one row for each node. A node that gossip sees alive and that is in no cluster will be added; one of another
-    /// cluster never is. The formats plain and json contain the members only.
+    /// The table also shows non-members discovered through gossip. Live nodes that have no cluster yet are added
+    /// automatically. Nodes from other clusters are never added. The plain and json formats list only members.
     List {
         #[command(flatten)]
         output: TableOutput,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Add a node: first as a learner that copies the data, then as a voter. Safe to repeat
+    /// Add a node as a learner, then promote it to voter once it has caught up. Safe to retry
     Add {
         /// gRPC address of the new node
         #[arg(value_name = "HOST:PORT")]
         rpc_addr: String,
-        /// Keep it as a learner, without a vote
+        /// Keep the node as a non-voting learner
         #[arg(long)]
         learner: bool,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Make a learner a voter, once it has caught up
+    /// Promote a learner to voter once it has caught up
     Promote {
         /// Name or ID of the member
         member: String,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Remove a member, as after the loss of its machine. If it runs, use `mokv leave`
+    /// Remove a member, e.g. after its machine has failed. For a running node, use `mokv leave` instead
     Remove {
         /// Name or ID of the member
         member: String,
-        /// Remove it even if only a minority of the remaining voters is reachable
+        /// Remove the member even if only a minority of the remaining voters is reachable
         #[arg(long)]
         force: bool,
         /// Do not ask for confirmation
@@ -71,10 +71,10 @@ enum MemberCommand {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Make another voter the leader
+    /// Transfer leadership to another voter
     #[command(name = "transfer-leader", alias = "transfer")]
     Transfer {
-        /// Name or ID of the voter [default: the one with the most complete log]
+        /// Name or ID of the new leader [default: the voter with the most up-to-date log]
         member: Option<String>,
         #[command(flatten)]
         cluster: ClusterArgs,
@@ -101,7 +101,7 @@ impl MemberArgs {
     }
 }
 
-/// A member for machines. Ids are texts: JSON's numbers are too short for them.
+/// JSON output for a cluster member. The ID is a string, because 64-bit integers can lose precision as JSON numbers.
 #[derive(Debug, Serialize)]
 struct Entry<'a> {
     node_id: String,
@@ -145,26 +145,26 @@ async fn remove(client: &Client, name: &str, force: bool, yes: bool) -> Result<(
     let members = client.members().await?;
     let is_meant = |member: &&Member| member.name == name || member.node_id.to_string() == name;
     let Some(member) = members.iter().find(is_meant) else {
-        return Err(Failure::not_found(format!("no member is called {name}: `mokv member list` shows them")));
+        return Err(Failure::not_found(format!("member {name} not found: run `mokv member list` to see all members")));
     };
     output::note(format_args!("{}", consequence(member, &members)));
-    if !yes && io::stdin().is_terminal() && !confirm("Remove it for good?")? {
-        return Err(Failure::error("not removed"));
+    if !yes && io::stdin().is_terminal() && !confirm("Permanently remove this member?")? {
+        return Err(Failure::error("cancelled: the member was not removed"));
     }
     client.remove_member(&member.node_id.to_string(), force).await?;
     Ok(output::line(format_args!("{} is removed", member.name))?)
 }
 
-/// What removing a member does to the quorum.
+/// Describes how removing `member` would affect the cluster's fault tolerance.
 pub(crate) fn consequence(member: &Member, members: &[Member]) -> String {
     if member.role() != Role::Voter {
-        return format!("{} has no vote: the quorum stays as it is.", member.name);
+        return format!("{} is not a voter, so removing it does not affect the quorum.", member.name);
     }
     let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
     let left = voters - 1;
     let tolerated = left.saturating_sub(1) / 2;
     format!(
-        "{} is one of {voters} voters. Without it {left} are left, and the cluster goes on with {tolerated} of them down.",
+        "{} is one of {voters} voters. After its removal, {left} will remain and the cluster will tolerate {tolerated} failure(s).",
         member.name
     )
 }
@@ -182,11 +182,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removal_says_what_is_left() {
+    fn removal_reports_remaining_fault_tolerance() {
         let member = |name: &str, role: Role| Member { name: name.into(), role: role.into(), ..Member::default() };
         let mut members = vec![member("a", Role::Voter), member("b", Role::Voter), member("c", Role::Voter)];
         members.push(member("d", Role::Learner));
-        assert!(consequence(&members[0], &members).contains("2 are left, and the cluster goes on with 0 of them down"));
-        assert!(consequence(&members[3], &members).contains("no vote"));
+        assert!(consequence(&members[0], &members).contains("2 will remain and the cluster will tolerate 0 failure"));
+        assert!(consequence(&members[3], &members).contains("not a voter"));
     }
 }

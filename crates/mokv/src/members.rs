@@ -1,4 +1,5 @@
-//! The nodes of a cluster, as it sees them and as gossip does: the table of `mokv member list`, and `mokv members`, its name in commit `ccf250a`.
+//! Combines Raft membership and gossip state into the table printed by `mokv member list`. Also provides the `mokv
+//! members` command for compatibility with release `ccf250a`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput};
 
-/// Of a cluster's id, as much as tells two apart.
+/// Number of characters of a cluster ID to show in the table.
 const CLUSTER_CHARS: usize = 8;
 
 /// Deprecated: use `mokv member list`
@@ -32,7 +33,7 @@ impl MembersArgs {
     }
 }
 
-/// Prints one row for each node.
+/// Prints all cluster members and gossip peers, one row per node.
 pub(crate) async fn print_nodes(client: &Client, format: TableFormat) -> Result<(), Failure> {
     let cluster_id = client.status().await?.cluster_id;
     let views = side_by_side(client.members_and_peers().await?, &cluster_id);
@@ -43,19 +44,24 @@ pub(crate) async fn print_nodes(client: &Client, format: TableFormat) -> Result<
     Ok(output::rows(["NAME", "ID", "ADDRESS", "ROLE", "LAG", "GOSSIP", "SINCE"], &rows, format)?)
 }
 
-/// A node, for machines. Ids are texts: JSON's numbers are too short for them.
+/// A node's membership and gossip state. IDs are strings, because 64-bit integers can lose precision as JSON numbers.
 #[derive(Debug, Default, PartialEq, Serialize)]
 struct View {
     name: String,
-    /// Empty for a node that is no mökv node.
+    /// The node ID, or an empty string if the gossip peer is not a mökv node.
     node_id: String,
     rpc_addr: String,
-    /// `leader`, `voter`, `learner`; or `none` (in no cluster), `other` (in another one), `foreign` (no mökv node), `no member`
-    /// (of this cluster: it is about to be taken in, or was removed).
+    /// The node's role. Members are `leader`, `voter` or `learner`. Non-members are one of:
+    ///
+    /// - `none`: not in any cluster
+    /// - `other`: in a different cluster
+    /// - `foreign`: not a mökv node
+    /// - `no member`: about to join this cluster, or removed from it
     role: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
-    /// `alive`, `leaving`, `left`, `failed`, or `unknown`: gossip has not seen it.
+    /// The node's gossip state: `alive`, `leaving`, `left` or `failed`, or `unknown` if gossip has not discovered the
+    /// node.
     gossip: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     since_ms: Option<u64>,
@@ -67,12 +73,12 @@ struct View {
     version: String,
     #[serde(skip_serializing_if = "is_false")]
     gossip_encrypted: bool,
-    /// It is not encrypted, though that of others is.
+    /// Whether this node sends unencrypted gossip while other nodes encrypt theirs.
     #[serde(skip)]
     is_in_the_clear: bool,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
 fn is_false(flag: &bool) -> bool {
     !flag
 }
@@ -98,8 +104,8 @@ impl View {
     }
 }
 
-/// Members and peers, each node once, in the order of the names. Two nodes may have one name while one takes the other's
-/// place.
+/// Merges Raft members and gossip peers into one entry per node, sorted by name. Two entries can share a name while a
+/// new node is replacing an old one.
 fn side_by_side(ListMembersResponse { members, peers }: ListMembersResponse, cluster_id: &str) -> Vec<View> {
     let mut views: BTreeMap<(String, u64), View> = BTreeMap::new();
     for member in members {
@@ -108,7 +114,7 @@ fn side_by_side(ListMembersResponse { members, peers }: ListMembersResponse, clu
     }
     for peer in peers {
         let view =
-            views.entry((peer.name.clone(), peer.node_id)).or_insert_with(|| view_of_stranger(&peer, cluster_id));
+            views.entry((peer.name.clone(), peer.node_id)).or_insert_with(|| view_of_non_member(&peer, cluster_id));
         view.gossip = gossip(peer.state());
         view.since_ms = Some(peer.since_ms);
         view.gossip_addr = peer.gossip_addr;
@@ -134,7 +140,7 @@ fn view_of_member(member: &Member, cluster_id: &str) -> View {
     }
 }
 
-/// The role of a member, as text.
+/// Returns the display name of a member's role.
 pub(crate) fn role(member: &Member) -> &'static str {
     match member.role() {
         _ if member.name.is_empty() => "not started",
@@ -144,8 +150,8 @@ pub(crate) fn role(member: &Member) -> &'static str {
     }
 }
 
-/// A node that only gossip knows.
-fn view_of_stranger(peer: &Peer, cluster_id: &str) -> View {
+/// Builds the entry for a gossip peer that is not a cluster member.
+fn view_of_non_member(peer: &Peer, cluster_id: &str) -> View {
     let role = match (peer.node_id, peer.cluster_id.as_str()) {
         (0, _) => "foreign",
         (_, "") => "none",
@@ -172,7 +178,7 @@ fn gossip(state: PeerState) -> &'static str {
     }
 }
 
-/// For people: its two largest units.
+/// Formats a duration using its two largest units, e.g. `1h 5m`.
 fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
@@ -197,12 +203,12 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_one_row_however_it_is_known() {
+    fn merges_members_and_peers_into_one_row_per_node() {
         let response = ListMembersResponse {
             members: vec![member("a", 1, Role::Voter), member("b", 2, Role::Learner), member("d", 4, Role::Voter)],
             peers: vec![
                 peer("a", 1, "ours", PeerState::Alive),
-                // It lost its disk, and takes the place of the member with its name.
+                // Node `b` lost its disk and restarted with a new ID, so its name appears twice.
                 peer("b", 9, "", PeerState::Alive),
                 peer("c", 3, "theirs", PeerState::Alive),
                 peer("e", 0, "", PeerState::Failed),

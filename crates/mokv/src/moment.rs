@@ -1,14 +1,14 @@
-//! Times as people write and read them: in their time zone.
+//! Parses and formats timestamps in the local time zone.
 
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 use mokv_server::server::config::parse_duration;
 
-/// What `--at` takes, for help texts.
+/// Example values for `--at`, shown in error messages.
 pub(crate) const AT_HELP: &str = "12:02, \"2026-12-22 12:02:30\", 2026-12-22T12:02:30Z or \"10m ago\"";
 
-/// Reads a moment: milliseconds since 1970.
+/// Parses a user-supplied time into milliseconds since the Unix epoch.
 pub(crate) fn parse_moment(text: &str) -> Result<u64, String> {
     parse_at(text.trim(), Local::now())
 }
@@ -35,11 +35,14 @@ fn parse_any(text: &str, now: DateTime<Local>) -> Result<u64, String> {
         Some(time) => Some(now.date_naive().and_time(time)),
         None => date().or_else(day),
     };
-    let civil = civil.ok_or_else(|| format!("{text:?} is no time. Write it like {AT_HELP}"))?;
-    // In the hour that comes twice when summer time ends, the first one: it restores less, and never too much.
+    let civil = civil.ok_or_else(|| format!("{text:?} is not a valid time. Use a format such as {AT_HELP}"))?;
+    // A local time can occur twice when daylight saving time ends. Choose the earlier one, so that a restore never
+    // includes writes made after the intended time.
     let moment = Local.from_local_datetime(&civil).earliest();
-    let moment = moment.ok_or_else(|| format!("{text:?} was skipped when summer time began"))?;
-    // "23:50", said at 00:10, is yesterday.
+    let moment = moment.ok_or_else(|| {
+        format!("{text:?} does not exist in the local time zone because of a daylight saving time change")
+    })?;
+    // A time of day in the future refers to yesterday, e.g. "23:50" entered at 00:10.
     let is_yesterday = time.is_some() && moment > now;
     Ok(millis(moment) - if is_yesterday { 86_400_000 } else { 0 })
 }
@@ -48,7 +51,7 @@ fn millis<Z: TimeZone>(moment: DateTime<Z>) -> u64 {
     u64::try_from(moment.timestamp_millis()).unwrap_or(0)
 }
 
-/// Writes a moment as people read it: the time of day, and the date unless it is today's.
+/// Formats a timestamp in local time, omitting the date if it is today.
 pub(crate) fn moment(time_ms: u64) -> String {
     let since_epoch = Duration::from_millis(time_ms);
     let local: DateTime<Local> = (SystemTime::UNIX_EPOCH + since_epoch).into();
@@ -65,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn parses_common_time_formats() {
         let at = |hour, minute, second| {
             millis(Local.with_ymd_and_hms(2026, 12, 22, hour, minute, second).single().expect("a time"))
         };

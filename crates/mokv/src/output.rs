@@ -1,4 +1,5 @@
-//! What commands print: results on standard output, everything else on standard error. Decoration is for terminals only.
+//! Output helpers for CLI commands. Results go to standard output and all other messages go to standard error. Styling
+//! is used only on terminals.
 
 use std::env;
 use std::fmt::Arguments;
@@ -11,27 +12,27 @@ use crate::pair::readable;
 use crate::table::Table;
 use crate::terminal;
 
-/// How to print one result.
+/// Output format for commands that print a single result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ValueFormat {
-    /// Only the result itself
+    /// Plain text
     Plain,
     /// A JSON object
     Json,
 }
 
-/// How to print several.
+/// Output format for commands that can print a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TableFormat {
     /// One line per item, with fields separated by tabs
     Plain,
-    /// JSON
+    /// Machine-readable JSON
     Json,
-    /// Aligned columns
+    /// A table with aligned columns
     Table,
 }
 
-/// `-o` of commands with one result.
+/// The `--output` option for commands that print a single result.
 #[derive(Debug, Args)]
 pub(crate) struct ValueOutput {
     /// Output format
@@ -39,7 +40,7 @@ pub(crate) struct ValueOutput {
     pub(crate) format: ValueFormat,
 }
 
-/// `-o` of commands whose result is for scripts first.
+/// The `--output` option for script-oriented commands, which default to plain text.
 #[derive(Debug, Args)]
 pub(crate) struct ResultOutput {
     /// Output format
@@ -47,7 +48,7 @@ pub(crate) struct ResultOutput {
     pub(crate) format: TableFormat,
 }
 
-/// `-o` of commands that show a table.
+/// The `--output` option for commands that print a table by default.
 #[derive(Debug, Args)]
 pub(crate) struct TableOutput {
     /// Output format
@@ -63,12 +64,13 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     out.flush()
 }
 
-/// Prints one result: `plain` as it is, the others by the names of the fields.
+/// Prints a command's result. Uses `plain` for the plain format, and serializes `answer` for the JSON and table
+/// formats.
 pub(crate) fn answer(format: TableFormat, plain: Arguments<'_>, answer: &impl Serialize) -> io::Result<()> {
     if format == TableFormat::Plain { line(plain) } else { document(format, answer) }
 }
 
-/// Prints one result by the names of its fields: as one JSON object, or as a table with one row.
+/// Prints a struct as a JSON object, or as a one-row table with the field names as headings.
 pub(crate) fn document(format: TableFormat, answer: &impl Serialize) -> io::Result<()> {
     if format == TableFormat::Json {
         return json(answer);
@@ -94,7 +96,7 @@ fn cell(value: &serde_json::Value) -> String {
     }
 }
 
-/// Prints a line of the result.
+/// Writes a line to standard output and flushes it.
 pub(crate) fn line(text: Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_fmt(text)?;
@@ -102,26 +104,27 @@ pub(crate) fn line(text: Arguments<'_>) -> io::Result<()> {
     out.flush()
 }
 
-/// Prints text that has its line breaks.
+/// Writes text to standard output without appending a newline.
 pub(crate) fn text(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()
 }
 
-/// Tells people something beside the result.
+/// Prints an informational message to standard error.
 pub(crate) fn note(text: Arguments<'_>) {
     let mut err = io::stderr().lock();
-    // Without standard error there is nobody to tell.
+    // Ignore write errors, because there is nowhere left to report them.
     drop(err.write_fmt(text).and_then(|()| err.write_all(b"\n")));
 }
 
-/// Prints rows, aligned under their headings or separated by tabs.
+/// Prints rows as an aligned table or as tab-separated lines, depending on `format`.
 pub(crate) fn rows<const N: usize>(headings: [&str; N], rows: &[[String; N]], format: TableFormat) -> io::Result<()> {
     rows_without(&[], headings, rows, format)
 }
 
-/// The same. The columns in `optional` are left out of a table, one after the other, while it is wider than the terminal.
+/// Prints rows in the given format. If a table is wider than the terminal, the `optional` columns are dropped in order
+/// until it fits.
 pub(crate) fn rows_without<const N: usize>(
     optional: &[&str],
     headings: [&str; N],
@@ -139,12 +142,12 @@ pub(crate) fn rows_without<const N: usize>(
     out.flush()
 }
 
-/// Whether to decorate what goes to `stream`.
+/// Returns whether to use ANSI colours: `stream` must be a terminal, and `NO_COLOR` must be unset or empty.
 pub(crate) fn use_colour(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// Bytes for people: `12.5 MiB`.
+/// Formats a byte count with a binary unit, e.g. `12.5 MiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut amount = bytes as f64;

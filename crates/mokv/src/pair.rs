@@ -1,5 +1,7 @@
-//! A key and its value in JSON, as commands print them. Values that are valid UTF-8 stand as text in `value`, others in base64 in
-//! `value_base64`. So do keys in `key_base64` that are none, which clients of etcd's API may write.
+//! Formats key-value pairs for output.
+//!
+//! In JSON, valid UTF-8 is written to the `key` and `value` fields. Binary data is written to `key_base64` and
+//! `value_base64` instead. Binary keys can only be created through the etcd API.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal};
@@ -9,7 +11,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 
-/// A key alone.
+/// JSON representation of a key, either as text or as base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) enum Key {
     #[serde(rename = "key")]
@@ -28,7 +30,7 @@ impl Key {
     }
 }
 
-/// A key and its value.
+/// JSON representation of a key-value pair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Pair {
     #[serde(flatten)]
@@ -48,7 +50,7 @@ impl Pair {
     }
 }
 
-/// A pair with everything that the store knows of it.
+/// JSON representation of a key-value pair and its metadata.
 #[derive(Debug, Serialize)]
 pub(crate) struct Found {
     #[serde(flatten)]
@@ -59,21 +61,21 @@ pub(crate) struct Found {
     version: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease_id: Option<u64>,
-    /// About how long the key has still to live.
+    /// Approximate remaining TTL of the key, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
-    /// How fresh the answer is, where that was asked for.
+    /// The consistency level at which the read was served. Only set by `mokv get`.
     #[serde(skip_serializing_if = "Option::is_none")]
     served: Option<&'static str>,
 }
 
 impl Found {
-    /// The same, with the level of the answer.
+    /// Sets the consistency level at which the read was served.
     pub(crate) fn served(self, level: &'static str) -> Self {
         Self { served: Some(level), ..self }
     }
 
-    /// The same, of an answer that left the value out.
+    /// Removes the value, for `--keys-only` output.
     pub(crate) fn without_value(self) -> Self {
         Self { pair: Pair { value: None, value_base64: None, ..self.pair }, ..self }
     }
@@ -94,12 +96,12 @@ impl From<mokv_client::Pair> for Found {
     }
 }
 
-/// Milliseconds, as JSON has durations.
+/// Converts a duration to milliseconds, saturating at `u64::MAX`.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A value for people: text on one line, or how many bytes it has.
+/// Formats a value for display on a single line. Binary values are shown as their length, e.g. `(2 bytes)`.
 pub(crate) fn readable(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
         Ok(text) => escaped(text, |_| false),
@@ -107,12 +109,13 @@ pub(crate) fn readable(value: &[u8]) -> String {
     }
 }
 
-/// The exact bytes of a value for standard output. If that is a terminal, characters that would change it are escaped.
+/// Prepares a value for standard output. Control characters are escaped on a terminal. For files and pipes, the bytes
+/// are unchanged.
 pub(crate) fn for_stdout(value: &[u8]) -> Cow<'_, [u8]> {
     if io::stdout().is_terminal() { Cow::Owned(printable(value).into_bytes()) } else { Cow::Borrowed(value) }
 }
 
-/// A text with its lines and tabs, but without other control characters.
+/// Escapes invalid UTF-8 and all control characters except newlines and tabs.
 fn printable(value: &[u8]) -> String {
     let mut text = String::new();
     for chunk in value.utf8_chunks() {
@@ -123,27 +126,27 @@ fn printable(value: &[u8]) -> String {
     text
 }
 
-/// Escapes control characters, and those that turn the direction of a line.
+/// Escapes control characters and bidirectional overrides, unless `is_kept` returns `true` for them.
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
     let turns = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let escape = |c: char| if c.is_control() { c.escape_debug().collect() } else { c.escape_unicode().collect() };
     text.chars().flat_map(|c| if (c.is_control() || turns(c)) && !is_kept(c) { escape(c) } else { vec![c] }).collect()
 }
 
-/// A key as a line or a part of one: as it is, or as a JSON string if it has control characters or begins with a quote. So no key looks
-/// like two, or like another one, or speaks to the terminal.
+/// Formats a key for line-based output. A key that contains control characters or starts with `"` is printed as a JSON
+/// string. This keeps the output unambiguous and prevents terminal escape injection.
 pub(crate) fn line_key(key: &str) -> Cow<'_, str> {
     if !key.starts_with('"') && !key.contains(char::is_control) {
         return Cow::Borrowed(key);
     }
     let quoted = serde_json::Value::from(key).to_string();
-    // JSON leaves some control characters as they are.
+    // Also escape the control characters that JSON serialization leaves unescaped.
     let escaped = quoted.chars().map(|c| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.into() });
     Cow::Owned(escaped.collect())
 }
 
-/// The key of a pair, as in [`line_key`]. A key that is not UTF-8 is quoted, with escapes like `\xff`. JSON strings have no such escapes, so
-/// it is never mistaken for a text key.
+/// Formats a pair's key like [`line_key`], but also handles binary keys by quoting them with escapes such as `\xff`.
+/// JSON has no `\x` escape, so a binary key cannot be confused with a text key.
 pub(crate) fn line_key_of(pair: &mokv_client::Pair) -> Cow<'_, str> {
     if pair.key_bytes.is_empty() {
         line_key(&pair.key)
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_stays_on_its_line_and_is_no_other_one() {
+    fn keys_are_quoted_unambiguously() {
         for plain in ["users/1", "grüße", "a b", "a\"b", "\\n"] {
             assert_eq!(line_key(plain), plain);
         }
@@ -185,20 +188,20 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_no_text_is_shown() {
+    fn binary_keys_are_escaped() {
         let pair = mokv_client::Pair { key_bytes: vec![b'a', 0xff, b'"'].into(), ..mokv_client::Pair::default() };
         assert_eq!(line_key_of(&pair), r#""a\xff\"""#);
         assert_eq!(serde_json::to_string(&Key::of(&pair)).expect("JSON"), r#"{"key_base64":"Yf8i"}"#);
     }
 
     #[test]
-    fn values_for_people_stay_on_their_line() {
+    fn readable_values_are_single_line() {
         assert_eq!(readable("grüße\n\x1b[1m".as_bytes()), "grüße\\n\\u{1b}[1m");
         assert_eq!(readable(&[0xff, 0]), "(2 bytes)");
     }
 
     #[test]
-    fn a_terminal_gets_the_lines_of_a_value_and_no_control_characters() {
+    fn printable_keeps_newlines_and_escapes_control_characters() {
         let value = [b"a\tb\r\n\x1b[2J\x07", &[0xff, 0][..], "\u{202e}ü".as_bytes()].concat();
         assert_eq!(printable(&value), "a\tb\n\\u{1b}[2J\\u{7}\\xff\\0\\u{202e}ü");
     }

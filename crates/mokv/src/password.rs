@@ -1,4 +1,4 @@
-//! Passwords as people give them: typed without being shown, or as a line of standard input.
+//! Reads passwords from a hidden terminal prompt or from standard input.
 
 use std::io::{self, BufRead, IsTerminal};
 
@@ -6,45 +6,50 @@ use mokv_tls::decode_text;
 
 use crate::exit::Failure;
 
-/// The password of somebody who logs in.
+/// Prompts for a user's login password. Fails if standard input is not a terminal.
 pub(crate) fn ask(user: &str) -> Result<String, Failure> {
     match io::stdin().is_terminal() {
-        true => prompt(&format!("Password of {user}: ")),
-        false => Err(Failure::usage(format!("the password of {user} is missing: set MOKV_PASSWORD"))),
+        true => prompt(&format!("Password for {user}: ")),
+        false => Err(Failure::usage(format!("no password given for {user}: set MOKV_PASSWORD"))),
     }
 }
 
-/// A new password: typed twice, or a line of standard input.
+/// Reads a new password. Prompts twice on a terminal, and otherwise reads one line from standard input.
 pub(crate) fn choose(user: &str) -> Result<String, Failure> {
     let password = if io::stdin().is_terminal() {
-        let password = prompt(&format!("New password of {user}: "))?;
-        if prompt("Again: ")? != password {
-            return Err(Failure::usage("these were two different passwords: nothing was changed"));
+        let password = prompt(&format!("New password for {user}: "))?;
+        if prompt("Repeat the password: ")? != password {
+            return Err(Failure::usage("the passwords do not match: nothing was changed"));
         }
         password
     } else {
         first_line(&mut io::stdin().lock())?
     };
     match password.is_empty() {
-        true => Err(Failure::usage("an empty password would be none: give one, or use --no-password")),
+        true => Err(Failure::usage("the password must not be empty: enter a password or use --no-password")),
         false => Ok(password),
     }
 }
 
-/// The first line of a file, however an editor saved it. What follows is not waited for.
+/// Reads and decodes the first line of `input` without waiting for EOF. Handles UTF-16, byte order marks and all line
+/// ending styles.
 fn first_line(input: &mut impl BufRead) -> Result<String, Failure> {
     let mut line = Vec::new();
-    input.read_until(b'\n', &mut line).map_err(|error| Failure::error(format!("standard input: {error}")))?;
+    input
+        .read_until(b'\n', &mut line)
+        .map_err(|error| Failure::error(format!("can't read standard input: {error}")))?;
     let text = decode_text(line.strip_suffix(b"\n").unwrap_or(&line));
     match text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
-        true => Err(Failure::usage("the password is not UTF-8 text: save it as UTF-8")),
-        // A file of an old Mac has no line feed until `decode_text` makes one of each carriage return.
+        true => Err(Failure::usage("the password is not valid UTF-8: save the password file as UTF-8")),
+        // Split into lines again, because input with CR-only line endings is read as one line and normalized by
+        // `decode_text`.
         false => Ok(text.lines().next().unwrap_or_default().to_owned()),
     }
 }
 
 fn prompt(text: &str) -> Result<String, Failure> {
-    rpassword::prompt_password(text).map_err(|error| Failure::error(format!("the terminal: {error}")))
+    rpassword::prompt_password(text)
+        .map_err(|error| Failure::error(format!("can't read the password from the terminal: {error}")))
 }
 
 #[cfg(test)]
@@ -52,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_the_same_however_its_file_was_saved() {
+    fn decodes_password_in_any_supported_encoding() {
         let utf16 = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
             mark.into_iter().chain("größer\r\n".encode_utf16().flat_map(bytes)).collect()
         };

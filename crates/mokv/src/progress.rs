@@ -1,16 +1,16 @@
-//! A line that shows people how far a command has come.
+//! A progress indicator for imports and exports.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use crate::output;
 
-/// How often people see the progress.
+/// Minimum interval between updates of the progress line.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What was done so far, and a line about it for people who watch.
+/// Counts processed key-value pairs, and shows a progress line if standard error is a terminal.
 pub(crate) struct Progress {
-    /// What is done with the pairs, as in "imported 5 pairs".
+    /// Verb for the final summary, e.g. "imported" in "imported 5 pairs".
     done: &'static str,
     started: Instant,
     shown: Instant,
@@ -56,7 +56,7 @@ impl Progress {
     }
 
     fn write(&self, text: &str) {
-        // Progress that nobody can see is not worth failing for.
+        // Ignore write errors, because a broken progress display should not fail the command.
         drop(io::stderr().lock().write_all(text.as_bytes()));
     }
 }

@@ -1,4 +1,4 @@
-//! The options that every read has: how fresh the answer has to be.
+//! Consistency options shared by all read commands.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use mokv_server::server::config::parse_duration;
 
 use crate::exit::Failure;
 
-/// How fresh an answer has to be. Scripts made for commit `ccf250a` may say `lease`.
+/// Consistency level of a read. `lease` is kept for scripts written for release `ccf250a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Level {
     /// Includes every write that was acknowledged before the request
     Linearizable,
-    /// Deprecated: the same as linearizable
+    /// Deprecated alias for linearizable
     Lease,
-    /// The state of the node that receives the request, which may be old
+    /// Reads the contacted node's local state, which may be stale
     Local,
 }
 
-/// How fresh the answer has to be.
+/// Options that control the consistency and revision of a read.
 #[derive(Debug, Args)]
 pub(crate) struct ReadArgs {
-    /// How up to date the response must be
+    /// Consistency level of the read
     #[arg(long, value_name = "LEVEL", default_value = "linearizable")]
     consistency: Level,
 
@@ -34,12 +34,12 @@ pub(crate) struct ReadArgs {
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub(crate) min_revision: u64,
 
-    /// With --consistency local: approximate maximum age of the response. If the node's state may be older, it asks the
-    /// leader
+    /// Approximate maximum staleness for --consistency local. If the node's data may be older than this, the node
+    /// checks with the leader first
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) max_staleness: Option<Duration>,
 
-    /// Read the state at this revision, if it is still retained
+    /// Read at this past revision, provided it has not been compacted
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub(crate) revision: u64,
 }
@@ -48,7 +48,9 @@ impl ReadArgs {
     pub(crate) fn consistency(&self) -> Result<Consistency, Failure> {
         let level = if self.local { Level::Local } else { self.consistency };
         if self.max_staleness.is_some() && level != Level::Local {
-            return Err(Failure::usage("--max-staleness is for --consistency local: the others are never old"));
+            return Err(Failure::usage(
+                "--max-staleness requires --consistency local, because other reads are never stale",
+            ));
         }
         Ok(match level {
             Level::Linearizable => Consistency::Linearizable,
@@ -58,7 +60,7 @@ impl ReadArgs {
     }
 }
 
-/// Tells a read of the client what the options say.
+/// Applies the options in a `ReadArgs` to a read request builder.
 macro_rules! with_read_args {
     ($read:expr, $args:expr) => {{
         let args = &$args;
@@ -74,7 +76,7 @@ macro_rules! with_read_args {
 }
 pub(crate) use with_read_args;
 
-/// What a level is called.
+/// Returns the command-line name of a consistency level.
 pub(crate) fn level_name(level: Consistency) -> &'static str {
     match level {
         Consistency::Linearizable => "linearizable",

@@ -1,4 +1,4 @@
-//! `mokv recover`
+//! Implements the `mokv recover` command.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -17,18 +17,18 @@ use crate::output::{self, TableOutput};
 use crate::snapshot::next_commands;
 
 const EXAMPLES: &str = "\
-For a cluster of which fewer than a majority of the voters can ever come back. Where more can, start them instead: nothing is
-lost then. Stop all nodes first, and run this without the flag on each directory that is left: it changes nothing, and shows
-which one has the most. Recover that one; give all other nodes empty directories, and they join it.
+Use this command only if quorum is permanently lost. If a majority of the voters can be restarted, do that instead to avoid
+losing data. First stop all nodes. Then run this command on each surviving data directory, without confirming, to find the
+most up-to-date one. Recover that directory, and start the other nodes with empty directories so that they join it.
 
-The log, the snapshots and the identity of before stay in the directory. What this member has, the new cluster has, with
-entries that may never have been acknowledged. Writes that were acknowledged without it are lost.
+The old log, snapshots and identity are kept in the directory. The new cluster contains all of this node's data, including
+entries that may never have been acknowledged. Acknowledged writes that did not reach this node are lost.
 
 Examples:
-  mokv recover --data-dir /var/lib/mokv                      shows what there is
+  mokv recover --data-dir /var/lib/mokv                      inspect the directory
   mokv recover --data-dir /var/lib/mokv --i-understand-that-writes-may-be-lost";
 
-/// Start a new cluster from the data of one node, if a majority is lost permanently
+/// Create a new cluster from one node's data after a permanent loss of quorum
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RecoverArgs {
@@ -61,10 +61,10 @@ impl RecoverArgs {
         if !self.i_understand_that_writes_may_be_lost {
             if !io::stdin().is_terminal() {
                 let flag = "--i-understand-that-writes-may-be-lost";
-                return Err(Failure::usage(format!("nothing was changed: to go on, say {flag}")));
+                return Err(Failure::usage(format!("nothing was changed: pass {flag} to proceed")));
             }
-            if !confirm("Begin a new cluster with what this node has?")? {
-                return Err(Failure::error("nothing was changed"));
+            if !confirm("Create a new cluster from this node's data?")? {
+                return Err(Failure::error("recovery cancelled: nothing was changed"));
             }
         }
         let initial_member = InitialMember {
@@ -74,27 +74,27 @@ impl RecoverArgs {
         let made = survivor.recover(&initial_member).await.map_err(Failure::error)?;
         founded(Facts::default().fact("data_dir", self.data_dir.display()), &made).print(self.output.format)?;
         output::note(format_args!(
-            "{}\nGive the other nodes of before empty data directories, too.",
+            "{}\nThe other members of the old cluster must also start with empty data directories.",
             next_commands(&self.data_dir, &initial_member.name)
         ));
         Ok(())
     }
 }
 
-/// What there is, and what would be lost.
+/// Describes the data on the surviving node and which writes a recovery could lose.
 fn consequences(survey: &Survey) -> String {
     let Survey { cluster_id, node_id, name, last, committed, revision, keys, members, .. } = survey;
     let others = members.iter().filter(|member| member.node_id != *node_id);
     let others = others.map(|member| {
-        let vote = if member.is_voter { "" } else { ", without a vote" };
+        let vote = if member.is_voter { "" } else { ", non-voting" };
         format!("{} ({}{vote})", member.name, member.rpc_addr)
     });
     let committed = committed.map_or_else(|| "none".to_owned(), |committed| committed.index.to_string());
     format!(
         "{name} of cluster {cluster_id} has the log up to entry {} of term {}: revision {revision}, {keys} keys.\n\
-         Entries up to {committed} it knew to be committed; those after that may have been, and are kept.\n\
-         Lost is what was acknowledged by others and never reached it: of these it can't know what they had:\n  {}\n\
-         If one of them has its disk and shows a higher term here, or the same term and a later entry, recover that one instead.",
+         Last entry known to be committed: {committed}. Later entries may also have been committed and will be kept.\n\
+         Acknowledged writes that never reached this node will be lost. These members may have newer data:\n  {}\n\
+         If this command shows a higher term for one of them, or the same term and a later entry, recover that member instead.",
         last.index,
         last.leader_id.term,
         others.collect::<Vec<_>>().join("\n  "),

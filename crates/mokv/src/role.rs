@@ -1,4 +1,4 @@
-//! `mokv role`
+//! Implements the `mokv role` command.
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
@@ -20,9 +20,9 @@ Examples:
   mokv role revoke orders write --prefix orders/archive/
   mokv role list
 
-Who takes locks or stands for election needs readwrite on the prefix NAME/.";
+Using a lock or election called NAME requires readwrite access to the prefix NAME/.";
 
-/// Manage roles: which keys may be read and written
+/// Manage roles, which grant read and write access to keys
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RoleArgs {
@@ -32,54 +32,54 @@ pub(crate) struct RoleArgs {
 
 #[derive(Debug, Subcommand)]
 enum RoleCommand {
-    /// Add a role, which may do nothing yet
+    /// Add a role with no permissions
     Add {
-        /// Its name
+        /// Name of the new role
         name: String,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Delete a role, and take it from all users
+    /// Delete a role and revoke it from all users
     Delete {
-        /// Its name
+        /// Name of the role to delete
         name: String,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// List roles and what they may do
+    /// List roles and their permissions
     List {
         #[command(flatten)]
         output: TableOutput,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Let a role do something with some keys
+    /// Grant a role access to a key or key range
     Grant(PermissionArgs),
-    /// Take that from a role
+    /// Revoke a role's access to a key or key range
     Revoke(PermissionArgs),
 }
 
 #[derive(Debug, Args)]
 struct PermissionArgs {
-    /// The role's name
+    /// Name of the role
     role: String,
 
-    /// What it may do
+    /// Type of access to grant or revoke
     what: What,
 
-    /// With which key
+    /// Key that the permission applies to
     #[arg(required_unless_present_any = ["prefix", "start", "end"], conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<String>,
 
-    /// With all keys that begin with this; with all keys, if it is empty
+    /// Apply the permission to all keys with this prefix. An empty prefix matches every key
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
 
-    /// With all keys from this one on
+    /// Start of the key range (inclusive)
     #[arg(long, value_name = "KEY")]
     start: Option<String>,
 
-    /// With all keys before this one
+    /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
 
@@ -127,7 +127,7 @@ impl PermissionArgs {
     }
 }
 
-/// A permission for people and machines.
+/// A permission formatted for table or JSON output.
 #[derive(Debug, Serialize, PartialEq, Eq)]
 pub(crate) struct Entry {
     what: &'static str,
@@ -159,14 +159,14 @@ impl Entry {
 }
 
 impl Entry {
-    /// Several of them, on one line.
+    /// Formats permissions as a comma-separated list, or as "nothing" if there are none.
     pub(crate) fn in_words(entries: &[Self]) -> String {
         let words: Vec<_> = entries.iter().map(|Self { what, keys }| format!("{what} {keys}")).collect();
         if words.is_empty() { "nothing".into() } else { words.join(", ") }
     }
 }
 
-/// A role for machines.
+/// JSON output for a role.
 #[derive(Debug, Serialize)]
 struct Role<'a> {
     name: &'a str,

@@ -1,4 +1,4 @@
-//! `mokv serve`, and `mokv` without a subcommand: the server.
+//! The `mokv serve` command, which runs the server. It is the default if no subcommand is given.
 
 use std::env;
 use std::fs;
@@ -25,39 +25,40 @@ use crate::telemetry;
 use crate::text;
 use crate::typography::yaml_hint;
 
-/// As in the image. It has to be made by whoever installs mökv.
+/// The system-wide data directory, as used in the container image. Its parent directory must be created when mökv is
+/// installed.
 const SHARED_STATE_DIR: &str = "/var/lib/mokv/data";
 
 const EXAMPLES: &str = "\
-Each setting can stand in the file under the same name without dashes before it, or in the environment: --rpc-port is
-MOKV_RPC_PORT. A flag goes before the environment, that before the file.
+Each setting can be given as a flag (--rpc-port), an environment variable (MOKV_RPC_PORT) or a config file key (rpc-port).
+Flags override environment variables, which override the config file.
 
 Examples:
-  mokv --bootstrap                     the first node of a new cluster
+  mokv --bootstrap                     start the first node of a new cluster
   mokv --node-name node-1 --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
-                                       joins it, and is taken in
+                                       join an existing cluster
   mokv --bootstrap-expect 3 --retry-join node-0:8401,node-1:8401,node-2:8401 --bind-addr node-1:8401
-                                       three that form a cluster together, in any order
+                                       form a cluster from three nodes, started in any order
   mokv --config-file node-1.yaml
 
-SIGTERM, SIGINT and SIGHUP stop the server cleanly; the second one at once.";
+SIGTERM, SIGINT and SIGHUP shut the server down gracefully. A second signal stops it immediately.";
 
-/// Run a node
+/// Run a server node
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ServeArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Stop when standard input ends: `mokv dev` holds the other end.
+    /// Shut down when standard input is closed. Used by `mokv dev` to stop its nodes
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
 }
 
-/// What a node is told.
+/// Command-line options that configure a node.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// YAML file with settings
+    /// Path to a YAML configuration file
     #[arg(long, env = "MOKV_CONFIG_FILE", value_name = "FILE", value_parser = OsStringValueParser::new().map(PathBuf::from))]
     config_file: Option<PathBuf>,
 
@@ -65,7 +66,7 @@ pub(crate) struct NodeArgs {
     flags: Flags,
 }
 
-/// A flag for each setting of the server's table.
+/// Server settings given on the command line. One flag is generated for each entry in `SETTINGS`.
 #[derive(Debug)]
 struct Flags(Vec<(&'static Setting, String)>);
 
@@ -112,9 +113,9 @@ impl ServeArgs {
         let audit_log = config.audit_log.as_deref().map(AuditLog::open).transpose()?;
         let logs = logging::start(&config.log_level, audit_log)?;
         let telemetry = telemetry::start(&config.node_name).map_err(Failure::usage)?;
-        // Before the server starts, so that no signal finds nobody listening.
+        // Install the signal handlers before starting the server, so that no signal is missed.
         let mut signals = Signals::of(&stopping())?;
-        tokio::spawn(go_on_at(Signals::of(&[Signal::USR1, Signal::USR2])?));
+        tokio::spawn(ignore_signals(Signals::of(&[Signal::USR1, Signal::USR2])?));
         if process::id() == 1 {
             tokio::spawn(reap_orphans(Signals::of(&[Signal::CHILD])?));
         }
@@ -124,24 +125,24 @@ impl ServeArgs {
             tokio::select! {
                 biased;
                 _ = signals.next() => {}
-                () = gone(&mut parent) => tracing::info!("the parent is gone"),
+                () = gone(&mut parent) => tracing::info!("the parent process closed standard input, shutting down"),
             }
             tokio::spawn(async move {
                 signals.next().await;
-                tracing::warn!("second signal: stopping at once");
+                tracing::warn!("received a second signal, stopping immediately");
                 last.end();
                 process::exit(1);
             });
         };
         let ended = server::run(config, stop).await.map_err(|error| {
-            // The reason may quote other nodes.
+            // The error may contain untrusted text from other nodes, so it is escaped before being logged.
             let reason = error.to_string();
             let failure = match error.is_final() {
-                // The exit code of usage errors tells supervisors not to start the node again.
+                // Exit with code 2 on a permanent error, so that supervisors such as systemd do not restart the node.
                 true => Failure::usage(escaped(&reason)),
                 false => Failure::error(escaped(&reason)),
             };
-            failure.told_to(&mut logs.node.clone())
+            failure.report_to(&mut logs.node.clone())
         });
         drop(telemetry);
         logs.end();
@@ -150,7 +151,7 @@ impl ServeArgs {
 }
 
 impl NodeArgs {
-    /// The configuration, and what each of its settings says and why.
+    /// Loads the configuration. Also returns the effective value and the source of each setting.
     pub(crate) fn load(self) -> Result<(Config, Vec<Effective>), Failure> {
         let (layers, host) = (read(self.flags, self.config_file.as_deref())?, host());
         let config = Config::from_layers(&layers, &host).map_err(Failure::usage)?;
@@ -159,7 +160,7 @@ impl NodeArgs {
     }
 }
 
-/// What the flags, the environment and the file say, the most important first.
+/// Reads the configuration layers in order of precedence: flags, environment variables, then the config file.
 fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure> {
     let (home, here) = (host().home, Path::new(""));
     let with_paths = |layer: Layer, base: &Path| layer.with_paths(base, home.as_deref(), find);
@@ -167,7 +168,7 @@ fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure>
     let text = |value: std::ffi::OsString| value.to_string_lossy().into_owned();
     let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));
     layers.push(with_paths(Layer::from_env(variables).map_err(Failure::usage)?, here));
-    // An empty MOKV_CONFIG_FILE counts as not set, like every other variable.
+    // Treat an empty `MOKV_CONFIG_FILE` as unset, like all other environment variables.
     if let Some(file) = config_file.filter(|file| !file.as_os_str().is_empty()) {
         let name = file.display().to_string();
         let yaml = fs::File::open(file)
@@ -182,18 +183,19 @@ fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure>
     Ok(layers)
 }
 
-/// The true path of what a setting may mean. A data directory is there if a node has it: others may have its name, too.
+/// Canonicalizes a candidate path for a setting, or returns `None` if the path does not exist. A `data-dir` must also
+/// contain an identity file, to rule out unrelated directories with the same name.
 fn find(setting: &Setting, path: &Path) -> Option<PathBuf> {
     let is_there = setting.name != "data-dir" || path.join(identity::FILE).exists();
     if is_there { path.canonicalize().ok() } else { None }
 }
 
-/// What this machine says, where the configuration does not.
+/// Collects the host properties from which default settings are derived.
 pub(crate) fn host() -> Host {
     Host {
         memory_limit: cgroup::memory_limit(),
         hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-        // Containers give the root directory to users without a home.
+        // Ignore `HOME=/`, which container runtimes set for users without a home directory.
         home: env::var_os("HOME").filter(|home| !home.is_empty() && home != "/").map(PathBuf::from),
         shared_state_dir: Path::new(SHARED_STATE_DIR)
             .parent()
@@ -204,21 +206,24 @@ pub(crate) fn host() -> Host {
     }
 }
 
-/// Each stops a node cleanly. The last one comes when a terminal is closed, unless `nohup` has seen to that.
+/// Returns the signals that trigger a graceful shutdown. SIGHUP is excluded if it was ignored at startup, e.g. under
+/// `nohup`.
 fn stopping() -> Vec<Signal> {
     let hang_up = (!is_ignored(Signal::HUP)).then_some(Signal::HUP);
     [Signal::TERM, Signal::INT].into_iter().chain(hang_up).collect()
 }
 
-/// Other programs open their logs anew at these signals. A node has nothing to do then, and must not die of them.
-async fn go_on_at(mut signals: Signals) {
+/// Logs and ignores the given signals. Log rotation scripts often send SIGUSR1 or SIGUSR2, which would terminate the
+/// node by default.
+async fn ignore_signals(mut signals: Signals) {
     loop {
         let signal = signals.next().await;
-        tracing::info!(?signal, "nothing to do for this signal");
+        tracing::info!(?signal, "ignoring signal");
     }
 }
 
-/// The first process of a container inherits those whose parents are gone, as of `kubectl exec`. Nobody else lets them go.
+/// Reaps zombie processes when running as PID 1 in a container. PID 1 inherits all orphans, such as processes left
+/// behind by `kubectl exec`.
 async fn reap_orphans(mut ended: Signals) {
     loop {
         while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
@@ -226,12 +231,12 @@ async fn reap_orphans(mut ended: Signals) {
     }
 }
 
-/// Completes when standard input ends.
+/// Returns a receiver that completes when standard input is closed.
 fn end_of_stdin() -> oneshot::Receiver<()> {
     let (ended, end) = oneshot::channel();
-    // A thread, not a task: the runtime could not stop while a read waits.
+    // Use a dedicated thread, because a task blocked on stdin would prevent the runtime from shutting down.
     thread::spawn(move || {
-        // An error is an end, too.
+        // Discard all input until EOF. A read error is treated as EOF.
         drop(io::copy(&mut io::stdin().lock().by_ref(), &mut io::sink()));
         drop(ended);
     });

@@ -1,4 +1,4 @@
-//! The command `mokv servers`, which is used by scripts that were made for commit `ccf250a`.
+//! The deprecated `mokv servers` command, kept for scripts written for release `ccf250a`.
 
 use clap::Args;
 use serde::Serialize;
@@ -9,7 +9,7 @@ use crate::output::{self, TableFormat, TableOutput};
 
 /// Deprecated: use `mokv member list`
 ///
-/// Lists the addresses that clients can use: the response of GetServers.
+/// Lists the node addresses that clients can connect to, as returned by the GetServers RPC.
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(crate) struct ServersArgs {

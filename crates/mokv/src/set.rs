@@ -1,4 +1,4 @@
-//! `mokv set`
+//! Implements the `mokv set` command.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -20,17 +20,18 @@ Examples:
   mokv set picture @picture.png
   date | mokv set today -
   mokv set sessions/7 alice --ttl 30m
-  mokv set config @new.yaml --if-revision 12     exit code 5 if somebody else has changed it
-  mokv set --value \"$note\" -- \"$key\"             whatever they begin with";
+  mokv set config @new.yaml --if-revision 12     exit with code 5 if the key has changed
+  mokv set --value \"$note\" -- \"$key\"             safe even if the key or value starts with - or @";
 
-/// Set a key
+/// Set the value of a key
 ///
-/// When the command succeeds, the write is on the disks of a majority of the voters. Without --ttl, --lease or
-/// --keep-ttl, the key loses its TTL or lease. If a condition does not hold, nothing is written and the exit code is 5.
+/// On success, the write has been persisted by a majority of the voters. Any existing TTL or lease is cleared unless
+/// you pass --ttl, --lease or --keep-ttl. If a condition such as --if-absent is not met, nothing is written and the
+/// exit code is 5.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SetArgs {
-    /// The key
+    /// Key to set
     key: String,
 
     #[command(flatten)]
@@ -46,7 +47,7 @@ pub(crate) struct SetArgs {
     cluster: ClusterArgs,
 }
 
-/// When to write, and what else.
+/// Write conditions, expiry and other options for `mokv set`.
 #[derive(Debug, Args)]
 struct SetOptions {
     /// Write only if the key does not exist
@@ -57,7 +58,7 @@ struct SetOptions {
     #[arg(long, group = "condition")]
     if_present: bool,
 
-    /// Write only if the key's mod_revision is this
+    /// Write only if the key's mod_revision equals this revision
     #[arg(long, value_name = "REVISION", group = "condition")]
     if_revision: Option<u64>,
 
@@ -65,11 +66,11 @@ struct SetOptions {
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl, group = "life")]
     ttl: Option<Duration>,
 
-    /// Delete the key when this lease ends
+    /// Attach the key to this lease, so that it is deleted when the lease ends
     #[arg(long, value_name = "ID", value_parser = value_parser!(u64).range(1..), group = "life")]
     lease: Option<u64>,
 
-    /// Keep the key's TTL or lease
+    /// Keep the key's existing TTL or lease
     #[arg(long, group = "life")]
     keep_ttl: bool,
 
@@ -80,7 +81,7 @@ struct SetOptions {
 
 impl SetArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // One write is not worth a place among the clients that the cluster remembers.
+        // Use at-most-once mode, so that the cluster does not have to track a client session for a single write.
         let client = self.cluster.client()?.at_most_once();
         let Self { key, value, options, output, .. } = self;
         let written = options.apply(client.set(&key, value.read()?)).await.map_err(Failure::of_write)?;

@@ -1,4 +1,4 @@
-//! The signals that end a command in order.
+//! Signal handling for graceful shutdown.
 
 use std::fs;
 use std::future::poll_fn;
@@ -9,32 +9,33 @@ use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::exit::Failure;
 
-/// The signals that ask a command to end: from a terminal that is closed, from its user, and from a supervisor.
+/// Signals that request termination: a terminal hangup, Ctrl-C, or a stop request from a supervisor.
 const ENDING: [Signal; 3] = [Signal::HUP, Signal::INT, Signal::TERM];
 
-/// Signals that were asked for, as they come. Even when this is gone, they don't end the process by themselves any more.
+/// A listener for a set of Unix signals. The signals' default actions remain disabled even after the listener is
+/// dropped.
 pub(crate) struct Signals {
     sources: Vec<(Signal, unix::Signal)>,
 }
 
 impl Signals {
-    /// SIGTERM and SIGINT.
+    /// Starts listening for SIGTERM and SIGINT.
     pub(crate) fn new() -> Result<Self, Failure> {
         Self::of(&[Signal::TERM, Signal::INT])
     }
 
-    /// These.
+    /// Starts listening for the given signals.
     pub(crate) fn of(signals: &[Signal]) -> Result<Self, Failure> {
         let mut sources = Vec::new();
         for number in signals {
             let source = signal(SignalKind::from_raw(number.as_raw()));
-            let source = source.map_err(|error| Failure::error(format!("can't listen to signals: {error}")))?;
+            let source = source.map_err(|error| Failure::error(format!("can't install signal handlers: {error}")))?;
             sources.push((*number, source));
         }
         Ok(Self { sources })
     }
 
-    /// The next one. Never, if none was asked for.
+    /// Waits for the next signal. Never completes if the set of signals is empty.
     pub(crate) async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
             let mut sources = self.sources.iter_mut();
@@ -45,8 +46,8 @@ impl Signals {
     }
 }
 
-/// Runs `work` until it is done, or until a signal asks this process to end. Then `work` is dropped, so that the temporary files which it has
-/// made are removed.
+/// Runs `work` until it completes or a termination signal arrives. On a signal, `work` is dropped so that its
+/// destructors can remove temporary files.
 pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let ending: Vec<_> = ENDING.into_iter().filter(|signal| !is_ignored(*signal)).collect();
     let mut signals = Signals::of(&ending)?;
@@ -57,8 +58,10 @@ pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Fa
     }
 }
 
-/// Whether this process was started so that it ignores a signal. Only Linux tells. On other systems, this process leaves `SIGHUP` alone:
-/// it then ends the process when its terminal is closed, unless `nohup` has started it.
+/// Returns whether this process ignores `signal`, e.g. because it was started with `nohup`.
+///
+/// The check requires Linux's `/proc`. On other systems, this returns `true` only for SIGHUP, so that callers leave its
+/// inherited handling unchanged.
 pub(crate) fn is_ignored(signal: Signal) -> bool {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return signal == Signal::HUP };
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

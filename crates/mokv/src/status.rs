@@ -1,4 +1,4 @@
-//! `mokv status`
+//! Implements the `mokv status` command.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput};
 
-/// Of a state hash, as much as people compare by eye.
+/// Number of characters of the state hash to show in the table.
 const HASH_CHARS: usize = 12;
 
 const EXAMPLES: &str = "\
-Every member of the cluster is asked, found through the endpoints. Nodes that have applied the same entry have the same
-hash, or one of them is broken.
+Discovers all cluster members through the endpoints and queries each one. Nodes with the same applied index must have the
+same hash. A mismatch means that a node's state is corrupt.
 
 Examples:
   mokv status
@@ -34,23 +34,23 @@ pub(crate) struct StatusArgs {
     cluster: ClusterArgs,
 }
 
-/// A node's status, or why there is none.
+/// The result of a status request to one node.
 type Answer = Result<StatusResponse, Error>;
 
-/// One line of the output.
+/// The status of one node, printed as one row of output.
 #[derive(Debug)]
 struct Report {
     address: String,
-    /// Name of the node if it was found in the list of members. Empty if only its address is known.
+    /// The node's name from the member list, or an empty string if only its address is known.
     name: String,
     status: Answer,
 }
 
-/// A node to ask for its status.
+/// The target of a status request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Node {
     address: String,
-    /// `None` if the address is an endpoint, which may lead to any node.
+    /// The member's ID and name. `None` for an address from `--endpoints`, where the node is not known in advance.
     member: Option<(u64, String)>,
 }
 
@@ -69,34 +69,36 @@ impl StatusArgs {
             }
         }
         if let Some((one, other)) = divergence(&reports) {
-            let text = format!("{one} and {other} have applied the same entry, but their states differ: one is broken");
+            let text = format!(
+                "{one} and {other} have the same applied index but different state hashes: one of them has corrupt data"
+            );
             return Err(Failure::error(text));
         }
         if reports.iter().all(|report| report.status.is_err()) {
-            return Err(Failure::unavailable("no node answered"));
+            return Err(Failure::unavailable("no node responded"));
         }
         let (answered, all) = (reports.iter().filter(|report| report.status.is_ok()).count(), reports.len());
-        // Others may serve where only one was asked.
+        // Do not report an outage with `routing=single`, because nodes that were not queried may still be serving.
         if !self.cluster.is_single() && is_out_of_service(&reports) {
-            let text =
-                format!("the cluster serves nothing: {answered} of {all} nodes answer, and none of them is ready");
+            let text = format!("the cluster is unavailable: {answered} of {all} nodes responded, but none is ready");
             return Err(Failure::unavailable(text));
         }
         Ok(())
     }
 }
 
-/// Whether nodes of a cluster answer, but none can serve: there is no majority, most of all.
+/// Returns `true` if some cluster members responded but no node is ready. This usually means that quorum is lost.
 fn is_out_of_service(reports: &[Report]) -> bool {
     let mut statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
-    // A node that is in no cluster yet waits for one.
+    // Require at least one cluster member, because nodes that are still waiting to join do not indicate an outage.
     statuses.clone().any(|status| !status.cluster_id.is_empty()) && statuses.all(|status| !status.ready)
 }
 
-/// Asks each member at its own address, and each endpoint. Endpoints can lead to members that can't be reached otherwise: that of a
-/// forwarded port does.
+/// Requests the status of every member and every configured endpoint concurrently. Endpoints are included because a
+/// member may be reachable only through a forwarded port.
 async fn ask_all(cluster: &ClusterArgs) -> Result<Vec<Report>, Failure> {
-    // The first node of a restored cluster makes its address known a moment after its start.
+    // Use the member list only if every member has an address. The first node of a restored cluster has none until
+    // shortly after startup.
     let is_complete =
         |members: &[Member]| !members.is_empty() && members.iter().all(|member| !member.rpc_addr.is_empty());
     let members = if cluster.is_single() { Ok(Vec::new()) } else { cluster.client()?.members().await };
@@ -112,7 +114,7 @@ async fn ask_all(cluster: &ClusterArgs) -> Result<Vec<Report>, Failure> {
     Ok(reports(answers.into_values().collect()))
 }
 
-/// The members, and the endpoints that are not the address of one.
+/// Returns the nodes to query: all members, plus any endpoints that do not match a member's address.
 fn nodes(members: Vec<Member>, endpoints: Vec<String>) -> Vec<Node> {
     let members = members
         .into_iter()
@@ -126,7 +128,8 @@ fn nodes(members: Vec<Member>, endpoints: Vec<String>) -> Vec<Node> {
     nodes
 }
 
-/// One report for each member, from an endpoint if only that has reached the member. Without members, one for each endpoint.
+/// Builds one report per member, or one per endpoint if no members are known. If a member is unreachable at its own
+/// address but responded through an endpoint, that response is used.
 fn reports(answers: Vec<(Node, Answer)>) -> Vec<Report> {
     let report = |(node, status): (Node, Answer)| {
         let name = node.member.map(|(_, name)| name).unwrap_or_default();
@@ -148,7 +151,7 @@ fn reports(answers: Vec<(Node, Answer)>) -> Vec<Report> {
     members.into_iter().map(of_member).collect()
 }
 
-/// The row of one of the reports; the others know the names of nodes.
+/// Formats `report` as a table row. `all` is used to look up the leader's name.
 fn row(report: &Report, all: &[Report]) -> [String; 11] {
     let status = match &report.status {
         Ok(status) => status,
@@ -195,11 +198,11 @@ fn row(report: &Report, all: &[Report]) -> [String; 11] {
     ]
 }
 
-/// Two nodes that must have the same state and have not.
+/// Finds two nodes with the same applied index but different state hashes, and returns their names.
 fn divergence(reports: &[Report]) -> Option<(&str, &str)> {
     let mut seen: BTreeMap<(&str, u64), (&str, &str)> = BTreeMap::new();
     for status in reports.iter().filter_map(|report| report.status.as_ref().ok()) {
-        // Hashes of different clusters have nothing to do with each other.
+        // Include the cluster ID, because hashes are only comparable within a cluster.
         let point = (status.cluster_id.as_str(), status.applied_index);
         let (name, hash) = *seen.entry(point).or_insert((&status.name, &status.state_hash));
         if hash != status.state_hash && !status.cluster_id.is_empty() {
@@ -209,11 +212,11 @@ fn divergence(reports: &[Report]) -> Option<(&str, &str)> {
     None
 }
 
-/// A report for machines. Ids are texts: JSON's numbers are too short for them.
+/// JSON output for a node's status. IDs are strings, because 64-bit integers can lose precision as JSON numbers.
 #[derive(Debug, Serialize)]
 struct Entry<'a> {
     address: &'a str,
-    /// Name of a node that did not answer. For other nodes, the name is in `status`.
+    /// The node's name, set only if the node is unreachable. For reachable nodes, `status` contains the name.
     #[serde(rename = "name", skip_serializing_if = "Option::is_none")]
     silent: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -310,13 +313,13 @@ mod tests {
     }
 
     #[test]
-    fn only_states_of_the_same_entry_are_compared() {
+    fn hashes_are_compared_only_at_same_applied_index() {
         assert_eq!(divergence(&[node("a", 1, "x"), node("b", 2, "y"), node("c", 1, "x"), down("d")]), None);
         assert_eq!(divergence(&[node("a", 1, "x"), node("b", 2, "y"), node("c", 1, "z")]), Some(("a", "c")));
     }
 
     #[test]
-    fn a_cluster_is_out_of_service_if_nobody_in_it_is_ready() {
+    fn cluster_is_out_of_service_if_no_member_is_ready() {
         let with = |change: fn(&mut StatusResponse)| {
             let mut report = node("a", 1, "x");
             report.status.as_mut().map(change).expect("a status");
@@ -339,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_stands_in_for_the_member_that_it_leads_to() {
+    fn endpoint_response_replaces_unreachable_member() {
         let member = |node_id, name: &str| {
             let rpc_addr = format!("{name}:8400");
             Member { node_id, name: name.into(), rpc_addr, ..Member::default() }

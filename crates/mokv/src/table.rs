@@ -1,14 +1,14 @@
-//! Aligned columns that fit into the terminal.
+//! Renders text tables that fit the terminal width.
 //!
-//! Where a table is too wide, columns that the command can do without are left out first. Then the widest cells go on in the next line.
+//! If a table is too wide, optional columns are dropped first. If it still does not fit, the widest cells are wrapped.
 
-/// Between two columns.
+/// Number of spaces between columns.
 const GAP: usize = 2;
 
-/// No column gets narrower than this.
+/// Minimum width to which a column can be shrunk, in characters.
 const WIDTH_MIN: usize = 8;
 
-/// Headings and rows. Each row has as many cells as there are headings.
+/// A text table. Every row must have one cell per heading.
 pub(crate) struct Table<'a> {
     headings: Vec<&'a str>,
     rows: Vec<Vec<String>>,
@@ -19,7 +19,7 @@ impl<'a> Table<'a> {
         Self { headings: headings.to_vec(), rows }
     }
 
-    /// Leaves out columns while the table is wider than the terminal, the first one of `optional` first.
+    /// Drops the `optional` columns, in order, until the table fits within `width_max`.
     pub(crate) fn without_optional(mut self, optional: &[&str], width_max: Option<usize>) -> Self {
         for name in optional {
             if width_max.is_none_or(|max| total(&self.widths()) <= max) {
@@ -33,7 +33,7 @@ impl<'a> Table<'a> {
         self
     }
 
-    /// The lines of the table. Without `width_max`, each row is one line.
+    /// Renders the table as text. If `width_max` is set, long cells are wrapped to fit.
     pub(crate) fn render(&self, width_max: Option<usize>, bold: bool) -> String {
         let widths = fitting(self.widths(), width_max);
         let heading = lines(&self.headings, &widths);
@@ -44,7 +44,7 @@ impl<'a> Table<'a> {
         text
     }
 
-    /// The width that each column needs.
+    /// Returns the width of the widest cell in each column, including the heading.
     fn widths(&self) -> Vec<usize> {
         let width = |column: usize| {
             let cells = self.rows.iter().map(|row| row[column].chars().count());
@@ -58,7 +58,7 @@ fn total(widths: &[usize]) -> usize {
     widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1)
 }
 
-/// Narrows the widest columns until all fit.
+/// Shrinks the widest columns until the table fits within `width_max`, but not below `WIDTH_MIN`.
 fn fitting(widths: Vec<usize>, width_max: Option<usize>) -> Vec<usize> {
     let Some(width_max) = width_max.filter(|max| total(&widths) > *max) else { return widths };
     let narrowed = |limit: usize| -> Vec<usize> { widths.iter().map(|width| *width.min(&limit)).collect() };
@@ -66,7 +66,7 @@ fn fitting(widths: Vec<usize>, width_max: Option<usize>) -> Vec<usize> {
     narrowed(limit.unwrap_or(WIDTH_MIN))
 }
 
-/// The lines of one row.
+/// Renders one table row, wrapping long cells onto additional lines.
 fn lines(cells: &[&str], widths: &[usize]) -> String {
     let mut text = String::new();
     let mut rest = cells.to_vec();
@@ -85,10 +85,10 @@ fn lines(cells: &[&str], widths: &[usize]) -> String {
     }
 }
 
-/// The part of a cell that fits into a line, which ends with a word if possible, and the rest.
+/// Splits `cell` after at most `width` characters, at a word boundary if possible.
 fn split(cell: &str, width: usize) -> (&str, &str) {
     let Some((end, _)) = cell.char_indices().nth(width) else { return (cell, "") };
-    // The space after the last word need not fit.
+    // If a word ends exactly at the column width, break there. The space after it does not have to fit.
     let space = if cell[end..].starts_with(' ') { Some(end) } else { cell[..end].rfind(' ') };
     match space.filter(|space| *space > 0) {
         Some(space) => (&cell[..space], &cell[space + 1..]),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_widest_cells_go_on_in_the_next_line() {
+    fn widest_cells_wrap() {
         let table =
             table(&["KEY", "VALUE", "N"], &[&["a", "many words in one line", "1"], &["b", "without_any_spaces", "2"]]);
         let expected =
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_that_a_command_can_do_without_are_left_out_first() {
+    fn optional_columns_are_dropped_first() {
         let table = || table(&["NAME", "HASH", "TERM"], &[&["a", "0123456789", "1"]]);
         assert_eq!(
             table().without_optional(&["HASH", "TERM"], Some(12)).render(Some(12), false),

@@ -1,4 +1,4 @@
-//! Traces over OTLP, switched on by OpenTelemetry's own variables.
+//! Exports traces over OTLP, configured through the standard OpenTelemetry environment variables.
 
 use std::env;
 
@@ -9,23 +9,24 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 
-/// Names the collector. One of these switches traces on.
+/// Environment variables for the collector endpoint. Setting either one enables tracing.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
-/// Names the protocol. Without it, gRPC is meant.
+/// Environment variables for the OTLP protocol. Only gRPC, the default, is supported.
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 
-/// Sends the last spans when it is dropped.
+/// A guard that flushes pending spans when dropped.
 pub(crate) struct Telemetry(SdkTracerProvider);
 
 impl Drop for Telemetry {
     fn drop(&mut self) {
-        // The collector may be gone.
+        // Ignore errors, because the collector may be unreachable during shutdown.
         drop(self.0.shutdown());
     }
 }
 
-/// Starts to send traces if the environment asks for them. The exporter reads the other variables itself.
+/// Starts exporting traces if an OTLP endpoint is configured. The exporter reads its options directly from the `OTEL_*`
+/// environment variables.
 pub(crate) fn start(node_name: &str) -> Result<Option<Telemetry>, String> {
     let variable = |names: &[&str]| names.iter().find_map(|name| env::var(name).ok().filter(|value| !value.is_empty()));
     let is_off = variable(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.eq_ignore_ascii_case("true"))
@@ -35,11 +36,14 @@ pub(crate) fn start(node_name: &str) -> Result<Option<Telemetry>, String> {
     }
     if let Some(protocol) = variable(&PROTOCOLS).filter(|protocol| protocol != "grpc") {
         return Err(format!(
-            "traces are sent over gRPC, not over {protocol}: set OTEL_EXPORTER_OTLP_PROTOCOL=grpc, and an endpoint with the gRPC port \
+            "the OTLP protocol {protocol} is not supported: set OTEL_EXPORTER_OTLP_PROTOCOL=grpc and use the gRPC port \
              of the collector, which is usually 4317"
         ));
     }
-    let exporter = SpanExporter::builder().with_tonic().build().map_err(|error| format!("traces: {error}"))?;
+    let exporter = SpanExporter::builder()
+        .with_tonic()
+        .build()
+        .map_err(|error| format!("can't create the trace exporter: {error}"))?;
     let attributes =
         [KeyValue::new("service.instance.id", node_name.to_owned()), KeyValue::new("service.version", crate::VERSION)];
     let mut resource = Resource::builder().with_attributes(attributes);

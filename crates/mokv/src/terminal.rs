@@ -1,4 +1,5 @@
-//! The terminal, which one process group has at a time: who else reads from it is stopped.
+//! Terminal size and job control. Only the foreground process group may read from the terminal, so an interactive child
+//! must be moved to the foreground.
 
 use std::fs::File;
 use std::io;
@@ -7,20 +8,21 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::process::{Pid, getpgrp};
 use rustix::termios::{tcgetpgrp, tcgetwinsize, tcsetpgrp};
 
-/// Returns the number of columns of the terminal that standard output goes to. `None` if it is no terminal.
+/// Returns the terminal width in columns, or `None` if standard output is not a terminal.
 pub(crate) fn width() -> Option<usize> {
     let size = tcgetwinsize(io::stdout()).ok()?;
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
-/// The terminal of this process, and whether another group was given it.
+/// Tracks whether the controlling terminal has been handed over to a child process group.
 #[derive(Debug, Default)]
 pub(crate) struct Terminal {
     lent: Option<File>,
 }
 
 impl Terminal {
-    /// Gives it to another group. False if this process does not have it.
+    /// Makes `group` the terminal's foreground process group. Returns `false` if this process does not control the
+    /// terminal.
     pub(crate) fn give_to(&mut self, group: Pid) -> bool {
         let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else { return false };
         let has_it = tcgetpgrp(&terminal).is_ok_and(|owner| owner == getpgrp());
@@ -30,16 +32,17 @@ impl Terminal {
         self.lent.is_some()
     }
 
-    /// Takes it back if it was given away. Whether it was.
+    /// Moves this process back to the foreground. Returns `false` if the terminal had not been handed over to another
+    /// process group.
     pub(crate) fn take_back(&mut self) -> bool {
         let Some(terminal) = self.lent.take() else { return false };
-        // Who does this without having it is stopped, unless it does not listen.
-        let mut deaf = SigSet::empty();
-        deaf.add(Signal::SIGTTOU);
-        if deaf.thread_block().is_ok() {
-            // Without a terminal there is nothing to take.
+        // Block SIGTTOU, which would otherwise stop this process for calling `tcsetpgrp` from the background.
+        let mut blocked = SigSet::empty();
+        blocked.add(Signal::SIGTTOU);
+        if blocked.thread_block().is_ok() {
+            // Ignore errors, because the terminal may have been closed.
             tcsetpgrp(&terminal, getpgrp()).unwrap_or_default();
-            deaf.thread_unblock().unwrap_or_default();
+            blocked.thread_unblock().unwrap_or_default();
         }
         true
     }

@@ -1,5 +1,7 @@
-//! Files as text, however they were saved: compressed with gzip, in UTF-16 as Windows does, with a byte order mark, or with the line ends
-//! of old Macs. Files that only look like text to whoever saved them are refused with a hint.
+//! Decodes input files into UTF-8 text.
+//!
+//! Handles gzip, UTF-16, byte order marks and CR-only line endings. Known unsupported formats, such as Excel or PDF,
+//! are rejected with a hint on how to convert them.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
@@ -9,32 +11,32 @@ use flate2::read::MultiGzDecoder;
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
-/// How files begin that are no text, and what to do about them.
+/// Magic bytes of unsupported file types, each with the error message to show.
 const OTHER_FILES: [(&[u8], &str); 9] = [
     (b"PK\x03\x04", WORKBOOK),
     (b"\xd0\xcf\x11\xe0", WORKBOOK),
-    (b"{\\rtf", "this is rich text (RTF): save it as plain text"),
-    (b"%PDF", "this is a PDF file: save it as plain text"),
+    (b"{\\rtf", "rich text (RTF) files are not supported: save it as plain text"),
+    (b"%PDF", "PDF files are not supported: save the data as plain text"),
     (b"BZh", COMPRESSED),
     (b"\xfd7zXZ", COMPRESSED),
     (b"\x28\xb5\x2f\xfd", COMPRESSED),
-    (b"```", "the text is in a Markdown fence: remove the lines that begin with ```"),
-    (b"\xef\xbb\xbf```", "the text is in a Markdown fence: remove the lines that begin with ```"),
+    (b"```", "the input is wrapped in a Markdown fence: remove the lines that begin with ```"),
+    (b"\xef\xbb\xbf```", "the input is wrapped in a Markdown fence: remove the lines that begin with ```"),
 ];
 const WORKBOOK: &str =
-    "this is a workbook, a document or an archive: save a table as \"CSV UTF-8\", and other text as plain text";
-const COMPRESSED: &str = "this is compressed: unpack it first, or use gzip";
+    "Office files and ZIP archives are not supported: save spreadsheets as \"CSV UTF-8\" and documents as plain text";
+const COMPRESSED: &str = "the file uses an unsupported compression format: unpack it first, or use gzip";
 
-/// Enough of a file to recognise it.
+/// Number of leading bytes needed to detect a file's type.
 const HEAD_BYTES: u64 = 6;
 
-/// Text that is read, and whether it has the bytes of the input.
+/// A reader for decoded text. `is_plain` is `false` if the input is compressed or encoded as UTF-16.
 pub(crate) struct Text {
     pub(crate) reader: Box<dyn BufRead + Send>,
     pub(crate) is_plain: bool,
 }
 
-/// All of a small input.
+/// Reads and decodes the entire input into a string. Intended for small files.
 pub(crate) fn read_to_string(input: impl Read + Send + 'static) -> io::Result<String> {
     let mut text = String::new();
     Text::read(Box::new(input))?.reader.read_to_string(&mut text)?;
@@ -55,7 +57,8 @@ impl Text {
             let unpacked = Self::read(Box::new(MultiGzDecoder::new(input)))?;
             return Ok(Self { is_plain: false, ..unpacked });
         }
-        // A mark says more than the first letter does. Without either, bytes stay what they are.
+        // A byte order mark overrides the guessed encoding. If there is neither, the bytes are passed through
+        // unchanged.
         let decoded = DecodeReaderBytesBuilder::new()
             .encoding(encoding)
             .bom_override(true)
@@ -66,10 +69,11 @@ impl Text {
     }
 }
 
-/// Ends each line with a line feed where the first one ends with a carriage return alone, as spreadsheets save a "CSV (Macintosh)".
+/// A reader that converts CR line endings to LF if the first line ends in a bare CR. Excel's "CSV (Macintosh)" format
+/// uses such line endings.
 struct LineEnds<R> {
     input: R,
-    /// Known from the end of the first line on.
+    /// Whether lines end in a bare CR. `None` until the first line ending has been read.
     are_returns: Option<bool>,
 }
 
@@ -84,7 +88,7 @@ impl<R: Read> Read for LineEnds<R> {
         if self.are_returns == Some(false) || buffer.len() < 2 {
             return self.input.read(buffer);
         }
-        // What follows a carriage return has room, too.
+        // Reserve one byte of the buffer, to check whether a trailing CR is followed by LF.
         let last = buffer.len() - 1;
         let mut read = self.input.read(&mut buffer[..last])?;
         if self.are_returns.is_none()
@@ -102,7 +106,8 @@ impl<R: Read> Read for LineEnds<R> {
     }
 }
 
-/// The first letter of what can be imported is one of ASCII.
+/// Detects UTF-16 from a byte order mark, or from a zero byte in the first character. This assumes that the text starts
+/// with an ASCII character.
 fn encoding(head: &[u8]) -> Option<&'static Encoding> {
     match head {
         [0xff, 0xfe, ..] => Some(UTF_16LE),
@@ -123,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_the_same_however_it_was_saved() {
+    fn decodes_utf16_bom_and_gzip() {
         let text = "{\"key\":\"grüße\"}\r\n";
         let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
         let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
@@ -149,9 +154,9 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_no_text_are_refused_with_a_hint() {
+    fn unsupported_files_are_rejected_with_hint() {
         for (bytes, expected) in [
-            (&b"PK\x03\x04\x14\0\x06\0"[..], "save a table as \"CSV UTF-8\""),
+            (&b"PK\x03\x04\x14\0\x06\0"[..], "save spreadsheets as \"CSV UTF-8\""),
             (b"{\\rtf1\\ansi", "plain text"),
             (b"```json\n{}\n```\n", "Markdown fence"),
             (b"\x28\xb5\x2f\xfd\0\0", "unpack it"),
@@ -161,7 +166,7 @@ mod tests {
         }
     }
 
-    /// Gives one byte at a time, as a slow pipe does.
+    /// A reader that returns one byte at a time, to simulate a slow pipe.
     struct Slow(&'static [u8]);
 
     impl Read for Slow {
@@ -171,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_tells_how_lines_end() {
+    fn line_endings_are_detected_from_first_line() {
         for (text, expected) in [
             ("a\rb\rc", "a\nb\nc"),
             ("a\r\n\"b\rc\"\r\n", "a\r\n\"b\rc\"\r\n"),

@@ -1,4 +1,4 @@
-//! `mokv top`
+//! Implements the `mokv top` command.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use mokv_client::messages::{DiagnoseResponse, NodeReport, Severity};
 use mokv_server::server::config::parse_duration;
 use tokio::time::sleep;
 
-use crate::child::Orders;
+use crate::child::ChildSignals;
 use crate::cluster_args::ClusterArgs;
 use crate::doctor::{redundancy, severity_name};
 use crate::exit::Failure;
@@ -16,19 +16,20 @@ use crate::output;
 use crate::table::Table;
 use crate::terminal;
 
-/// Findings and events below the table.
+/// Maximum number of lines in each of the findings and events sections.
 const LINES_MAX: usize = 8;
 
-/// Show the nodes, what is wrong, and what has happened, refreshed until Ctrl-C
+/// Show a live view of nodes, problems and recent events
 ///
-/// SYNC and WRITE are the times within which 99 of 100 syncs of the log, and 99 of 100 writes, ended in the last minute.
+/// The SYNC and WRITE columns show the 99th percentile latency of log syncs and writes over the last minute. Press
+/// Ctrl-C to exit.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Time between two looks
+    /// Refresh interval
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration)]
     interval: Duration,
 
-    /// Print once and exit. So it does if standard output is no terminal
+    /// Print once and exit. This is the default if standard output is not a terminal
     #[arg(long)]
     once: bool,
 
@@ -42,20 +43,20 @@ impl TopArgs {
         if self.once || !io::stdout().is_terminal() {
             return Ok(output::text(&page(&client.diagnose().await?))?);
         }
-        let mut orders = Orders::new()?;
+        let mut signals = ChildSignals::new()?;
         loop {
             let text = match client.diagnose().await {
                 Ok(diagnosis) => page(&diagnosis),
                 Err(error) => format!("{error}\n"),
             };
             let mut out = io::stdout().lock();
-            // From the top left corner; what is left of the page before is cleared.
+            // Move the cursor to the top left, redraw, and clear anything left over from the previous frame.
             write!(out, "\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"))?;
             out.flush()?;
             drop(out);
             tokio::select! {
                 biased;
-                () = orders.end() => return Ok(()),
+                () = signals.end() => return Ok(()),
                 () = sleep(self.interval) => {}
             }
         }
@@ -78,7 +79,7 @@ fn page(diagnosis: &DiagnoseResponse) -> String {
     text
 }
 
-/// Adds lines, each cut to the width of the terminal.
+/// Appends up to `LINES_MAX` lines to `text`, truncating each to the terminal width.
 fn section(text: &mut String, lines: impl Iterator<Item = String>, width: Option<usize>) {
     for (index, line) in lines.take(LINES_MAX).enumerate() {
         let line: String = line.chars().take(width.unwrap_or(usize::MAX)).collect();
@@ -104,7 +105,7 @@ fn row(node: &NodeReport) -> [String; 9] {
     ]
 }
 
-/// In UTC, as the nodes' logs have it.
+/// Formats a timestamp as `HH:MM:SS`. Uses UTC to match the server logs.
 fn time_of_day(time_ms: u64) -> String {
     let seconds = time_ms / 1000 % 86_400;
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_has_the_nodes_and_the_last_events() {
+    fn page_shows_nodes_and_recent_events() {
         let node = NodeReport {
             name: "node-1".into(),
             answers: true,

@@ -1,4 +1,4 @@
-//! `mokv ttl`
+//! Implements the `mokv ttl` command.
 
 use std::time::Duration;
 
@@ -15,24 +15,24 @@ use crate::pair::millis;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv ttl sessions/7                  how long it has still to live
-  mokv ttl sessions/7 30m              so long from now on
-  mokv ttl sessions/7 none             for ever";
+  mokv ttl sessions/7                  show the remaining TTL
+  mokv ttl sessions/7 30m              expire 30 minutes from now
+  mokv ttl sessions/7 none             never expire";
 
-/// Show or change the remaining time of a key
+/// Show or change the time to live (TTL) of a key
 ///
 /// The value does not change. If the key does not exist, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TtlArgs {
-    /// The key
+    /// Key whose TTL to show or change
     key: String,
 
-    /// New time from now until the key is deleted, or `none` to keep it
+    /// New TTL, counted from now. Use `none` to remove the expiry
     #[arg(value_name = "DURATION|none", value_parser = parse_life)]
     ttl: Option<Life>,
 
-    /// Delete the key when this lease ends
+    /// Attach the key to this lease, so that it is deleted when the lease ends
     #[arg(long, value_name = "ID", value_parser = value_parser!(u64).range(1..), conflicts_with = "ttl")]
     lease: Option<u64>,
 
@@ -43,7 +43,7 @@ pub(crate) struct TtlArgs {
     cluster: ClusterArgs,
 }
 
-/// How long a key shall live.
+/// The requested lifetime of a key: either a fixed TTL or no expiry.
 #[derive(Debug, Clone, Copy)]
 enum Life {
     For(Duration),

@@ -1,35 +1,36 @@
-//! Characters that word processors, web pages and chat programs write where somebody typed others. They look the same, and mean something
-//! else to a program.
+//! Detects Unicode look-alikes, such as curly quotes and non-breaking spaces. They often appear in text pasted from
+//! documents, web pages or chats.
 
-/// Written for two hyphens.
+/// Dashes that word processors substitute for `--`.
 pub(crate) const DASHES: [char; 2] = ['—', '–'];
 
-/// Returns whether this character is written for " or '.
+/// Returns whether `c` is a typographic variant of `"` or `'`.
 pub(crate) fn is_quote(c: char) -> bool {
     "“”„‟‘’‚‛«»‹›″′".contains(c)
 }
 
-/// Returns whether nothing can be seen of this character. It tells text programs where a line may break, or how the text is encoded.
+/// Returns whether `c` is a zero-width space, a word joiner or a byte order mark.
 pub(crate) fn is_invisible(c: char) -> bool {
     matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}')
 }
 
-/// Says what to do about a character, if it is one of these.
+/// Returns an error message if `c` is a typographic quote, an invisible character or a non-ASCII space.
 pub(crate) fn hint(c: char) -> Option<String> {
     let code = u32::from(c);
     match c {
         c if is_quote(c) => Some(format!(
-            "{c} is a typographic quote: type \" or ' instead. If it belongs to the text, put the whole text into \" or '"
+            "{c} is a typographic quote: use \" or ' instead. To keep it as part of the value, wrap the whole value in straight quotes"
         )),
-        c if is_invisible(c) => Some(format!("U+{code:04X} can't be seen: remove it")),
-        c if c.is_whitespace() && !c.is_ascii() => {
-            Some(format!("U+{code:04X} is a special space, as web pages have them: replace it by a space"))
-        }
+        c if is_invisible(c) => Some(format!("U+{code:04X} is an invisible character: remove it")),
+        c if c.is_whitespace() && !c.is_ascii() => Some(format!(
+            "U+{code:04X} is a non-ASCII space, possibly pasted from a web page: replace it with a regular space"
+        )),
         _ => None,
     }
 }
 
-/// Says what to do about the first such character of a line of YAML: a space, or a quote that begins a value. Comments may have them.
+/// Returns an error message if a YAML line contains a non-ASCII space, an invisible character, or a value that starts
+/// with a typographic quote. YAML comments are not checked.
 pub(crate) fn yaml_hint(line: &str) -> Option<String> {
     let comment =
         line.match_indices('#').find(|(at, _)| line[..*at].chars().next_back().is_none_or(char::is_whitespace));
@@ -43,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn look_alikes_in_settings_are_named() {
+    fn detects_look_alike_characters_in_yaml() {
         for line in ["data-dir: “/var/lib”", "rpc-port:\u{a0}8400", "\u{200b}rpc-port: 8400", "rpc-port: 8400\u{a0}"]
         {
             assert!(yaml_hint(line).is_some(), "{line}");

@@ -1,4 +1,4 @@
-//! `mokv restore`: keys come back as they were, while the cluster goes on.
+//! The `mokv restore` command, which restores keys from the continuous backup into a running cluster.
 
 use std::collections::BTreeMap;
 
@@ -8,51 +8,51 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_client::{Client, Compare, KeyRange, Moment, Pair, Past, Txn, TxnOp};
 
 use crate::cluster_args::ClusterArgs;
-use crate::confirm::{confirm, is_anybody_there};
+use crate::confirm::{confirm, is_interactive};
 use crate::exit::Failure;
 use crate::moment::{moment, parse_moment};
 use crate::output::{self, note};
 use crate::pair::line_key;
 
-/// Writes that are under way at once.
-const AT_ONCE: usize = 64;
+/// Maximum number of concurrent writes during a restore.
+const CONCURRENT_WRITES_MAX: usize = 64;
 
 const EXAMPLES: &str = "\
-It needs nodes with --backup-to, and the permission to read and write the keys. Deleted keys
-come back. With --exact, keys that were changed since get their old values, too, and new keys
-are deleted. Watches see ordinary writes. A key that somebody changes meanwhile stays as it is.
-Keys with a lease or a time to live are left alone.
+Requires a continuous backup (--backup-to) and read and write access to the keys. By default, only
+deleted keys are restored. With --exact, modified keys are also reverted and new keys are deleted.
+Watchers see the restore as ordinary writes. Keys are skipped if they have a lease or TTL, or if
+another client modifies them during the restore.
 
 Examples:
-  mokv restore --prefix users/ --at 12:02 --dry-run    what would change
+  mokv restore --prefix users/ --at 12:02 --dry-run    preview the changes
   mokv restore --prefix users/ --at 12:02
   mokv restore --prefix users/ --revision 41102 --exact";
 
-/// Bring back keys as they were at an earlier moment
+/// Restore keys to an earlier point in time
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct UndoArgs {
-    /// Keys that begin with this. \"\" is every key
+    /// Restore keys with this prefix. An empty prefix matches every key
     #[arg(long)]
     prefix: String,
 
-    /// The moment, in your time zone: 12:02, \"2026-12-22 12:02:30\", 2026-12-22T12:02:30Z or \"10m ago\"
+    /// Local time to restore to, e.g. 12:02, "2026-12-22 12:02:30" or "10m ago". For UTC, use 2026-12-22T12:02:30Z
     #[arg(long, value_name = "TIME", value_parser = parse_moment, required_unless_present = "revision")]
     at: Option<u64>,
 
-    /// The revision to go back to, instead of a time
+    /// Revision to restore to, as an alternative to --at
     #[arg(long, conflicts_with = "at")]
     revision: Option<u64>,
 
-    /// Also undo changes, and delete keys that are new since
+    /// Also revert modified keys and delete keys created after the restore point
     #[arg(long)]
     exact: bool,
 
-    /// Print what would change, and change nothing
+    /// Print the changes without applying them
     #[arg(long)]
     dry_run: bool,
 
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
 
@@ -60,14 +60,14 @@ pub(crate) struct UndoArgs {
     cluster: ClusterArgs,
 }
 
-/// What has to be done to one key.
+/// The write needed to restore one key to its earlier state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
-    /// It is missing.
+    /// Recreate a deleted key with its old value.
     Add(Bytes),
-    /// It has another value, since this revision.
+    /// Revert a modified key. Holds the old value and the key's current `mod_revision`.
     Set(Bytes, u64),
-    /// It is new, since this revision.
+    /// Delete a key created after the restore point. Holds the key's current `mod_revision`.
     Delete(u64),
 }
 
@@ -77,11 +77,16 @@ impl UndoArgs {
         let at = match (self.at, self.revision) {
             (_, Some(revision)) => Moment::Revision(revision),
             (Some(time_ms), None) => Moment::TimeMs(time_ms),
-            (None, None) => return Err(Failure::usage("say when: --at TIME or --revision NUMBER")),
+            (None, None) => {
+                return Err(Failure::usage("specify the restore point with --at TIME or --revision NUMBER"));
+            }
         };
-        // The present comes second, because reading the past can take minutes. A key that changes after this is left alone.
+        // Read the backup before listing the current keys. Reading the backup can take minutes, and any key modified
+        // after the listing is not restored.
         let past = client.read_past(&self.prefix, at).await.map_err(|error| match self.at {
-            Some(time_ms) => Failure::from(error).and(format_args!("--at means {} here", moment(time_ms))),
+            Some(time_ms) => {
+                Failure::from(error).and(format_args!("--at was interpreted as {} local time", moment(time_ms)))
+            }
             None => error.into(),
         })?;
         let present = client.list(KeyRange::prefix(&self.prefix)).await?.all().await?;
@@ -100,17 +105,19 @@ impl UndoArgs {
                 };
                 output::line(format_args!("{sign} {}", line_key(key)))?;
             }
-            note(format_args!("nothing was changed"));
+            note(format_args!("dry run: nothing was changed"));
             return Ok(());
         }
         if !self.exact && changed + new > 0 {
-            note(format_args!("keys that were changed since, or are new, stay as they are: --exact undoes that, too"));
+            note(format_args!(
+                "keys modified or created after the restore point are left unchanged: use --exact to revert them too"
+            ));
         }
         if wanted.is_empty() {
             return Ok(());
         }
-        if !self.yes && is_anybody_there() && !confirm(&format!("Write {} keys?", wanted.len()))? {
-            return Err(Failure::error("nothing was changed"));
+        if !self.yes && is_interactive() && !confirm(&format!("Write {} keys?", wanted.len()))? {
+            return Err(Failure::error("restore cancelled: nothing was changed"));
         }
         let total = wanted.len();
         let done = restore(&client, wanted).await?;
@@ -118,7 +125,7 @@ impl UndoArgs {
         match total - done {
             0 => Ok(()),
             left => Err(Failure::error(format!(
-                "{left} keys were changed meanwhile, and stay as they are: run it again to see them"
+                "{left} keys were skipped because they changed during the restore: run the command again to review them"
             ))),
         }
     }
@@ -131,7 +138,7 @@ fn describe(past: &Past) -> String {
     }
 }
 
-/// What would make the present the past. Keys that end by themselves are left alone.
+/// Computes the writes needed to turn `present` back into `past`. Keys with a TTL or lease are skipped.
 fn changes(past: &Past, present: &[Pair]) -> Vec<(String, Change)> {
     let mut present: BTreeMap<&str, &Pair> =
         present.iter().filter(|pair| pair.key_bytes.is_empty()).map(|pair| (pair.key.as_str(), pair)).collect();
@@ -166,7 +173,7 @@ fn count(changes: &[(String, Change)]) -> (usize, usize, usize) {
     )
 }
 
-/// Makes the changes, each only if nobody has touched the key since it was listed. Returns how many were made.
+/// Applies the changes, skipping keys that were modified after they were listed. Returns the number of changes applied.
 async fn restore(client: &Client, changes: Vec<(String, Change)>) -> Result<usize, Failure> {
     let done = stream::iter(changes).map(|(key, change)| async move {
         let (revision, op) = match change {
@@ -177,7 +184,7 @@ async fn restore(client: &Client, changes: Vec<(String, Change)>) -> Result<usiz
         let txn = Txn::new().when(Compare::mod_revision(&key).equals(revision)).then(op);
         client.txn(txn).await.map(|answer| usize::from(answer.succeeded)).map_err(Failure::of_write)
     });
-    done.buffer_unordered(AT_ONCE).try_fold(0, |sum, done| async move { Ok(sum + done) }).await
+    done.buffer_unordered(CONCURRENT_WRITES_MAX).try_fold(0, |sum, done| async move { Ok(sum + done) }).await
 }
 
 #[cfg(test)]
@@ -187,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_differs_is_changed() {
+    fn only_changed_keys_are_restored() {
         let was = |key: &str, value: &'static str, ends| PastPair { key: key.into(), value: value.into(), ends };
         let is = |key: &str, value: &'static str, lease_id: u64| Pair {
             key: key.into(),

@@ -1,4 +1,4 @@
-//! `mokv usage`
+//! Implements the `mokv usage` command.
 
 use clap::Args;
 use mokv_client::messages::PrefixUsage;
@@ -10,17 +10,17 @@ use crate::output::{self, TableFormat, TableOutput};
 use crate::pair::readable;
 
 const EXAMPLES: &str = "\
-Reads and writes are those of the last minute. Reads are a sample of those that the asked node has answered.
+Read and write rates cover the last minute. The read rate is sampled and includes only reads served by the queried node.
 
 Examples:
   mokv usage
   mokv usage users/ --limit 10";
 
-/// Show which prefixes take the room, the largest first
+/// Show storage usage by key prefix, largest first
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct UsageArgs {
-    /// Only keys that begin with this. They are counted by what follows up to the next slash
+    /// Count only keys with this prefix. Keys are grouped by their next slash-separated segment
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
 

@@ -1,4 +1,4 @@
-//! `mokv user`
+//! Implements the `mokv user` command.
 
 use clap::{Args, Subcommand};
 use mokv_client::Client;
@@ -12,16 +12,16 @@ use crate::password;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv user add app --role orders               asks for a password
-  mokv user add app --role orders --no-password known by a certificate: mokv cert create-client app
+  mokv user add app --role orders               prompt for a password
+  mokv user add app --role orders --no-password use a certificate from: mokv cert create-client app
   mokv user grant-role alice root
   mokv user passwd alice < new-password
   mokv user list
 
-The roles root (may do everything) and backup (may save snapshots) are there from the beginning; mokv role makes others.
-Permissions count when they are on: mokv auth enable.";
+The built-in roles are root (full access) and backup (can save snapshots). Create other roles with `mokv role add`.
+Permissions are enforced only after you run `mokv auth enable`.";
 
-/// Manage users: who may do what
+/// Manage users and their roles
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct UserArgs {
@@ -31,31 +31,31 @@ pub(crate) struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 enum UserCommand {
-    /// Add a user. Without --no-password it gets one, which is asked for or read from standard input
+    /// Add a user. Prompts for a password or reads it from standard input, unless --no-password is given
     Add {
-        /// Its name: for a user with a certificate, the certificate's common name
+        /// Name of the user. For certificate authentication, it must match the certificate's common name
         name: String,
-        /// A role that it has. May be repeated
+        /// Role to grant to the user. May be repeated
         #[arg(long = "role", value_name = "ROLE")]
         roles: Vec<String>,
-        /// It is known by its certificate alone
+        /// Do not set a password. The user can only authenticate with a certificate
         #[arg(long)]
         no_password: bool,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Delete a user. Its next call is refused, on every node
+    /// Delete a user. All nodes reject the user's requests from then on
     Delete {
-        /// Its name
+        /// Name of the user to delete
         name: String,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Change a password. Who logged in with the old one has to log in again
+    /// Change a user's password. Clients that used the old password must log in again
     Passwd {
-        /// The user's name
+        /// Name of the user
         name: String,
-        /// Take the password away: the user is known by its certificate alone
+        /// Remove the password. The user can then only authenticate with a certificate
         #[arg(long)]
         no_password: bool,
         #[command(flatten)]
@@ -68,20 +68,20 @@ enum UserCommand {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     GrantRole {
-        /// The user's name
+        /// Name of the user
         name: String,
-        /// The role's name
+        /// Name of the role to grant
         role: String,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole {
-        /// The user's name
+        /// Name of the user
         name: String,
-        /// The role's name
+        /// Name of the role to revoke
         role: String,
         #[command(flatten)]
         cluster: ClusterArgs,
@@ -116,7 +116,7 @@ fn new_password(name: &str, no_password: bool) -> Result<String, Failure> {
     if no_password { Ok(String::new()) } else { password::choose(name) }
 }
 
-/// A user for machines.
+/// JSON output for a user.
 #[derive(Debug, Serialize)]
 struct Entry<'a> {
     name: &'a str,

@@ -1,4 +1,4 @@
-//! Values on the command line: as they stand, from a file, or from standard input.
+//! Reads a value from a command-line argument, a file or standard input.
 
 use std::ffi::OsString;
 use std::fs;
@@ -11,14 +11,14 @@ use crate::exit::Failure;
 use crate::output::note;
 use crate::typography::is_quote;
 
-/// A value to write.
+/// Command-line arguments that specify the value to write.
 #[derive(Debug, Args)]
 pub(crate) struct ValueArgs {
-    /// The value. @FILE reads it from a file, - from standard input
+    /// Value to write. Use @FILE to read a file, or - to read standard input
     #[arg(value_name = "VALUE|@FILE|-", allow_hyphen_values = true, required_unless_present = "literal")]
     argument: Option<OsString>,
 
-    /// The value, whatever it begins with: for scripts that don't know it
+    /// Literal value to write, even if it starts with @ or -. Use this in scripts that pass arbitrary data
     #[arg(
         long = "value",
         id = "literal",
@@ -30,7 +30,7 @@ pub(crate) struct ValueArgs {
 }
 
 impl ValueArgs {
-    /// The value's bytes.
+    /// Returns the value, reading it from a file or standard input if requested.
     pub(crate) fn read(self) -> Result<Vec<u8>, Failure> {
         match self.literal {
             Some(literal) => Ok(literal.into_vec()),
@@ -39,12 +39,12 @@ impl ValueArgs {
                 if let Some(option) = argument.to_str().and_then(meant_option) {
                     let argument = argument.display();
                     return Err(Failure::usage(format!(
-                        "nothing was written: {argument} looks like the option {option}. To store it as the value: --value={argument}"
+                        "nothing was written: {argument} looks like the option {option}. To store it as the value, use --value={argument}"
                     )));
                 }
                 if argument.to_str().is_some_and(is_in_typographic_quotes) {
                     note(format_args!(
-                        "the quotes belong to the value now: they are typographic ones, which a shell does not take away"
+                        "the typographic quotes will be stored as part of the value, because the shell only removes straight quotes"
                     ));
                 }
                 read(argument)
@@ -52,28 +52,28 @@ impl ValueArgs {
         }
     }
 
-    /// Whether it is to be read from standard input.
+    /// Returns whether the value should be read from standard input.
     pub(crate) fn is_stdin(&self) -> bool {
         self.argument.as_deref().is_some_and(|argument| argument == "-")
     }
 }
 
-/// Options that people give beside a value. Mistyped ones must not become the value.
+/// Option names to check for typos, so that a misspelled option is not stored as the value.
 const OPTIONS: [&str; 8] =
     ["--if-absent", "--if-present", "--if-revision", "--keep-ttl", "--lease", "--previous", "--timeout", "--endpoints"];
 
-/// The option that was mistyped, if a value looks like that.
+/// If `value` looks like a misspelled option, returns the option that was probably intended.
 fn meant_option(value: &str) -> Option<&'static str> {
     let is_meant = |option: &&str| strsim::osa_distance(option, value) <= 2;
     OPTIONS.into_iter().filter(|_| value.starts_with("--")).find(is_meant)
 }
 
-/// Returns whether a text program seems to have replaced the quotes around a value.
+/// Returns whether `value` is enclosed in typographic quotes, which suggests that it was pasted from a word processor.
 fn is_in_typographic_quotes(value: &str) -> bool {
     value.chars().count() > 1 && value.starts_with(is_quote) && value.ends_with(is_quote)
 }
 
-/// The bytes of `VALUE|@FILE|-`.
+/// Resolves a value argument. `-` reads standard input, `@FILE` reads a file, and anything else is used literally.
 pub(crate) fn read(value: OsString) -> Result<Vec<u8>, Failure> {
     if value == "-" {
         let mut bytes = Vec::new();
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_option_is_no_value() {
+    fn detects_misspelled_options() {
         assert_eq!(meant_option("--if-absnt"), Some("--if-absent"));
         for value in ["--foo", "-5", "if-absnt", "--", "--leaf=1"] {
             assert_eq!(meant_option(value), None, "{value}");

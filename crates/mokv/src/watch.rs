@@ -1,4 +1,4 @@
-//! `mokv watch`
+//! Implements the `mokv watch` command.
 
 use std::ffi::OsString;
 use std::future::IntoFuture;
@@ -8,39 +8,40 @@ use clap::Args;
 use mokv_client::{Client, Error, Event, Pair, WatchBuilder, WatchItem};
 
 use crate::changes::{self, Lines};
-use crate::child::{Orders, Run};
+use crate::child::{ChildSignals, Run};
 use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{ResultOutput, TableFormat, note};
 use crate::pair::line_key;
 use crate::range_args::RangeArgs;
 
-/// The kernel takes no longer variable than 128 KiB, name and all.
+/// Maximum size of a value passed in `MOKV_WATCH_VALUE`. Linux limits each environment variable to 128 KiB, including
+/// its name.
 const VALUE_BYTES_MAX: usize = (128 << 10) - 64;
 
 const EXAMPLES: &str = "\
 Examples:
   mokv watch config
-  mokv watch --prefix users/ --list-first     the existing pairs, then changes without a gap
-  mokv watch --prefix users/ --revision 17    also past changes, from revision 17 on
-  mokv watch config -- ./reload.sh            run for each change; it reads the value from standard input
+  mokv watch --prefix users/ --list-first     list the existing keys, then print every later change
+  mokv watch --prefix users/ --revision 17    include past changes, starting at revision 17
+  mokv watch config -- ./reload.sh            run a script for each change, with the value on standard input
 
-plain prints revision, put or delete, key and value, separated by tabs; json prints one object a line
-and is safe for every value. --list-first prints the existing pairs as `have`, then
-`listed`. If changes were missed all the same, it prints them again.
+The plain format prints the revision, event type, key and value, separated by tabs. The json format
+prints one object per line and can represent any value. --list-first prints existing keys as `have`
+events, followed by a `listed` marker. The listing is repeated if the watch ever misses changes.
 
-The command finds MOKV_WATCH_EVENT (put, delete, have), MOKV_WATCH_KEY, MOKV_WATCH_REVISION and, if
-it is shorter than 128 KiB and has no NUL, MOKV_WATCH_VALUE in its environment. A key with a NUL is
-a JSON string there. If the command fails, the watch ends with its exit code.";
+The command receives MOKV_WATCH_EVENT (put, delete or have), MOKV_WATCH_KEY and MOKV_WATCH_REVISION in
+its environment. MOKV_WATCH_VALUE is set if the value is under 128 KiB and has no NUL bytes. A key that
+contains NUL is passed as a JSON string. If the command fails, mokv exits with the command's exit code.";
 
-/// Print changes as they happen
+/// Watch keys and print changes as they happen
 ///
-/// If a node fails, the watch resumes on another one without missing or repeating a change. The exit code is 3 if the
-/// next change is no longer retained.
+/// If a node fails, the watch resumes on another node without missing or repeating changes. If the next change has
+/// already been compacted, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WatchArgs {
-    /// One key. For all keys that begin with a text: --prefix
+    /// Key to watch. Use --prefix to watch multiple keys
     #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<String>,
 
@@ -55,7 +56,7 @@ pub(crate) struct WatchArgs {
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 
-    /// Start with the changes of this revision
+    /// Start watching from this revision (inclusive)
     #[arg(long = "revision", alias = "from", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     from: u64,
 
@@ -63,7 +64,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, conflicts_with = "from")]
     list_first: bool,
 
-    /// With -o json or table: also print the previous value
+    /// Also print the previous value. Requires -o json or -o table
     #[arg(long)]
     previous: bool,
 
@@ -79,7 +80,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     no_deletes: bool,
 
-    /// Exit after this number of changes
+    /// Exit after this many changes
     #[arg(long, value_name = "COUNT")]
     count: Option<u64>,
 
@@ -92,22 +93,22 @@ pub(crate) struct WatchArgs {
 
 impl WatchArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let mut orders = Orders::new()?;
+        let mut signals = ChildSignals::new()?;
         let client = self.cluster.lasting_client().await?;
         let mut watch = tokio::select! {
             biased;
-            () = orders.end() => return Ok(()),
+            () = signals.end() => return Ok(()),
             watch = self.begin(&client)?.into_future() => watch?,
         };
         let mut left = self.count.unwrap_or(u64::MAX);
         while left > 0 {
             let item = tokio::select! {
                 biased;
-                () = orders.end() => break,
+                () = signals.end() => break,
                 item = watch.next() => item,
             };
             match item {
-                Ok(item) => self.tell(item, &mut left, &mut orders).await?,
+                Ok(item) => self.tell(item, &mut left, &mut signals).await?,
                 Err(error @ Error::Unavailable(_)) => note(format_args!("{error}; still trying")),
                 Err(error) => return Err(error.into()),
             }
@@ -120,14 +121,14 @@ impl WatchArgs {
             Some(key) => {
                 if key.ends_with(['/', '*']) {
                     note(format_args!(
-                        "watching one key; for all keys that begin so: mokv watch --prefix {}",
+                        "watching a single key. To watch all keys with this prefix, run: mokv watch --prefix {}",
                         key.trim_end_matches('*')
                     ));
                 }
                 client.watch(key)
             }
             None if self.range.is_all() && !self.all => {
-                return Err(Failure::usage("say which keys: a KEY, --prefix, --start, --end, or --all for every one"));
+                return Err(Failure::usage("specify the keys to watch with KEY, --prefix, --start, --end or --all"));
             }
             None => client.watch_range(self.range.range()),
         };
@@ -137,7 +138,7 @@ impl WatchArgs {
         }
         if self.previous {
             if self.output.format == TableFormat::Plain || !self.command.is_empty() {
-                note(format_args!("previous values are printed with -o json and -o table alone"));
+                note(format_args!("previous values are only printed with -o json or -o table"));
             }
             watch = watch.previous();
         }
@@ -153,13 +154,13 @@ impl WatchArgs {
         Ok(watch)
     }
 
-    async fn tell(&self, item: WatchItem, left: &mut u64, orders: &mut Orders) -> Result<(), Failure> {
+    async fn tell(&self, item: WatchItem, left: &mut u64, signals: &mut ChildSignals) -> Result<(), Failure> {
         match item {
             WatchItem::Changes(changes) => {
                 for event in changes.events {
                     if *left > 0 {
                         *left -= 1;
-                        self.tell_event(changes.revision, event, orders).await?;
+                        self.tell_event(changes.revision, event, signals).await?;
                     }
                 }
             }
@@ -167,7 +168,7 @@ impl WatchArgs {
                 let count = pairs.len();
                 for pair in pairs {
                     let line = self.lines().pair("have", revision, &pair, None)?;
-                    self.act("have", revision, &pair.key, Some(&pair), line, orders).await?;
+                    self.act("have", revision, &pair.key, Some(&pair), line, signals).await?;
                 }
                 if self.command.is_empty() {
                     changes::print(&self.lines().listed(revision, count, again)?)?;
@@ -177,20 +178,20 @@ impl WatchArgs {
         Ok(())
     }
 
-    async fn tell_event(&self, revision: u64, event: Event, orders: &mut Orders) -> Result<(), Failure> {
+    async fn tell_event(&self, revision: u64, event: Event, signals: &mut ChildSignals) -> Result<(), Failure> {
         let Event { key, pair, previous } = event;
         let (kind, line) = match &pair {
             Some(pair) => ("put", self.lines().pair("put", revision, pair, previous)?),
             None => ("delete", self.lines().deletion(revision, &key, previous)?),
         };
-        self.act(kind, revision, &key, pair.as_ref(), line, orders).await
+        self.act(kind, revision, &key, pair.as_ref(), line, signals).await
     }
 
     fn lines(&self) -> Lines {
         Lines { format: self.output.format, keys_only: self.keys_only }
     }
 
-    /// Prints the line, or runs the command.
+    /// Handles one watch event by running the user's command, or by printing `line` if no command was given.
     async fn act(
         &self,
         kind: &'static str,
@@ -198,12 +199,12 @@ impl WatchArgs {
         key: &str,
         pair: Option<&Pair>,
         line: Vec<u8>,
-        orders: &mut Orders,
+        signals: &mut ChildSignals,
     ) -> Result<(), Failure> {
         if self.command.is_empty() {
             return Ok(changes::print(&line)?);
         }
-        // No variable can have a NUL.
+        // Escape keys that contain a NUL byte, which is not allowed in environment variables.
         let key = if key.contains('\0') { line_key(key).into_owned() } else { key.to_owned() };
         let mut variables = vec![
             ("MOKV_WATCH_EVENT", kind.into()),
@@ -214,6 +215,6 @@ impl WatchArgs {
         if pair.is_some() && value.len() <= VALUE_BYTES_MAX && !value.contains(&0) {
             variables.push(("MOKV_WATCH_VALUE", OsString::from_vec(value.clone())));
         }
-        Run { command: &self.command, variables, stdin: Some(value) }.until_ended(orders).await
+        Run { command: &self.command, variables, stdin: Some(value) }.until_ended(signals).await
     }
 }

@@ -1,14 +1,14 @@
-//! The words of a line: bare ones, which end at a space, and quoted ones, with every byte that there is.
+//! Splits a line into words using shell-like quoting. Escapes in double quotes can represent any byte.
 //!
-//! Word processors and chat programs replace " and ' by typographic quotes. A word that begins with one is refused: whether the quote
-//! belongs to the text can't be known.
+//! Words that start with a typographic quote are rejected. Word processors substitute such quotes for `"` and `'`, so
+//! it is unclear whether the quote is meant as part of the word.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
 use crate::typography::{hint, is_quote};
 
-/// What is left of a line.
+/// A tokenizer that splits a line into shell-like words.
 pub(crate) struct Words<'a> {
     rest: Peekable<Chars<'a>>,
 }
@@ -18,17 +18,18 @@ impl<'a> Words<'a> {
         Self { rest: line.chars().peekable() }
     }
 
-    /// The next word; `None` at the end of the line. A bare word ends at a space or at one of `ends`, which is left.
+    /// Returns the next word, or `None` if there is none. An unquoted word ends at whitespace or at any character in
+    /// `ends`. The delimiter is not consumed.
     pub(crate) fn next(&mut self, ends: &[char]) -> Result<Option<Vec<u8>>, String> {
         self.skip_spaces();
         if self.rest.peek().is_none_or(|c| ends.contains(c)) {
             return Ok(None);
         }
         let mut word = Vec::new();
-        // As in a shell, what stands side by side is one word.
+        // As in a shell, adjacent quoted and unquoted parts form a single word.
         while let Some(c) = self.rest.next_if(|c| !c.is_whitespace() && !ends.contains(c)) {
-            // A curly quote counts as a quotation mark only at the start of a word or after `=`, as in --value=“a b”. In it’s, it is
-            // text.
+            // Reject curly quotes only at the start of a word or after `=`, as in `--value=“a b”`. Elsewhere they are
+            // ordinary text, like the apostrophe in `it’s`.
             let begins = word.is_empty() || word.ends_with(b"=");
             if (begins || !is_quote(c))
                 && let Some(hint) = hint(c)
@@ -44,7 +45,7 @@ impl<'a> Words<'a> {
         Ok(Some(word))
     }
 
-    /// Takes a character, if it is the next but for spaces.
+    /// Skips whitespace, then consumes the next character if it is `wanted`. Returns whether it matched.
     pub(crate) fn take(&mut self, wanted: char) -> bool {
         self.skip_spaces();
         self.rest.next_if_eq(&wanted).is_some()
@@ -64,7 +65,7 @@ impl<'a> Words<'a> {
             match self.rest.next() {
                 Some('\'') => return Ok(()),
                 Some(c) => push(word, c),
-                None => return Err("a ' is missing at the end".into()),
+                None => return Err("missing closing single quote".into()),
             }
         }
     }
@@ -75,7 +76,7 @@ impl<'a> Words<'a> {
                 Some('"') => return Ok(()),
                 Some('\\') => word_escape(self.rest.next(), &mut self.rest, word)?,
                 Some(c) => push(word, c),
-                None => return Err("a \" is missing at the end".into()),
+                None => return Err("missing closing double quote".into()),
             }
         }
     }
@@ -92,9 +93,9 @@ fn word_escape(escape: Option<char>, rest: &mut Peekable<Chars<'_>>, word: &mut 
         Some('x') => {
             let mut digit = || rest.next().and_then(|c| c.to_digit(16)).and_then(|digit| u8::try_from(digit).ok());
             let byte = digit().and_then(|high| Some(high << 4 | digit()?));
-            byte.ok_or("after \\x come two digits of base 16")?
+            byte.ok_or("\\x must be followed by two hex digits")?
         }
-        _ => return Err("after \\ comes one of n t r 0 \\ \" x".into()),
+        _ => return Err("invalid escape sequence: \\ must be followed by one of n t r 0 \\ \" x".into()),
     };
     word.push(byte);
     Ok(())
@@ -148,13 +149,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_byte_can_be_said(bytes: Vec<u8>) {
+        fn hex_escapes_cover_every_byte(bytes: Vec<u8>) {
             let quoted: String = bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
             prop_assert_eq!(words(&format!("\"{quoted}\" x")).expect("words"), [bytes, b"x".to_vec()]);
         }
 
         #[test]
-        fn no_line_is_too_strange(line: String) {
+        fn arbitrary_input_does_not_panic(line: String) {
             drop(words(&line));
         }
     }

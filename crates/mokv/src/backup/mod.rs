@@ -1,4 +1,4 @@
-//! `mokv backup`: the continuous backup of a running cluster.
+//! The `mokv backup` command, which inspects and verifies a cluster's continuous backup.
 
 mod status;
 mod verify;
@@ -8,17 +8,17 @@ use clap::{Args, Subcommand};
 use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
-Nodes keep a continuous backup if they are started with --backup-to. `mokv snapshot save` makes a single copy without that.
+To enable continuous backup, start the nodes with --backup-to. For a one-off backup, use `mokv snapshot save`.
 
 Examples:
-  mokv backup status              up to when everything is safe
-  mokv backup verify              restores it in a node's memory, to try it
+  mokv backup status              show how recent the backup is
+  mokv backup verify              run a test restore in a node's memory
   mokv restore --prefix users/ --at 12:02 --dry-run
-                                  what would come back
+                                  preview which keys would be restored
   mokv snapshot restore /mnt/backups --at 12:02 --data-dir DIR
-                                  a new cluster with everything as it was";
+                                  create a new cluster from the state at 12:02";
 
-/// Show the continuous backup, or test whether it can be restored
+/// Show the status of the continuous backup, or verify that it can be restored
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct BackupArgs {

@@ -1,4 +1,4 @@
-//! `mokv backup status`
+//! Implements the `mokv backup status` command.
 
 use clap::Args;
 use mokv_client::messages::{BackupSpan, GetBackupResponse};
@@ -10,16 +10,16 @@ use crate::moment::moment;
 use crate::output::{self, ValueFormat, ValueOutput};
 
 const EXIT: &str = "\
-Exit codes: 0 if everything is in the backup, or was written in the last minute; 1 if not, or if there is no backup.
+Exits with code 0 if the backup is at most one minute behind, and with code 1 if it is further behind, failing or missing.
 
 Examples:
   mokv backup status
   mokv backup status -o json | jq .safe.revision";
 
-/// A backup that is further behind than this is late.
+/// Maximum backup lag in milliseconds before `mokv backup status` reports a failure.
 const BEHIND_MAX_MS: u64 = 60_000;
 
-/// Show up to when changes are safe, and which times can be restored
+/// Show how recent the backup is and which time ranges can be restored
 #[derive(Debug, Args)]
 #[command(after_help = EXIT)]
 pub(crate) struct StatusArgs {
@@ -35,7 +35,7 @@ struct Answer {
     target: String,
     safe: Option<SpanJson>,
     spans: Vec<SpanJson>,
-    /// When it was last restored, to try it.
+    /// Time of the last successful test restore, in milliseconds since the Unix epoch.
     proven_ms: Option<u64>,
     problem: Option<String>,
 }
@@ -72,16 +72,20 @@ impl StatusArgs {
         }
         match found.spans.last() {
             _ if !found.problem.is_empty() => Err(Failure::error(found.problem)),
-            None => Err(Failure::error("there is no backup yet: the first one comes within some seconds")),
-            Some(last) if last.revision < found.revision && last.until_ms + BEHIND_MAX_MS < found.now_ms => Err(
-                Failure::error(format!("revisions {} to {} are not in the backup", last.revision + 1, found.revision)),
-            ),
+            None => Err(Failure::error("no backup exists yet: the first one should be written within a few seconds")),
+            Some(last) if last.revision < found.revision && last.until_ms + BEHIND_MAX_MS < found.now_ms => {
+                Err(Failure::error(format!(
+                    "revisions {} to {} have not been backed up yet",
+                    last.revision + 1,
+                    found.revision
+                )))
+            }
             _ => Ok(()),
         }
     }
 }
 
-/// Such as `3 s`.
+/// Formats a duration in a single unit, e.g. `3 s` or `5 min`.
 fn span(millis: u64) -> String {
     match millis / 1000 {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -121,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_names_gaps() {
+    fn report_lists_gaps() {
         let span = |from_ms, until_ms, revision| BackupSpan { from_ms, until_ms, revision };
         let day = 86_400_000;
         let found = GetBackupResponse {

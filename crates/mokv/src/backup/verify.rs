@@ -1,4 +1,4 @@
-//! `mokv backup verify`
+//! Implements the `mokv backup verify` command.
 
 use clap::Args;
 
@@ -6,10 +6,11 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output;
 
-/// Restore the backup in a node's memory, to prove that it works
+/// Verify the backup by restoring it in a node's memory
 ///
-/// First the node stores, reads, lists and deletes a small object. Then it restores the last moment, and compares the result with the hashes
-/// that the cluster has stored. The nodes do the same once a day by themselves.
+/// The node first checks the backup storage by writing, reading, listing and deleting a small object. It then restores
+/// the latest state and compares it with the hashes recorded by the cluster. The cluster also runs this check
+/// automatically once a day.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]

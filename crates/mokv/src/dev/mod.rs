@@ -1,7 +1,8 @@
-//! `mokv dev`: a whole cluster on this machine, each node a process of its own, so that one can be killed and watched.
+//! The `mokv dev` command, which runs a local development cluster.
 //!
-//! It promises that its nodes end with it, however it ends; that a node that dies is started again; and that what it
-//! prints as ready serves. The data stays in the directory for the next time.
+//! Each node is a separate process, so users can kill one to observe failover. Nodes that die are restarted. All nodes
+//! stop when `mokv dev` exits, even if it is killed. The cluster is reported as ready only once it serves requests, and
+//! its data is kept between runs.
 
 mod plan;
 mod supervisor;
@@ -28,24 +29,24 @@ use crate::signals::Signals;
 use plan::NodePlan;
 use supervisor::{Phase, Supervisor};
 
-/// A cluster that does not serve by then has a problem that waiting won't solve.
+/// Timeout for the local cluster to form and start serving requests.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at a cluster that is forming.
+/// Interval between readiness checks while the cluster is forming.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Whose certificate the next terminal gets.
+/// Name of the admin user that `mokv dev --secure` creates for client commands.
 const USER: &str = "dev";
-/// For one question to a node that may not have started to listen.
+/// Timeout for a single request to a node that is still starting.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
 Examples:
   mokv dev
   mokv dev --nodes 5 --data-dir ./cluster
-  kill -9 <pid>                        one node; watch `mokv status`
+  kill -9 <pid>                        kill a node, then watch it recover with `mokv status`
 
-Ctrl-C stops the cluster. Its data stays: the same command starts it again.";
+Ctrl-C stops the cluster. The data is kept, so you can restart the cluster with the same command.";
 
-/// Run a whole cluster on this machine
+/// Run a local development cluster
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DevArgs {
@@ -53,20 +54,20 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
 
-    /// Directory for the nodes' data and logs [default: $XDG_STATE_HOME/mokv/dev, for root /var/lib/mokv/dev]
+    /// Directory for node data and logs [default: $XDG_STATE_HOME/mokv/dev, or /var/lib/mokv/dev for root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// gRPC port of node-0; each further node uses a port 10 higher
+    /// gRPC port of the first node. The port increases by 10 for each additional node
     #[arg(long, value_name = "PORT", default_value = "8400", value_parser = clap::value_parser!(u16).range(1..))]
     rpc_port: u16,
 
-    /// Metrics port of node-0; each further node uses a port 10 higher
+    /// Metrics port of the first node. The port increases by 10 for each additional node
     #[arg(long, value_name = "PORT", default_value = "4000", value_parser = clap::value_parser!(u16).range(1..))]
     metrics_port: u16,
 
-    /// Use TLS and permissions. Certificates are created beside the data, and the variables for other commands are printed. Later
-    /// starts of the same cluster don't need this flag
+    /// Enable TLS and access control. Creates certificates in the data directory and prints the environment variables
+    /// that clients need. The cluster remembers this setting across restarts
     #[arg(long)]
     secure: bool,
 
@@ -77,7 +78,7 @@ pub(crate) struct DevArgs {
 impl DevArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let default_dir = || host().state_dir().map(|dir| dir.join("dev"));
-        let no_home = || Failure::usage("there is no home directory to keep data in: give --data-dir");
+        let no_home = || Failure::usage("no home directory found: specify a data directory with --data-dir");
         let dir = self.data_dir.or_else(default_dir).ok_or_else(no_home)?;
         let dir = std::path::absolute(dir).map_err(Failure::usage)?;
         let mut plan = plan::plan(self.nodes, self.rpc_port, self.metrics_port, &dir)?;
@@ -94,17 +95,17 @@ impl DevArgs {
             ended = cluster.serve(self.output.format) => ended,
         };
         if ended.is_ok() {
-            note(format_args!("stopping; the data stays in {}", dir.display()));
+            note(format_args!("stopping the cluster; its data is kept in {}", dir.display()));
         }
         tokio::select! {
             biased;
-            _ = signals.next() => Err(Failure::error("second signal: the nodes were not waited for")),
+            _ = signals.next() => Err(Failure::error("received a second signal: exiting without waiting for the nodes to stop")),
             stopped = cluster.stop() => ended.and(stopped),
         }
     }
 }
 
-/// Makes the certificates of all nodes, and answers where those of a user are.
+/// Creates certificates for all nodes and for the `dev` user. Returns the user's TLS directory.
 fn make_certificates(dir: &Path, plan: &mut [NodePlan]) -> Result<PathBuf, Failure> {
     if !dir.join("ca.key").exists() {
         cert::create_authority(dir, "mokv dev", false)?;
@@ -115,10 +116,10 @@ fn make_certificates(dir: &Path, plan: &mut [NodePlan]) -> Result<PathBuf, Failu
     cert::create_client(dir, USER)
 }
 
-/// The nodes and those who keep them running. Dropped, it ends them at once.
+/// A running local cluster with one supervisor task per node. Dropping it kills all nodes.
 struct Cluster {
     plan: Vec<NodePlan>,
-    /// The certificates of the user for the next terminal, if it has TLS.
+    /// TLS directory of the `dev` user, or `None` if TLS is disabled.
     user_dir: Option<PathBuf>,
     pids: Vec<watch::Receiver<Option<u32>>>,
     phase: watch::Sender<Phase>,
@@ -138,7 +139,7 @@ impl Cluster {
         Self { plan, user_dir, pids, phase, supervisors }
     }
 
-    /// Forms the cluster, says that it is ready, and goes on until something can't be mended.
+    /// Waits for the cluster to form, prints its connection details, then runs until a supervisor fails.
     async fn serve(&mut self, format: ValueFormat) -> Result<(), Failure> {
         let members = tokio::select! {
             biased;
@@ -191,7 +192,8 @@ impl Cluster {
         let addresses: Vec<&str> = ready.nodes.iter().map(|node| node.rpc_addr.as_str()).collect();
         let tls = self.user_dir.as_ref().map(|dir| format!("\n  export MOKV_TLS_DIR={}", dir.display()));
         let scheme = if self.user_dir.is_some() { "https" } else { "http" };
-        // The console asks for a password, and the user of this cluster has only a certificate.
+        // Explain how to add a user, because the web console requires a password and the `dev` user has only a
+        // certificate.
         let password = if self.user_dir.is_some() { "  (mokv user add NAME makes a user who can log in)" } else { "" };
         output::line(format_args!("\nConsole: {scheme}://{}/ui/{password}", ready.nodes[0].rpc_addr))?;
         output::line(format_args!(
@@ -204,11 +206,11 @@ impl Cluster {
     }
 }
 
-/// What `-o json` prints when the cluster serves.
+/// JSON output of `mokv dev`, printed once the cluster is ready.
 #[derive(Debug, Serialize)]
 struct Ready<'a> {
     nodes: Vec<ReadyNode<'a>>,
-    /// Of a user, for the option of this name.
+    /// Directory that clients should pass as `--tls-dir`, if TLS is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_dir: Option<String>,
 }
@@ -228,7 +230,7 @@ fn count(nodes: usize) -> String {
     if nodes == 1 { "1 node".to_owned() } else { format!("{nodes} nodes") }
 }
 
-/// Completes when a supervisor gives up. They don't end otherwise before they are told to.
+/// Waits for the first supervisor task to finish. Before shutdown, a supervisor finishes only if it fails.
 async fn first_failure(supervisors: &mut JoinSet<Result<(), Failure>>) -> Result<(), Failure> {
     match supervisors.join_next().await {
         Some(ended) => ended.map_err(Failure::error)?,
@@ -236,9 +238,9 @@ async fn first_failure(supervisors: &mut JoinSet<Result<(), Failure>>) -> Result
     }
 }
 
-/// Waits until all nodes have become one cluster and each of them serves. Answers the members.
+/// Waits until all nodes have joined the cluster and are serving requests. Returns the member list.
 async fn form(plan: &[NodePlan]) -> Result<Vec<Member>, Failure> {
-    // With the certificate of a node, which may do everything, whatever the permissions.
+    // Connect with a node certificate, which has full access even when access control is enabled.
     let tls = plan[0].tls_dir.clone().map(TlsArgs::in_dir).unwrap_or_default();
     let connect =
         |node: &NodePlan| Ok(tls.connect(&format!("{}?routing=single", node.rpc_addr()))?.with_timeout(CALL_TIMEOUT));
@@ -256,24 +258,25 @@ async fn form(plan: &[NodePlan]) -> Result<Vec<Member>, Failure> {
     formed.await.map_err(|_| {
         let reason = last.map(|error| format!(": {error}")).unwrap_or_default();
         let log = plan[0].log_file.display();
-        Failure::error(format!("the nodes have not formed a cluster within {FORM_TIMEOUT:?}{reason} (see {log})"))
+        Failure::error(format!("the nodes did not form a cluster within {FORM_TIMEOUT:?}{reason} (see {log})"))
     })
 }
 
-/// Looks whether all is as it should be. Answers the members.
+/// Returns the member list if the cluster is ready, or an error explaining why it is not. Also enables access control
+/// if the cluster uses TLS.
 async fn look(plan: &[NodePlan], clients: &[Client]) -> Result<Vec<Member>, Error> {
     let (client, members) = find_cluster(clients).await?;
     let is_missing = |node: &&NodePlan| members.iter().all(|member| member.name != node.name);
     if let Some(node) = plan.iter().find(is_missing) {
-        return Err(Error::Unavailable(format!("{} is no member yet", node.name)));
+        return Err(Error::Unavailable(format!("{} has not joined the cluster yet", node.name)));
     }
-    // An odd number of them votes.
+    // A fully formed cluster has an odd number of voters, so an even count means that a promotion is still pending.
     let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
     if voters % 2 == 0 {
-        return Err(Error::Unavailable(format!("{voters} of {} members vote yet", members.len())));
+        return Err(Error::Unavailable(format!("only {voters} of {} members are voters so far", members.len())));
     }
     for client in clients {
-        // Any key: what counts is that a linearizable read is answered.
+        // Check that the node can serve a linearizable read. The key does not have to exist.
         client.get("mokv-dev").await?;
     }
     if plan[0].tls_dir.is_some() {
@@ -284,7 +287,7 @@ async fn look(plan: &[NodePlan], clients: &[Client]) -> Result<Vec<Member>, Erro
     if has_leader { Ok(members) } else { Err(Error::Unavailable("no leader yet".into())) }
 }
 
-/// With a user that may do everything: the one of the next terminal.
+/// Creates the `dev` user with the `root` role if needed, then enables access control.
 async fn switch_permissions_on(client: &Client) -> Result<(), Error> {
     let rules = client.access_rules().await?;
     if !rules.users.iter().any(|user| user.name == USER) {
@@ -297,9 +300,10 @@ async fn switch_permissions_on(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// A node that is in a cluster, and the members it knows. A new node answers, too, but knows of none.
+/// Returns a client for the first node that has joined a cluster, along with the member list. Nodes that have not
+/// joined yet report an empty list and are skipped.
 async fn find_cluster(clients: &[Client]) -> Result<(&Client, Vec<Member>), Error> {
-    let mut reason = Error::Unavailable("no node is in a cluster yet".into());
+    let mut reason = Error::Unavailable("no node has joined a cluster yet".into());
     for client in clients {
         match client.members().await {
             Ok(members) if !members.is_empty() => return Ok((client, members)),

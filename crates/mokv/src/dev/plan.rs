@@ -1,4 +1,4 @@
-//! What a local cluster will look like: names, ports and directories. Nothing is started here.
+//! Assigns names, ports and directories to the nodes of a local cluster.
 
 use std::fs;
 use std::io;
@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::Failure;
 
-/// Between the ports of one node and the next: a node has two in a row, and people count in tens.
+/// Port offset between consecutive nodes. Each node needs two adjacent ports, and steps of ten are easy to remember.
 const PORT_STEP: u16 = 10;
-/// Distance between the ports of one cluster and the ports that are offered for another cluster beside it.
-const STEP_BESIDE: u16 = 100;
-/// How many of these are tried.
-const PLACES_BESIDE: u16 = 50;
-/// What the directory remembers of the cluster in it.
+/// Port offset between attempts when searching for free ports to suggest for a second cluster.
+const PORT_SEARCH_STEP: u16 = 100;
+/// Maximum number of port ranges to try when searching for free ports.
+const PORT_SEARCH_ATTEMPTS: u16 = 50;
+/// Name of the file in the data directory that records the local cluster's settings.
 const RECORD_FILE: &str = "dev.json";
 
-/// One node of the local cluster.
+/// Configuration of one node in the local cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodePlan {
     pub(super) name: String,
@@ -27,11 +27,11 @@ pub(super) struct NodePlan {
     pub(super) metrics_port: u16,
     pub(super) data_dir: PathBuf,
     pub(super) log_file: PathBuf,
-    /// The nodes that form the cluster together.
+    /// Number of nodes in the cluster, passed as `--bootstrap-expect`.
     pub(super) expect: u16,
-    /// The gossip addresses of all nodes.
+    /// Comma-separated gossip addresses of all nodes.
     pub(super) join_addrs: String,
-    /// Its certificates, if the cluster has TLS.
+    /// The node's certificate directory, or `None` if TLS is disabled.
     pub(super) tls_dir: Option<PathBuf>,
 }
 
@@ -45,13 +45,11 @@ impl NodePlan {
     }
 }
 
-/// Plans the nodes: `node-0` on the given ports, each further one ten ports up.
+/// Builds the configuration of each node. `node-0` uses the given ports, and each subsequent node adds `PORT_STEP`.
 pub(super) fn plan(nodes: u16, rpc_port: u16, metrics_port: u16, dir: &Path) -> Result<Vec<NodePlan>, Failure> {
     let port = |base: u16, index: u16, what: &str| {
         let port = base.checked_add(index * PORT_STEP).filter(|port| *port < u16::MAX);
-        port.ok_or_else(|| {
-            Failure::usage(format!("{what} {base} leaves no room for {nodes} nodes: choose a lower one"))
-        })
+        port.ok_or_else(|| Failure::usage(format!("{what} {base} is too high for {nodes} nodes: choose a lower port")))
     };
     let gossip_ports = (0..nodes).map(|index| port(rpc_port, index, "--rpc-port").map(|port| port + 1));
     let gossip_ports: Vec<u16> = gossip_ports.collect::<Result<_, _>>()?;
@@ -74,23 +72,25 @@ pub(super) fn plan(nodes: u16, rpc_port: u16, metrics_port: u16, dir: &Path) -> 
     }
     let rpc_ports: Vec<u16> = plan.iter().flat_map(|node| [node.rpc_port, node.gossip_port]).collect();
     if let Some(node) = plan.iter().find(|node| rpc_ports.contains(&node.metrics_port)) {
-        let text = format!("port {} would be used twice: move --metrics-port or --rpc-port", node.metrics_port);
+        let text = format!("port {} would be used twice: change --metrics-port or --rpc-port", node.metrics_port);
         return Err(Failure::usage(text));
     }
     Ok(plan)
 }
 
-/// Fails if another process listens where a node would, and says how to start this cluster beside it.
+/// Checks that all planned ports are free. If one is in use, the error suggests a command line with free ports.
 pub(super) fn check_ports(plan: &[NodePlan], dir: &Path, is_secure: bool) -> Result<(), Failure> {
     let Some((port, user, error)) = port_in_use(plan) else { return Ok(()) };
     let beside = command_beside(plan, dir, is_secure).map_or_else(
         || "choose another --rpc-port and --metrics-port".to_owned(),
-        |command| format!("start this cluster beside it: {command}"),
+        |command| format!("start this cluster on free ports: {command}"),
     );
-    Err(Failure::error(format!("port {port} ({user}) can't be used: {error}; stop what listens there, or {beside}")))
+    Err(Failure::error(format!(
+        "port {port} ({user}) can't be used: {error}; stop the process that is using it, or {beside}"
+    )))
 }
 
-/// The first port of the nodes that can't be used, what it is for, and the reason.
+/// Returns the first planned port that cannot be bound, along with its purpose and the bind error.
 fn port_in_use(plan: &[NodePlan]) -> Option<(u16, String, io::Error)> {
     let ports = plan.iter().flat_map(|node| {
         [(node.rpc_port, "gRPC"), (node.gossip_port, "gossip"), (node.metrics_port, "metrics")]
@@ -99,11 +99,12 @@ fn port_in_use(plan: &[NodePlan]) -> Option<(u16, String, io::Error)> {
     ports.into_iter().find_map(|(port, user)| Some((port, user, TcpListener::bind((Ipv4Addr::LOCALHOST, port)).err()?)))
 }
 
-/// Returns the command that starts the same cluster on free ports, with a directory of its own if `dir` already holds a cluster.
+/// Builds a `mokv dev` command line that starts the planned cluster on free ports. If `dir` already contains a cluster,
+/// the command uses a new data directory.
 fn command_beside(plan: &[NodePlan], dir: &Path, is_secure: bool) -> Option<String> {
     let nodes = u16::try_from(plan.len()).ok()?;
-    let free = (1..=PLACES_BESIDE).find_map(|place| {
-        let up = |port: u16| port.checked_add(place * STEP_BESIDE);
+    let free = (1..=PORT_SEARCH_ATTEMPTS).find_map(|place| {
+        let up = |port: u16| port.checked_add(place * PORT_SEARCH_STEP);
         let plan = self::plan(nodes, up(plan[0].rpc_port)?, up(plan[0].metrics_port)?, dir).ok()?;
         port_in_use(&plan).is_none().then_some(plan)
     })?;
@@ -119,22 +120,25 @@ fn command_beside(plan: &[NodePlan], dir: &Path, is_secure: bool) -> Option<Stri
     ))
 }
 
-/// The cluster that a directory holds. Members know each other by their ports, so those stay what they were.
+/// Settings of the local cluster, persisted in its data directory. The ports must not change between runs, because
+/// members store each other's addresses.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     nodes: u16,
     rpc_port: u16,
-    /// Whether the cluster has TLS and permissions. Earlier releases did not record it.
+    /// Whether TLS and access control are enabled. `None` in files written by releases `ccf250a` and `52e01bc`.
     is_secure: Option<bool>,
 }
 
-/// Returns the directory of the certificates of a cluster with TLS.
+/// Returns the path of the local cluster's certificate directory.
 pub(super) fn certs_dir(dir: &Path) -> PathBuf {
     dir.join("certs")
 }
 
-/// Makes the directory, and fails if it holds a cluster that is not the planned one, or a larger one. Returns whether the
-/// cluster has TLS and permissions, because `secure` asks for them or because it had them before.
+/// Creates the data directory and records the cluster's settings in it.
+///
+/// Fails if the directory already contains a cluster with more nodes or a different gRPC port. Returns `true` if
+/// `secure` is set or was set on an earlier run.
 pub(super) fn claim(dir: &Path, plan: &[NodePlan], secure: bool) -> Result<bool, Failure> {
     let cannot = |error: io::Error| Failure::error(format!("can't use {}: {error}", dir.display()));
     fs::create_dir_all(dir).map_err(cannot)?;
@@ -144,14 +148,14 @@ pub(super) fn claim(dir: &Path, plan: &[NodePlan], secure: bool) -> Result<bool,
     let held: Option<Record> = match fs::read(&file) {
         Ok(bytes) => Some(
             serde_json::from_slice(&bytes)
-                .map_err(|error| Failure::error(format!("{} is not what it was: {error}", file.display())))?,
+                .map_err(|error| Failure::error(format!("{} is corrupt: {error}", file.display())))?,
         ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(cannot(error)),
     };
     if let Some(held) = held.as_ref().filter(|held| held.rpc_port != rpc_port || held.nodes > nodes) {
         return Err(Failure::usage(format!(
-            "{} holds a cluster of {} nodes: start it with --nodes {} --rpc-port {}, or choose another --data-dir",
+            "{} already contains a cluster of {} nodes: start it with --nodes {} --rpc-port {}, or choose another --data-dir",
             dir.display(),
             held.nodes,
             held.nodes,
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_stand_ten_ports_apart() {
+    fn node_ports_are_ten_apart() {
         let plan = plan(3, 8400, 4000, Path::new("/d")).expect("plan");
         let ports: Vec<_> = plan.iter().map(|node| (node.rpc_port, node.gossip_port, node.metrics_port)).collect();
         assert_eq!(ports, [(8400, 8401, 4000), (8410, 8411, 4010), (8420, 8421, 4020)]);
@@ -186,16 +190,16 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_clash_or_end_are_refused() {
+    fn rejects_conflicting_or_overflowing_ports() {
         let dir = Path::new("/d");
         assert!(message(plan(3, 8400, 8420, dir)).contains("port 8420 would be used twice"));
         assert!(message(plan(3, 8400, 8401, dir)).contains("port 8401 would be used twice"));
-        assert!(message(plan(9, 65500, 4000, dir)).contains("--rpc-port 65500 leaves no room"));
-        assert!(message(plan(1, 65535, 4000, dir)).contains("--rpc-port 65535 leaves no room"));
+        assert!(message(plan(9, 65500, 4000, dir)).contains("--rpc-port 65500 is too high"));
+        assert!(message(plan(1, 65535, 4000, dir)).contains("--rpc-port 65535 is too high"));
     }
 
     #[test]
-    fn a_directory_keeps_its_cluster() {
+    fn rejects_directory_of_incompatible_cluster() {
         let dir = tempfile::tempdir().expect("directory");
         let claim = |nodes, rpc_port| {
             let plan = plan(nodes, rpc_port, 4000, dir.path()).expect("plan");
@@ -204,9 +208,9 @@ mod tests {
         claim(3, 8400).expect("empty");
         claim(3, 8400).expect("the same");
         assert!(message(claim(3, 9400)).contains("--nodes 3 --rpc-port 8400"));
-        assert!(message(claim(1, 8400)).contains("holds a cluster of 3 nodes"));
+        assert!(message(claim(1, 8400)).contains("already contains a cluster of 3 nodes"));
         claim(5, 8400).expect("more nodes");
-        assert!(message(claim(3, 8400)).contains("holds a cluster of 5 nodes"));
+        assert!(message(claim(3, 8400)).contains("already contains a cluster of 5 nodes"));
     }
 
     #[test]
@@ -216,7 +220,7 @@ mod tests {
         let claim = |secure| claim(dir.path(), &plan, secure).expect("the same cluster");
         assert_eq!([false, true, false].map(claim), [false, true, true]);
 
-        // As commits `ccf250a` and `52e01bc` wrote it.
+        // Releases `ccf250a` and `52e01bc` wrote this file without the `is_secure` field.
         fs::write(dir.path().join(RECORD_FILE), r#"{"nodes":3,"rpc_port":8400}"#).expect("written");
         assert!(!claim(false), "there are no certificates");
         fs::write(dir.path().join(RECORD_FILE), r#"{"nodes":3,"rpc_port":8400}"#).expect("written");

@@ -1,7 +1,7 @@
-//! One node's process: started, started again when it dies, and stopped with `mokv dev`.
+//! Supervises one node process for `mokv dev` and restarts it when it exits.
 //!
-//! The node's standard input is a pipe that is never written to. The node stops cleanly when it ends: when it is closed
-//! here, or when this process is gone, whatever killed it.
+//! The node's standard input is a pipe that is never written to. The node shuts down cleanly when the pipe is closed,
+//! so it also stops if `mokv dev` is killed.
 
 use std::env;
 use std::ffi::OsStr;
@@ -19,59 +19,61 @@ use super::plan::NodePlan;
 use crate::exit::Failure;
 use crate::output::note;
 
-/// A node that died at once would do so again and again.
+/// Delay before restarting a node, to avoid a tight crash loop.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// More than a node's own grace period (10 s by default).
+/// Timeout for a node to shut down before it is killed. This is longer than the node's own grace period (10 s by
+/// default).
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What `mokv dev` wants of its nodes.
+/// Lifecycle phase of the local cluster. Determines what happens when a node exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// A node that gives up by itself, with an error, ends it all: it would not do better the next time.
+    /// The cluster is starting. If a node exits with an error, startup is aborted, because a restart would hit the same
+    /// error.
     Forming,
-    /// A node that ends for any reason is started again.
+    /// The cluster is running. Nodes that exit are restarted, unless they have left the cluster.
     Running,
-    /// All nodes stop.
+    /// The cluster is shutting down.
     Stopping,
 }
 
-/// Keeps one node running.
+/// Runs one node process and restarts it when it exits.
 #[derive(Debug)]
 pub(super) struct Supervisor {
     pub(super) node: NodePlan,
     pub(super) phase: watch::Receiver<Phase>,
-    /// The process that runs now.
+    /// Publishes the node's current process ID, or `None` while the node is not running.
     pub(super) pid: watch::Sender<Option<u32>>,
 }
 
 impl Supervisor {
-    /// Runs the node until [`Phase::Stopping`].
+    /// Keeps the node running until the cluster enters [`Phase::Stopping`].
     ///
-    /// Fails if the node can't be started, or gives up while the cluster is forming.
+    /// Fails if the process cannot be spawned, or if it exits with an error while the cluster is forming.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         let mut is_restart = false;
         loop {
-            let (mut child, life_line) =
+            let (mut child, stdin_pipe) =
                 spawn(&self.node).map_err(|error| Failure::error(format!("{}: {error}", self.node.name)))?;
             self.pid.send_replace(child.id());
             if is_restart {
-                note(format_args!("{} runs again, pid {}", self.node.name, child.id().unwrap_or_default()));
+                note(format_args!("{} restarted with pid {}", self.node.name, child.id().unwrap_or_default()));
             }
             let status = tokio::select! {
                 biased;
-                () = stopping(&mut self.phase) => return stop(child, life_line).await,
+                () = stopping(&mut self.phase) => return stop(child, stdin_pipe).await,
                 status = child.wait() => status.map_err(Failure::error)?,
             };
             self.pid.send_replace(None);
             if *self.phase.borrow() == Phase::Forming && status.code().is_some_and(|code| code != 0) {
-                return Err(Failure::error(format!("{} gave up: {}", self.node.name, last_words(&self.node))));
+                return Err(Failure::error(format!("{} failed to start: {}", self.node.name, last_error(&self.node))));
             }
             if self.node.data_dir.join(identity::LEFT).exists() {
-                note(format_args!("{} has left the cluster, and stays out", self.node.name));
+                note(format_args!("{} has left the cluster and will not be restarted", self.node.name));
                 stopping(&mut self.phase).await;
                 return Ok(());
             }
-            note(format_args!("{} {}; starting it again in a second", self.node.name, end_of(status)));
+            note(format_args!("{} {}; restarting it in 1 second", self.node.name, end_of(status)));
             tokio::select! {
                 biased;
                 () = stopping(&mut self.phase) => return Ok(()),
@@ -81,21 +83,22 @@ impl Supervisor {
     }
 }
 
-/// How many threads tokio runs tasks on.
+/// Environment variable that sets the number of tokio worker threads.
 const WORKER_THREADS: &str = "TOKIO_WORKER_THREADS";
 
-/// A node's share of the machine, which it would take for its own. More threads than processors get in each other's way.
+/// Returns the number of worker threads per node. The CPUs are divided among the nodes to avoid oversubscribing the
+/// machine.
 fn workers(nodes: usize) -> usize {
     std::thread::available_parallelism().map_or(1, |processors| (processors.get() / nodes).max(1))
 }
 
-/// Starts the node. It runs as long as the pipe is open.
+/// Spawns the node process and returns it with its stdin pipe. Closing the pipe stops the node.
 fn spawn(node: &NodePlan) -> io::Result<(Child, Option<ChildStdin>)> {
     let log = OpenOptions::new().append(true).create(true).open(&node.log_file)?;
     let mut child = command(node, log)?.spawn()?;
-    // Taken out, because waiting for a child closes the pipe that it still holds.
-    let life_line = child.stdin.take();
-    Ok((child, life_line))
+    // Take stdin out of `child`. Otherwise `Child::wait` would close the pipe, which would stop the node.
+    let stdin_pipe = child.stdin.take();
+    Ok((child, stdin_pipe))
 }
 
 fn command(node: &NodePlan, log: File) -> io::Result<Command> {
@@ -111,7 +114,7 @@ fn command(node: &NodePlan, log: File) -> io::Result<Command> {
         .args(["--advertise-addr", &node.rpc_addr()])
         .args(["--bootstrap-expect", &node.expect.to_string(), "--retry-join", &node.join_addrs])
         .env(WORKER_THREADS, threads)
-        // Meant for a node of its own, not for these.
+        // Do not inherit variables that the user may have set for a standalone node.
         .env_remove("MOKV_CONFIG_FILE")
         .env_remove("MOKV_BOOTSTRAP")
         .env_remove("MOKV_TLS_DIR")
@@ -119,19 +122,19 @@ fn command(node: &NodePlan, log: File) -> io::Result<Command> {
         .stdin(Stdio::piped())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // The terminal's Ctrl-C is for `mokv dev`, which then stops its nodes.
+        // Use a separate process group so that Ctrl-C reaches only `mokv dev`, which then stops the nodes.
         .process_group(0)
         .kill_on_drop(true);
     Ok(command)
 }
 
 async fn stopping(phase: &mut watch::Receiver<Phase>) {
-    // A sender that is gone has stopped, too.
+    // Treat a dropped sender as a shutdown request.
     drop(phase.wait_for(|phase| *phase == Phase::Stopping).await);
 }
 
-async fn stop(mut child: Child, life_line: Option<ChildStdin>) -> Result<(), Failure> {
-    drop(life_line);
+async fn stop(mut child: Child, stdin_pipe: Option<ChildStdin>) -> Result<(), Failure> {
+    drop(stdin_pipe);
     match timeout(STOP_TIMEOUT, child.wait()).await {
         Ok(ended) => ended.map(drop).map_err(Failure::error),
         Err(_) => child.kill().await.map_err(Failure::error),
@@ -143,12 +146,12 @@ fn end_of(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
         (None, Some(0)) => "stopped".to_owned(),
-        (None, code) => format!("ended with exit code {}", code.unwrap_or_default()),
+        (None, code) => format!("exited with code {}", code.unwrap_or_default()),
     }
 }
 
-/// The last line that the node logged, and where the others are.
-fn last_words(node: &NodePlan) -> String {
+/// Returns the node's last logged error (or its last log line), followed by the path of the log file.
+fn last_error(node: &NodePlan) -> String {
     let log = fs::read(&node.log_file).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
     let last = log.lines().rev().find(|line| line.starts_with("error: ")).or(log.lines().last()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Copies everything from one side to the other, and then follows its changes.
+//! Copies all keys from a source cluster to a target cluster, and optionally mirrors later changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,31 +19,32 @@ use crate::output::note;
 use crate::progress::Progress;
 use crate::signals::Signals;
 
-/// Keys of one page. Their values may be large.
+/// Maximum number of keys per range request. Kept small because values may be large.
 const PAGE_KEYS: i64 = 500;
 
-/// Writes of one transaction.
+/// Maximum number of writes per transaction.
 const WRITES_MAX: usize = 100;
 
-/// And about how many bytes they have.
+/// Soft limit on the total size of the values in one transaction, in bytes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// How often leases are compared.
+/// Interval at which leases are synced from the source cluster to the target cluster.
 const LEASES_INTERVAL: Duration = Duration::from_millis(500);
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
-/// How often a write is tried whose lease has ended at the target.
+/// Maximum number of attempts for a write that fails because its lease has expired on the target cluster.
 const LEASE_TRIES: usize = 3;
 
-/// A copy under way.
+/// State of a copy from one cluster to another.
 pub(crate) struct Copy {
     from: Remote,
     to: Remote,
     leases: Leases,
-    /// The keys that were seen at the source. If one of them is deleted there, it is deleted at the target.
+    /// Keys seen on the source cluster so far. If one of them disappears from the source, it is also deleted from the
+    /// target.
     copied: BTreeSet<Box<[u8]>>,
-    /// Whether other keys of the target are deleted, too.
+    /// Whether to also delete keys that exist only on the target cluster.
     deletes_others: bool,
 }
 
@@ -52,20 +53,22 @@ impl Copy {
         Self { leases: Leases::new(&to), from, to, copied: BTreeSet::new(), deletes_others }
     }
 
-    /// Makes the target equal to one revision of the source, which is returned. `done` says what that is for.
+    /// Syncs the target cluster with a consistent snapshot of the source and returns the snapshot's revision. `done` is
+    /// the verb for the summary message, e.g. "imported".
     pub(crate) async fn copy(&mut self, done: &'static str) -> Result<i64, Failure> {
         loop {
             if let Some(revision) = self.copy_one_revision(done).await? {
                 return Ok(revision);
             }
             note(format_args!(
-                "{} has forgotten the revision that was read: copying what has changed since",
+                "{} compacted the revision being copied: retrying from its latest revision",
                 self.from.name
             ));
         }
     }
 
-    /// `None`: the source has compacted that revision meanwhile.
+    /// Copies the source cluster's current revision and returns it. Returns `None` if the revision is compacted before
+    /// the copy finishes.
     async fn copy_one_revision(&mut self, done: &'static str) -> Result<Option<i64>, Failure> {
         let no_end = Bytes::from_static(&[0]);
         let first = self.from.read(no_end.clone(), no_end.clone(), 0, 1).await;
@@ -104,12 +107,12 @@ impl Copy {
         }
         progress.finish();
         if others > 0 {
-            note(format_args!("keys that are in {} and not in {} stay: {others}", self.to.name, self.from.name));
+            note(format_args!("kept {others} key(s) that exist in {} but not in {}", self.to.name, self.from.name));
         }
         Ok(Some(revision))
     }
 
-    /// What the target has in a range: values and leases.
+    /// Reads a key range from the target cluster. Returns the value and lease ID of each key.
     async fn read_target(&mut self, start: Bytes, end: Bytes) -> Result<BTreeMap<Bytes, (Bytes, i64)>, Failure> {
         let (mut found, mut next) = (BTreeMap::new(), Some(start));
         while let Some(key) = next {
@@ -120,11 +123,12 @@ impl Copy {
         Ok(found)
     }
 
-    /// Repeats the changes of the source after a revision, until a signal ends that. Then both sides are compared.
+    /// Mirrors all changes after `revision` to the target cluster until a signal is received, then runs a final full
+    /// sync.
     pub(crate) async fn follow(&mut self, mut revision: i64, signals: &mut Signals) -> Result<(), Failure> {
         let name = self.from.name;
         note(format_args!(
-            "following {name}'s changes: move its clients, and press Ctrl-C when nobody writes there any more"
+            "following {name}'s changes: switch your clients over, then press Ctrl-C once all writes to {name} have stopped"
         ));
         let mut ticks = interval(LEASES_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -141,12 +145,12 @@ impl Copy {
             };
             match answer {
                 Some(Ok(answer)) if answer.compact_revision > 0 => {
-                    note(format_args!("{name} has forgotten some changes: copying again"));
+                    note(format_args!("{name} compacted changes before they were copied: starting a full sync"));
                     revision = self.copy("copied").await?;
                     watch = self.from.watch(revision + 1).await?;
                 }
                 Some(Ok(answer)) if answer.canceled => {
-                    return Err(Failure::error(format!("{name} ended the watch: {}", answer.cancel_reason)));
+                    return Err(Failure::error(format!("{name} cancelled the watch: {}", answer.cancel_reason)));
                 }
                 Some(Ok(answer)) => {
                     let newest = answer.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision)).max();
@@ -159,20 +163,20 @@ impl Copy {
                 }
             }
         }
-        note(format_args!("comparing both sides; press Ctrl-C again to leave that out"));
+        note(format_args!("running a final comparison of both clusters; press Ctrl-C again to skip it"));
         tokio::select! {
             biased;
             compared = self.copy("compared") => {
                 let revision = compared?;
-                note(format_args!("stopped: everything of {name}'s revision {revision} is here"));
+                note(format_args!("stopped: all data from {name} has been copied, up to revision {revision}"));
             }
-            _ = signals.next() => note(format_args!("stopped at {name}'s revision {revision}, without a comparison")),
+            _ = signals.next() => note(format_args!("stopped at {name}'s revision {revision}; the final comparison was skipped")),
         }
         Ok(())
     }
 
     async fn apply(&mut self, events: Vec<Event>) -> Result<(), Failure> {
-        // Of several changes of one key, the last one counts.
+        // Keep only the last change to each key.
         let mut last = BTreeMap::new();
         for event in events {
             let is_put = event.r#type == 0;
@@ -205,7 +209,8 @@ impl Copy {
         Ok(())
     }
 
-    /// Writes puts with the leases of the target. Those may have ended there while it could not be reached.
+    /// Writes a batch to the target cluster in one transaction. If a lease has expired on the target (e.g. during an
+    /// outage), the lease is granted again and the write is retried.
     async fn write_batch(&mut self, batch: &[Op]) -> Result<(), Failure> {
         let mut tries = 0;
         loop {
@@ -233,7 +238,7 @@ impl Copy {
     }
 }
 
-/// The first key behind this one.
+/// Returns the smallest key that sorts after `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

@@ -1,4 +1,4 @@
-//! Leases that exist both at the source and at the target of a copy.
+//! Mirrors leases from a source cluster to a target cluster.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,10 +16,13 @@ use tonic::Request;
 use super::remote::{Remote, ask};
 use crate::exit::Failure;
 
-/// How often copied leases are kept alive: more often than the shortest of them needs.
+/// Interval between keep-alives for copied leases. Must be shorter than the minimum lease TTL.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The leases that were copied. While this exists they live, whether or not the source answers: its clients don't keep them alive at the target.
+/// The leases that have been copied to the target cluster.
+///
+/// Clients renew their leases only on the source, so a background task renews the copies. The task runs until this
+/// value is dropped, even while the source is unreachable.
 pub(super) struct Leases {
     copied: Copied,
     _keep_alive: JoinSet<()>,
@@ -42,12 +45,13 @@ impl Leases {
         Self { copied, _keep_alive: keep_alive }
     }
 
-    /// The same lease at the target; none if it has ended at the source, too: then its keys are deleted next.
+    /// Returns the lease ID to use on the target cluster, or 0 (no lease) if the lease has already ended on the source.
+    /// Keys of an ended lease are about to be deleted anyway.
     pub(super) fn at_target(&self, lease: i64) -> i64 {
         if self.copied.lock().contains(&lease) { lease } else { 0 }
     }
 
-    /// Grants at the target what was granted at the source, and revokes what has ended there.
+    /// Syncs leases to the target cluster: grants new leases, and revokes leases that no longer exist on the source.
     pub(super) async fn compare(&mut self, from: &mut Remote, to: &mut Remote) -> Result<(), Failure> {
         let there = all(from).await?;
         let here = self.copied.lock().clone();
@@ -65,14 +69,15 @@ impl Leases {
             self.copied.lock().insert(id);
         }
         for id in here.difference(&there).copied() {
-            // It may have ended here by itself.
+            // Ignore errors, because the lease may have already expired on the target.
             drop(ask!(to, LeaseClient.lease_revoke(LeaseRevokeRequest { id })).await);
             self.copied.lock().remove(&id);
         }
         Ok(())
     }
 
-    /// Forgets copied leases that no longer exist at the target, so that they are granted again. For when the target reports a missing lease.
+    /// Re-grants copied leases that have expired on the target cluster. Called when a write fails with "lease not
+    /// found".
     pub(super) async fn restore(&mut self, from: &mut Remote, to: &mut Remote) -> Result<(), Failure> {
         let there = all(to).await?;
         self.copied.lock().retain(|id| there.contains(id));
@@ -98,7 +103,7 @@ async fn keep_all_alive(mut to: Remote, copied: Copied) {
             let (metadata, extensions, asked) = request.into_parts();
             LeaseClient::new(channel).lease_keep_alive(Request::from_parts(metadata, extensions, iter(asked))).await
         });
-        // A target that does not answer fails the copy itself.
+        // Ignore keep-alive errors. If the target is unreachable, the main copy task reports the failure.
         if let Ok(mut answers) = answers.await {
             while let Some(Ok(_)) = answers.next().await {}
         }

@@ -1,7 +1,7 @@
-//! Copies between a running etcd and a cluster, in either direction: `mokv import --from-etcd` and `mokv export --to-etcd`.
+//! Copies data between etcd and mökv for `mokv import --from-etcd` and `mokv export --to-etcd`.
 //!
-//! Both sides speak etcd's API, so keys of any bytes and leases come over as they are. A copy that was interrupted is run again: what is there
-//! already is not written twice.
+//! Both clusters are accessed through the etcd API, so binary keys and leases are preserved. An interrupted copy can be
+//! rerun. Keys that are already up to date are skipped.
 
 mod copy;
 mod leases;
@@ -17,15 +17,15 @@ pub(crate) use self::remote::Remote;
 use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 
-/// How to reach an etcd with TLS and users. The option with its addresses has the id `etcd`. clap does not ask for it where it conflicts with `file`,
-/// so these options conflict with `file`, too.
+/// TLS and login options for connecting to etcd. Each option requires the address argument, whose ID is `etcd`. The
+/// explicit conflict with `file` is needed because clap does not enforce `requires = "etcd"` when `file` is given.
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
-    /// Directory with the ca.crt of that etcd, and tls.crt and tls.key if it wants to know who you are
+    /// Directory containing etcd's ca.crt, plus tls.crt and tls.key if etcd requires a client certificate
     #[arg(long, value_name = "DIR", requires = "etcd", conflicts_with = "file")]
     etcd_tls_dir: Option<PathBuf>,
 
-    /// Log in to that etcd
+    /// User name and password for etcd
     #[arg(long, value_name = "NAME:PASSWORD", requires = "etcd", conflicts_with = "file")]
     etcd_user: Option<String>,
 }
@@ -35,13 +35,13 @@ impl EtcdArgs {
         let tls = self.etcd_tls_dir.map(ClientTls::in_dir).transpose().map_err(Failure::usage)?;
         let login = self.etcd_user.map(|user| match user.split_once(':') {
             Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
-            None => Err(Failure::usage("--etcd-user needs a name, a colon and a password")),
+            None => Err(Failure::usage("--etcd-user must have the form NAME:PASSWORD")),
         });
         Remote::connect("etcd", addresses, tls, login.transpose()?).await
     }
 }
 
-/// The cluster of the command, by its etcd API.
+/// Connects to the mökv cluster through its etcd-compatible API.
 pub(crate) async fn cluster(args: &ClusterArgs) -> Result<Remote, Failure> {
     let (tls, login) = args.tls.parts()?;
     Remote::connect("mökv", &args.addresses(), tls, login).await

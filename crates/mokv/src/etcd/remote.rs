@@ -1,4 +1,4 @@
-//! The servers of a cluster that speaks etcd's API.
+//! A minimal etcd API client with retries and failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +22,15 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::exit::Failure;
 use crate::output::note;
 
-/// How long servers may be away.
+/// Maximum time to keep retrying a request while the servers are unavailable.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Servers that have not answered for so long are named.
-const TELL_AFTER: Duration = Duration::from_secs(2);
+/// Time after which the user is warned that a server is not responding. Also used as the connect timeout.
+const WARN_AFTER: Duration = Duration::from_secs(2);
 
-/// If a server does not answer, the next one is asked. Cheap to clone.
+/// An etcd API client that fails over to the next server when one is unavailable. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Remote {
     pub(super) name: &'static str,
@@ -40,7 +40,7 @@ pub(crate) struct Remote {
     token: Option<MetadataValue<Ascii>>,
 }
 
-/// Calls a service of one of them.
+/// Calls a gRPC method through a `Remote`, with retries and no limit on the response size.
 macro_rules! ask {
     ($remote:expr, $client:ident.$method:ident($request:expr)) => {
         $remote.ask($request, |channel, request| async move {
@@ -62,10 +62,12 @@ impl Remote {
             let address = address.split_once("://").map_or(address.as_str(), |(_, address)| address);
             let address = address.trim_end_matches('/');
             if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-                return Err(Failure::usage(format!("{address:?} has no port: write HOST:PORT, as in {address}:2379")));
+                return Err(Failure::usage(format!(
+                    "{address:?} has no port: use HOST:PORT, for example {address}:2379"
+                )));
             }
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(Failure::usage)?;
-            let endpoint = endpoint.tcp_nodelay(true).connect_timeout(TELL_AFTER);
+            let endpoint = endpoint.tcp_nodelay(true).connect_timeout(WARN_AFTER);
             let channel =
                 connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.connect(&endpoint));
             Ok((address.to_owned(), channel))
@@ -81,7 +83,7 @@ impl Remote {
         Ok(remote)
     }
 
-    /// A call that failed, in words.
+    /// Converts a gRPC error into a `Failure` prefixed with the cluster's name.
     pub(super) fn failed(&self, status: &Status) -> Failure {
         Failure::error(format!("{}: {}", self.name, status.message()))
     }
@@ -116,11 +118,11 @@ impl Remote {
             let (address, channel) = self.servers[self.current].clone();
             match call(channel, asked).await {
                 Ok(answer) => return Ok(answer.into_inner()),
-                // Whatever is written here may be written twice.
+                // Retry on the next server. This is safe because all writes made by this client are idempotent.
                 Err(status) if status.code() == Code::Unavailable && began.elapsed() < RETRY_FOR => {
-                    if began.elapsed() >= TELL_AFTER && !std::mem::replace(&mut is_told, true) {
+                    if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut is_told, true) {
                         note(format_args!(
-                            "{} does not answer at {address}: {}; still trying",
+                            "{} is not responding at {address}: {}; still trying",
                             self.name,
                             status.message()
                         ));
@@ -137,7 +139,7 @@ impl Remote {
         }
     }
 
-    /// etcd's tokens last for five minutes.
+    /// Fetches a new auth token. By default, etcd tokens expire after five minutes.
     async fn log_in_again(&mut self) -> Result<(), Status> {
         let Some((name, password)) = self.login.clone() else { return Ok(()) };
         let (_, channel) = self.servers[self.current].clone();
@@ -146,7 +148,7 @@ impl Remote {
         Ok(())
     }
 
-    /// Pairs from a key on, before `end`; a zero byte stands for no end.
+    /// Reads up to `limit` pairs in the range `key..range_end`. A `range_end` of `\0` means no upper bound.
     pub(super) async fn read(
         &mut self,
         key: Bytes,
@@ -161,7 +163,7 @@ impl Remote {
         .await
     }
 
-    /// Everything that happens from a revision on.
+    /// Watches all keys, starting at `start_revision`.
     pub(super) async fn watch(&mut self, start_revision: i64) -> Result<Streaming<WatchResponse>, Failure> {
         let (key, range_end) = (vec![0].into(), vec![0].into());
         let create = WatchCreateRequest { key, range_end, start_revision, progress_notify: true, ..Default::default() };
@@ -178,7 +180,7 @@ impl Remote {
     }
 }
 
-/// Whether the token has expired, or is from before a change of users.
+/// Returns whether a request failed because the auth token expired or was invalidated by a change to users or roles.
 fn needs_login(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || status.message().contains("revision of auth store is old")
 }

@@ -1,7 +1,7 @@
-//! KEY=VALUE lines, as `.env` files and shells have them.
+//! Parser for `KEY=VALUE` lines, as used in `.env` files and shell scripts.
 //!
-//! A comment begins with a # after a space. A value in ' or " may go on over several lines, none of which is ever taken for another
-//! variable.
+//! A `#` after whitespace starts a comment. Quoted values may span multiple lines. Lines inside a quoted value are
+//! never parsed as assignments.
 
 use std::io::BufRead;
 
@@ -9,11 +9,11 @@ use super::record::{BadLine, LINE_BYTES_MAX, Lines, Record, Sink};
 use crate::exported::Exported;
 use crate::typography::hint;
 
-/// How a key in PEM begins and ends.
+/// Markers at the start and end of a PEM block.
 const PEM_BEGIN: &str = "-----BEGIN ";
 const PEM_END: &str = "-----END ";
 
-/// Returns whether a line sets a variable: other text may have a = somewhere, too.
+/// Returns whether `line` starts with a variable name followed by `=`. An `=` elsewhere in the line is not enough.
 pub(super) fn is_assignment(line: &[u8]) -> bool {
     let line = line.strip_prefix(b"export ").unwrap_or(line);
     let end = line.iter().position(|byte| !byte.is_ascii_alphanumeric() && !b"_-./:".contains(byte));
@@ -36,9 +36,9 @@ pub(super) fn read(text: impl BufRead, sink: &mut impl Sink) {
     }
 }
 
-/// Appends the following lines to a line whose value continues on them.
+/// Reads the continuation lines of a multi-line value, if any, and returns the complete assignment.
 fn with_following_lines(mut text: Vec<u8>, lines: &mut Lines<impl BufRead>) -> Result<String, String> {
-    let first = std::str::from_utf8(&text).map_err(|_| "not UTF-8 text".to_owned())?;
+    let first = std::str::from_utf8(&text).map_err(|_| "the line is not valid UTF-8".to_owned())?;
     let value = split(first).map_or("", |(_, value)| value);
     let is_pem = value.starts_with(PEM_BEGIN);
     let end: Box<dyn Fn(&str) -> bool> = match value.chars().next() {
@@ -55,16 +55,16 @@ fn with_following_lines(mut text: Vec<u8>, lines: &mut Lines<impl BufRead>) -> R
         }
         if is_last {
             return match (is_pem, text.len() as u64 > LINE_BYTES_MAX) {
-                (true, _) => Err("a value of several lines has to stand in ' or \"".into()),
-                (_, true) => Err(format!("longer than {LINE_BYTES_MAX} bytes")),
-                _ => String::from_utf8(text).map_err(|_| "not UTF-8 text".into()),
+                (true, _) => Err("a multi-line value must be enclosed in single or double quotes".into()),
+                (_, true) => Err(format!("the value is longer than {LINE_BYTES_MAX} bytes")),
+                _ => String::from_utf8(text).map_err(|_| "the line is not valid UTF-8".into()),
             };
         }
     }
-    Err("the value has no end: a quote or an END line is missing. What follows was not read".into())
+    Err("unterminated value: missing a closing quote or PEM END line. The rest of the input was not read".into())
 }
 
-/// A value is the same in a file that was saved on Windows.
+/// Replaces a trailing CRLF with LF, so that files saved on Windows produce the same values.
 fn end_with_line_feed(line: &mut Vec<u8>) {
     if line.ends_with(b"\r\n") {
         line.truncate(line.len() - 2);
@@ -72,7 +72,7 @@ fn end_with_line_feed(line: &mut Vec<u8>) {
     }
 }
 
-/// Returns whether a quoted text ends in this part of it.
+/// Returns whether `part` contains an unescaped closing `quote`.
 fn closes(part: &str, quote: char) -> bool {
     let mut chars = part.chars();
     while let Some(c) = chars.next() {
@@ -85,46 +85,48 @@ fn closes(part: &str, quote: char) -> bool {
     false
 }
 
-/// The name of an assignment and what is behind its =, without spaces around them. `None` for other lines and comments.
+/// Splits an assignment into its trimmed key and value. Returns `None` for comments and for lines without `=`.
 fn split(text: &str) -> Option<(&str, &str)> {
     let (key, value) = text.split_once('=').filter(|_| !text.trim_start().starts_with('#'))?;
     let key = key.trim();
     Some((key.strip_prefix("export ").unwrap_or(key).trim(), value.trim()))
 }
 
-/// Returns `None` for an empty line or a comment.
+/// Parses a `KEY=VALUE` assignment. Returns `None` for a blank line or a comment.
 fn parse(text: &str) -> Result<Option<Exported>, String> {
     if text.trim().is_empty() || text.trim_start().starts_with('#') {
         return Ok(None);
     }
-    let (key, value) = split(text).ok_or("not KEY=VALUE")?;
+    let (key, value) = split(text).ok_or("expected KEY=VALUE")?;
     if key.is_empty() {
-        return Err("there is no key before the =".into());
+        return Err("missing key before `=`".into());
     }
     if key.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err(format!("{key:?} is no key of a KEY=VALUE line"));
+        return Err(format!(
+            "invalid key {key:?}: keys in KEY=VALUE lines can't contain whitespace or control characters"
+        ));
     }
-    // What is behind the = begins with a space: its first word may be a comment.
+    // Treat `KEY= # text` as an empty value followed by a comment. In `KEY=#text`, the `#` is part of the value.
     let is_empty = value.starts_with('#') && text.split_once('=').is_some_and(|(_, rest)| !rest.starts_with('#'));
     let value = if is_empty { String::new() } else { plain_value(value)? };
     Ok(Some(Exported::lasting(key.into(), value.into_bytes())))
 }
 
-/// A value without its quotes and without the comment behind it.
+/// Unquotes a value and strips any trailing comment.
 fn plain_value(value: &str) -> Result<String, String> {
     let (text, rest) = match value.chars().next() {
         Some('\'') => {
-            let (text, rest) = value[1..].split_once('\'').ok_or("the quote has no end")?;
+            let (text, rest) = value[1..].split_once('\'').ok_or("missing closing quote")?;
             (text.to_owned(), rest)
         }
         Some('"') => unescaped(&value[1..])?,
-        Some('`') => return Err("some programs take ` for a quote, and shells run what is in it: use ' instead".into()),
+        Some('`') => return Err("values in backticks are not supported: use single quotes instead".into()),
         first => return first.and_then(hint).map_or_else(|| Ok(without_comment(value).to_owned()), Err),
     };
     match rest.trim() {
         "" => Ok(text),
         comment if comment.starts_with('#') => Ok(text),
-        _ => Err("more text follows the quoted value".into()),
+        _ => Err("unexpected text after the closing quote".into()),
     }
 }
 
@@ -133,7 +135,8 @@ fn without_comment(value: &str) -> &str {
     comment.map_or(value, |(at, _)| value[..at].trim_end())
 }
 
-/// Returns the unescaped text in double quotes, and what follows it. The text may contain the escapes of shells and of JSON.
+/// Unescapes a double-quoted string, accepting both shell and JSON escapes. Returns the string and the input after the
+/// closing quote.
 fn unescaped(quoted: &str) -> Result<(String, &str), String> {
     let mut text = String::new();
     let mut rest = quoted.char_indices();
@@ -147,23 +150,27 @@ fn unescaped(quoted: &str) -> Result<(String, &str), String> {
                 Some('b') => text.push('\x08'),
                 Some('f') => text.push('\x0c'),
                 Some(c @ ('"' | '\\' | '/' | '$' | '`' | '\'')) => text.push(c),
-                // As in a shell, the line goes on.
+                // A backslash before a newline is a line continuation, as in a shell.
                 Some('\n') => {}
                 Some('u') => {
                     let json = quoted.get(at..).map(code_units).unwrap_or_default();
                     let decoded: String = serde_json::from_str(&format!("\"{json}\""))
-                        .map_err(|_| "after \\u come four digits of base 16".to_owned())?;
+                        .map_err(|_| "\\u must be followed by four hex digits".to_owned())?;
                     text.push_str(&decoded);
-                    // Of the escape, \u was read.
+                    // Skip the rest of the escape sequence. The leading `\u` has already been consumed.
                     rest.by_ref().take(json.len() - 2).for_each(drop);
                 }
-                Some(c) => return Err(format!("\\{c} means nothing in \": write \\\\{c}, or put the value into '")),
+                Some(c) => {
+                    return Err(format!(
+                        "unknown escape sequence \\{c}: use \\\\{c}, or put the value in single quotes"
+                    ));
+                }
                 None => break,
             },
             c => text.push(c),
         }
     }
-    Err("the quote has no end".into())
+    Err("missing closing quote".into())
 }
 
 /// Returns the leading `\uXXXX` escape, or both escapes if they form a surrogate pair.
@@ -176,7 +183,7 @@ fn code_units(text: &str) -> &str {
 mod tests {
     use super::*;
 
-    /// Pairs as `line key=value`, and bad lines as `line bad: reason`.
+    /// Parses `text` and formats each result as `LINE key=value` or `LINE bad: reason`.
     fn read(text: &str) -> Vec<String> {
         let mut found = Vec::new();
         super::read(text.as_bytes(), &mut |record: Result<Record, BadLine>| {
@@ -192,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_belong_to_no_value() {
+    fn comments_are_stripped_from_values() {
         let text = "PORT=8080 # the web port\nCOLOUR=#ff0000\nA#B=x#y\nC= # nothing\nD='a # b' # c\n  # E=1\nF=\n";
         let expected = ["1 PORT=8080", "2 COLOUR=#ff0000", "3 A#B=x#y", "4 C=", "5 D=a # b", "7 F="];
         assert_eq!(read(text), expected);
@@ -209,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn no_line_within_a_wrong_value_is_a_variable() {
+    fn lines_inside_invalid_value_are_not_parsed() {
         for text in [
             "KEY=-----BEGIN KEY-----\nMIIE=x\n-----END KEY-----\nC=3\n",
             "KEY=\"\\q\nMIIE=x\n\"\nC=3\n",
@@ -225,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_are_those_of_shells_and_of_json() {
+    fn supports_shell_and_json_escapes() {
         assert_eq!(read(r#"A="\"a\\n\" \$b\n""#), ["1 A=\"a\\n\" $b\n"]);
         assert_eq!(read("A=\"a\\\nb\""), ["1 A=ab"]);
         assert_eq!(read(r#"A="\u00fc\ud83d\ude00.""#), ["1 A=ü😀."]);

@@ -1,4 +1,4 @@
-//! The formats of an import, and how each is recognised.
+//! Input formats for `mokv import`, and automatic format detection.
 
 use std::fmt;
 use std::io::{self, BufRead, Cursor, Read};
@@ -11,16 +11,16 @@ use super::table::{self, DELIMITERS, delimiter, is_above_header, names_delimiter
 use super::{env, json};
 use crate::exported::{Exported, LineError};
 
-/// How pairs are written.
+/// Format of an import file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// One JSON object per line, as `mokv export` and `mokv list -o json` print them
+    /// One JSON object per line, as printed by `mokv export` and `mokv list -o json`
     Jsonl,
-    /// JSON over several lines, an array, an object like {"key": "value", ...}, or what etcd and Consul print
+    /// A JSON document: an array of pairs, an object that maps keys to values, or output from etcd or Consul
     Json,
-    /// A table with a header that names the columns key and value
+    /// CSV with a header row that includes the columns "key" and "value"
     Csv,
-    /// KEY=VALUE lines
+    /// KEY=VALUE lines, as in a .env file
     Env,
 }
 
@@ -36,7 +36,8 @@ impl fmt::Display for Format {
 }
 
 impl Format {
-    /// Recognises the format by the first lines, and returns it with what was read. `None` if there are no pairs.
+    /// Detects the format from the first lines of `text`. Returns the format (`None` for empty input) and the bytes
+    /// consumed.
     pub(super) fn recognise(text: &mut impl BufRead) -> io::Result<(Option<Self>, Vec<u8>)> {
         let mut read = Vec::new();
         let (mut only_comments, mut titles) = (None, 0);
@@ -54,7 +55,8 @@ impl Format {
                     continue;
                 }
                 Some(b'/') if line.starts_with(b"//") => continue,
-                // What stands above the header of a table.
+                // The preceding lines looked like a spreadsheet title, but no CSV header followed. Fall back to JSON
+                // Lines.
                 _ if titles > 0 && (titles > table::LINES_ABOVE_MAX || !is_above_header(line)) => Self::Jsonl,
                 Some(b'[' | b'/') if titles == 0 => Self::Json,
                 Some(b'{') if titles == 0 => {
@@ -72,12 +74,13 @@ impl Format {
         }
     }
 
-    /// The format of a text whose first line begins an object. The next line may tell.
+    /// Distinguishes JSON from JSON Lines when the first line starts with `{`. Reads another line if the first is
+    /// ambiguous.
     fn of_object(line: &[u8], text: &mut impl BufRead, read: &mut Vec<u8>) -> io::Result<Self> {
         let is_cut_off = match serde_json::from_slice::<Value>(line) {
             Ok(Value::Object(fields)) if fields.contains_key("kvs") => return Ok(Self::Json),
             Ok(Value::Object(fields)) if !json::is_pair_or_answer(&fields) => false,
-            // One answer of etcd may be very long.
+            // A `kvs` field identifies an etcd response, even if the line was truncated at the length limit.
             Err(error) if error.is_eof() && line.windows(5).any(|part| part == b"\"kvs\"") => return Ok(Self::Json),
             Err(error) if error.is_eof() => true,
             _ => return Ok(Self::Jsonl),
@@ -85,13 +88,13 @@ impl Format {
         let begin = read.len();
         while read[begin..].trim_ascii().is_empty() && read_line(text, read)? > 0 {}
         let next = read[begin..].trim_ascii();
-        // A next line means JSONL, because a single object that holds all pairs stands alone. If the first line is cut off, the next one
-        // must be a whole pair.
+        // If the first line is a complete object, any further content means JSON Lines. If the first line is
+        // incomplete, assume JSON Lines only if the second line is a valid pair.
         let is_jsonl = if is_cut_off { Exported::parse(next).is_ok() } else { !next.is_empty() };
         Ok(if is_jsonl { Self::Jsonl } else { Self::Json })
     }
 
-    /// Hands over all pairs of a text, and what is wrong with it.
+    /// Parses `text` in this format and passes each record or parse error to `sink`.
     pub(super) fn read(self, text: impl BufRead, sink: &mut impl Sink) {
         match self {
             Self::Jsonl => read_jsonl(text, sink),
@@ -117,7 +120,7 @@ fn read_jsonl(text: impl BufRead, sink: &mut impl Sink) {
     }
 }
 
-/// Says why a line is no pair.
+/// Builds the error message for an invalid line, with hints for common mistakes.
 fn reason(error: &LineError, line: &[u8]) -> String {
     if let LineError::Json(error) = error
         && error.is_syntax()
@@ -126,14 +129,12 @@ fn reason(error: &LineError, line: &[u8]) -> String {
         return cause;
     }
     if !line.starts_with(b"{") && line.iter().any(|byte| DELIMITERS.contains(byte)) {
-        return format!(
-            "{error}. If this is a table: its first line has to name the columns, two of which are key and value"
-        );
+        return format!("{error}. If this is a CSV file, it needs a header row with the columns `key` and `value`");
     }
     error.to_string()
 }
 
-/// The text from its beginning, after some of it was read.
+/// Returns a reader over the whole input by putting the already consumed bytes in front of `rest`.
 pub(super) fn from_beginning(read: Vec<u8>, rest: impl BufRead) -> impl BufRead {
     Cursor::new(read).chain(rest)
 }
@@ -144,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// What a text has: format, pairs as `line key=value`, and bad lines.
+    /// Detects the format of `text` and parses it. Each result is formatted as `LINE key=value` or `LINE bad: reason`.
     fn read(text: &str) -> (Option<Format>, Vec<String>) {
         let mut rest = text.as_bytes();
         let (format, read) = Format::recognise(&mut rest).expect("memory");
@@ -202,8 +203,9 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_not_taken_for_pairs() {
-        // What `mokv list` prints, a table without a header, and a shell's line with more behind the value.
+    fn rejects_text_in_unknown_formats() {
+        // These inputs must be rejected: plain `mokv list` output, CSV without a header, text after a quoted value, and
+        // an unterminated quote.
         for text in ["users/1\tYWJj==\n", "a,b=c\n", "A=1\nB=\"x\" y\n", "A='x\n"] {
             let (_, found) = read(text);
             assert!(found.last().is_some_and(|line| line.contains(" bad: ")), "{text:?}: {found:?}");
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn other_stores_and_hands_write_json_too() {
+    fn parses_consul_output_and_flat_objects() {
         let recurse = r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"MQ==","CreateIndex":1,"ModifyIndex":1},{"Key":"b","Value":null}]"#;
         assert_eq!(read(recurse).1, ["1 a=1", "1 b="]);
         for text in [r#"{"greeting": "hello", "port": 8080}"#, "{\n\"greeting\": \"hello\",\n\"port\": 8080}\n\n"] {
@@ -223,7 +225,8 @@ mod tests {
         let found = read(r#"{"db": {"host": "a"}, "none": null, "version": 1.10}"#).1;
         assert!(found.len() == 3 && found.iter().all(|line| line.starts_with("1 bad: ")), "{found:?}");
         assert!(found[0].contains("db/name") && found[2].contains("quotes"), "{found:?}");
-        // A list of things is none of pairs: each would replace the one before.
+        // A sequence of arbitrary objects must be rejected. If their fields were imported as keys, each object would
+        // overwrite the previous one.
         let found = read("{\"name\":\"ann\"}\n{\"name\":\"bob\"}\n").1;
         assert!(found.len() == 2 && found.iter().all(|line| line.contains(" bad: ")), "{found:?}");
         let found = read("{\n\"name\":\"ann\"\n}\n{\n\"name\":\"bob\"\n}\n").1;
@@ -231,16 +234,16 @@ mod tests {
     }
 
     #[test]
-    fn what_json_does_not_have_is_named() {
+    fn common_json_mistakes_get_hints() {
         for (text, cause) in [
-            ("{\n  // the greeting\n  \"greeting\": \"hello\"\n}", "2 bad: JSON has no comments"),
-            ("{\"key\": \"a\", # x\n \"value\": \"1\"}", "1 bad: JSON has no comments"),
-            ("/* x */ {\"key\": \"a\", \"value\": \"1\"}", "1 bad: JSON has no comments"),
+            ("{\n  // the greeting\n  \"greeting\": \"hello\"\n}", "2 bad: JSON does not allow comments"),
+            ("{\"key\": \"a\", # x\n \"value\": \"1\"}", "1 bad: JSON does not allow comments"),
+            ("/* x */ {\"key\": \"a\", \"value\": \"1\"}", "1 bad: JSON does not allow comments"),
             ("{“key”: “a”, “value”: “1”}", "1 bad: “ is a typographic quote"),
             ("{\n“key”: “a”, “value”: “1”}", "2 bad: “ is a typographic quote"),
-            ("{'key': 'a', 'value': '1'}", "1 bad: JSON has no texts in '"),
-            ("[{\"key\":\u{a0}\"a\", \"value\": \"1\"}]", "1 bad: U+00A0 is a special space"),
-            ("{\"key\":\u{a0}\"a\", \"value\": \"1\"}\n", "1 bad: U+00A0 is a special space"),
+            ("{'key': 'a', 'value': '1'}", "1 bad: JSON strings must use double quotes"),
+            ("[{\"key\":\u{a0}\"a\", \"value\": \"1\"}]", "1 bad: U+00A0 is a non-ASCII space"),
+            ("{\"key\":\u{a0}\"a\", \"value\": \"1\"}\n", "1 bad: U+00A0 is a non-ASCII space"),
         ] {
             let found = read(text).1;
             assert!(found[0].starts_with(cause), "{text}: {found:?}");
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_first_line_does_not_hide_the_others() {
+    fn detects_jsonl_despite_truncated_first_line() {
         let (format, found) =
             read("{\"key\":\"a\",\"val\n{\"key\":\"b\",\"value\":\"2\"}\n{\"key\":\"c\",\"value\":\"3\"}\n");
         assert_eq!(
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_may_have_a_title() {
+    fn csv_title_rows_are_skipped() {
         for above in
             ["Customers\n\n", "Customers;;\n;;\n", "# of 2024, by name\n", "Customers of 2024: all\nStand 3. May\n"]
         {
@@ -272,18 +275,18 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_read_as_spreadsheets_save_them() {
+    fn parses_spreadsheet_csv_variants() {
         assert_eq!(read("SEP=\t\nkey\tvalue\na\t1\n").1, ["3 a=1"]);
         let (format, found) = read("sep=;\r\nkey;value\r\na;1\r\n;\r\n  ;\r\nb;2\r\n;;;\r\n");
         assert_eq!((format, found), (Some(Format::Csv), vec!["3 a=1".to_owned(), "6 b=2".into()]));
         assert_eq!(read("key, value\na, 1\nb,2\nc,  3\n").1, ["2 a=1", "3 b=2", "4 c= 3"]);
         assert_eq!(read("key,value\na, 1\n").1, ["2 a= 1"], "the header has none");
         let found = read("key, value\na, \"1, 2\"\nb, 2\n").1;
-        assert!(found[0].starts_with("2 bad: a blank") && found[1] == "3 b=2", "{found:?}");
+        assert!(found[0].starts_with("2 bad: unexpected space") && found[1] == "3 b=2", "{found:?}");
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line_and_the_rest_is_read() {
+    fn errors_have_line_numbers_and_parsing_continues() {
         let bad = |text: &str| read(text).1;
         let lines = bad("{\"key\":\"a\",\"value\":\"1\"}\n[\"key\",\"value\"]\n{\"key\":\"b\",\"value\":\"2\"}\n");
         assert!(lines.len() == 3 && lines[1].starts_with("2 bad: "), "{lines:?}");
@@ -296,11 +299,11 @@ mod tests {
         let lines = bad("A=1\nno sign\n=2\n");
         assert!(lines.len() == 3 && lines[1].starts_with("2 bad: ") && lines[2].starts_with("3 bad: "), "{lines:?}");
         assert!(bad("just text")[0].starts_with("1 bad: "));
-        assert!(bad("name,value\na,1\n")[0].ends_with("two of which are key and value"));
+        assert!(bad("name,value\na,1\n")[0].ends_with("with the columns `key` and `value`"));
     }
 
     #[test]
-    fn a_time_to_live_comes_along() {
+    fn parses_csv_ttl_column() {
         let mut lives = None;
         let mut sink = |record: Result<Record, BadLine>| {
             lives = record.expect("a pair").pair.ttl;

@@ -1,5 +1,5 @@
-//! JSON that is not one object per line: objects over several lines, arrays, what other stores print, and an object whose members are the
-//! pairs.
+//! Parser for JSON input other than JSON Lines. Supports multi-line objects, arrays of pairs, etcd and Consul output,
+//! and a single object that maps keys to values.
 
 use std::cell::Cell;
 use std::fmt;
@@ -14,7 +14,7 @@ use super::record::{BadLine, Record, Sink};
 use crate::exported::Exported;
 use crate::typography::hint;
 
-/// Counts the lines that were read.
+/// A reader that tracks the current line number for error messages.
 struct Counted<R> {
     text: R,
     line: Rc<Cell<u64>>,
@@ -50,7 +50,8 @@ pub(super) fn read(text: impl BufRead, sink: &mut impl Sink) {
     while !is_over {
         let mut members = None;
         let mut take_item = |item: Value, is_in_array: bool| match item {
-            // If nothing follows, its members are the pairs.
+            // Save this object for later. If it is the only value in the input, its fields are imported as key-value
+            // pairs.
             Value::Object(fields) if is_first && !is_in_array && !is_pair_or_answer(&fields) => {
                 members = Some(fields);
                 true
@@ -76,28 +77,33 @@ pub(super) fn read(text: impl BufRead, sink: &mut impl Sink) {
     if let Some(error) = wrong {
         drop(input);
         let reason = unexpected(&mut text).unwrap_or_else(|| error.to_string());
-        sink(Err(BadLine { line: error.line() as u64, reason: format!("{reason}. What follows was not read") }));
+        sink(Err(BadLine {
+            line: error.line() as u64,
+            reason: format!("{reason}. The rest of the input was not read"),
+        }));
     }
 }
 
-/// Names the cause of a syntax error, if the last character that was read is one that JSON doesn't have.
+/// Returns a hint for a syntax error if the last character read is a common mistake, such as a single quote.
 fn unexpected(text: &mut Counted<impl Read>) -> Option<String> {
-    // Of a character with several bytes, the first one has been read.
+    // The parser consumed only the character's first byte. Read up to three more bytes to complete the UTF-8 sequence.
     let mut character = vec![text.last];
     text.text.by_ref().take(3).read_to_end(&mut character).ok()?;
     of_other_syntax(&character)
 }
 
-/// Names the cause of an error at a place of a JSON text, if it is a character that JSON doesn't have there.
+/// Returns a hint if `text` starts with a common JSON mistake, such as a comment, a single quote or a typographic
+/// quote.
 pub(super) fn of_other_syntax(text: &[u8]) -> Option<String> {
     match String::from_utf8_lossy(text).chars().next()? {
-        '/' | '#' => Some("JSON has no comments: remove them".into()),
-        '\'' => Some("JSON has no texts in ': write \" instead".into()),
+        '/' | '#' => Some("JSON does not allow comments: remove them".into()),
+        '\'' => Some("JSON strings must use double quotes, not single quotes".into()),
         other => hint(other),
     }
 }
 
-/// Takes the items of an array one by one, or an object as a whole, and whether it is in an array. Says whether more is wanted.
+/// A serde visitor that passes each array element, or a single top-level object, to a callback. The callback's second
+/// argument is `true` for array elements. The callback returns `false` to stop.
 struct Items<'a, F>(&'a mut F);
 
 impl<'de, F: FnMut(Value, bool) -> bool> DeserializeSeed<'de> for Items<'_, F> {
@@ -130,12 +136,12 @@ impl<'de, F: FnMut(Value, bool) -> bool> Visitor<'de> for Items<'_, F> {
     }
 }
 
-/// Returns whether an object has a field by which a pair, or an answer of etcd with several, is recognised.
+/// Returns whether a JSON object looks like a key-value pair or an etcd response, judging by its field names.
 pub(super) fn is_pair_or_answer(fields: &Map<String, Value>) -> bool {
     ["key", "key_base64", "value", "value_base64", "Key", "Value", "kvs"].iter().any(|name| fields.contains_key(*name))
 }
 
-/// An item is a pair, or an answer of etcd with several.
+/// Extracts the pairs from a JSON value, which is either a single pair or an etcd response with a `kvs` array.
 fn pairs(item: Value) -> Vec<Result<Exported, String>> {
     match item {
         Value::Object(mut fields) if fields.contains_key("kvs") => match fields.remove("kvs") {
@@ -146,7 +152,8 @@ fn pairs(item: Value) -> Vec<Result<Exported, String>> {
     }
 }
 
-/// The members of an object as pairs. Numbers that could be written in several ways are refused, as `1.10`.
+/// Converts each field of a JSON object into a key-value pair. Floating-point values are rejected, because parsing
+/// would turn `1.10` into `1.1`.
 fn pairs_of_members(fields: Map<String, Value>) -> Vec<Result<Exported, String>> {
     let pair = |(key, value): (String, Value)| {
         let value = match value {
@@ -154,12 +161,14 @@ fn pairs_of_members(fields: Map<String, Value>) -> Vec<Result<Exported, String>>
             Value::Bool(flag) => flag.to_string(),
             Value::Number(number) if !number.is_f64() => number.to_string(),
             Value::Number(_) => {
-                return Err(format!("{key:?} is a fraction: put it into quotes, so that it stays as it is"));
+                return Err(format!(
+                    "the value of {key:?} is a floating-point number: put it in quotes to preserve its exact digits"
+                ));
             }
-            Value::Null => return Err(format!("{key:?} is null: write \"\" for an empty value")),
+            Value::Null => return Err(format!("the value of {key:?} is null: use \"\" for an empty value")),
             Value::Array(_) | Value::Object(_) => {
                 return Err(format!(
-                    "{key:?} has more than one value: write each one with its whole key, like \"{key}/name\": \"value\""
+                    "the value of {key:?} is an array or object: flatten it into separate keys, such as \"{key}/name\": \"value\""
                 ));
             }
         };

@@ -1,4 +1,4 @@
-//! What Tab offers: commands, options, keys, and names of files.
+//! Tab completion of commands, options, keys and file names in `mokv shell`.
 
 use std::time::Duration;
 
@@ -14,30 +14,30 @@ use tokio::runtime::Handle;
 use crate::typography::hint;
 use crate::words::Words;
 
-/// More keys than anybody reads.
+/// Maximum number of keys to offer as completions.
 const KEYS_MAX: u64 = 200;
 
-/// Nobody waits longer for an offer.
+/// Timeout for fetching key completions from the cluster.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What can be offered.
+/// The rustyline helper that provides tab completion.
 pub(super) struct Completion {
     pub(super) cli: Command,
     pub(super) client: Client,
     pub(super) runtime: Handle,
 }
 
-/// What is to be completed.
+/// The kind of completion to offer at the cursor position.
 #[derive(Debug, PartialEq, Eq)]
 enum Wanted {
-    /// One of these words.
+    /// A fixed list of candidates, such as subcommand or option names.
     Word(Vec<String>),
     Key,
     File,
 }
 
 impl Completion {
-    /// The keys that begin so. Without an answer there is nothing to offer.
+    /// Fetches the keys that start with `prefix`. Returns an empty list if the request fails.
     fn keys(&self, prefix: &str) -> Vec<String> {
         let list = self.client.list(KeyRange::prefix(prefix)).keys_only().limit(KEYS_MAX).timeout(TIMEOUT);
         let keys = async {
@@ -80,12 +80,12 @@ impl Highlighter for Completion {}
 
 impl Validator for Completion {}
 
-/// The whole words of a line, and where the last one begins, which may be empty.
+/// Returns the complete words in `line` and the byte offset of the word currently being typed.
 fn split(line: &str) -> (Vec<String>, usize) {
     let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
     let mut words = Words::new(&line[..start]);
     let mut before = Vec::new();
-    // A quote that is still open makes no word.
+    // Stop at the first parse error, such as an unterminated quote.
     while let Ok(Some(word)) = words.next(&[]) {
         before.push(String::from_utf8_lossy(&word).into_owned());
     }
@@ -113,7 +113,7 @@ fn wanted(cli: &Command, before: &[String], begun: &str) -> Wanted {
     if positional.is_some_and(|argument| is_file(argument.get_value_hint())) { Wanted::File } else { Wanted::Key }
 }
 
-/// A key as a word of the line.
+/// Quotes and escapes a key if necessary, so that the shell parses it as a single word.
 fn quoted(key: &str) -> String {
     let is_bare = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'') && hint(c).is_none();
     if key.chars().all(is_bare) {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_place_has_its_offers() {
+    fn completion_depends_on_position() {
         let file = Arg::new("file").value_hint(ValueHint::FilePath);
         let cli = Command::new("mokv")
             .subcommand(Command::new("get").arg(Arg::new("key")).arg(Arg::new("local").long("local")))
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_one_word() {
+    fn quoted_key_parses_as_one_word() {
         for key in ["users/1", "a b", "it's", "\"a\\n\"", "a\nb\0", "grüße", "“a”"] {
             let word = quoted(key);
             let mut words = Words::new(&word);

@@ -1,4 +1,4 @@
-//! `mokv shell`: a prompt for people. Each line runs as the command that it is, in a process of its own.
+//! The `mokv shell` command, an interactive prompt. Each line is executed in a separate `mokv` process.
 
 mod completion;
 
@@ -24,15 +24,15 @@ use completion::Completion;
 
 const PROMPT: &str = "mokv> ";
 
-const EXAMPLES: &str = r#"Type commands without `mokv` before them. Tab completes commands, options, keys and file names. Words end at a space; in "quotes" and
-'quotes' they don't. Lines that begin with a space are not remembered. Ctrl-D ends the shell.
+const EXAMPLES: &str = r#"Type commands without the `mokv` prefix. Tab completes commands, options, keys and file names. Use single or double
+quotes for arguments with spaces. Lines that start with a space are not saved in the history. Press Ctrl-D to exit.
 
 Examples:
   mokv shell --endpoints 10.0.0.1:8400,10.0.0.2:8400
   mokv> set greeting 'hello there'
   mokv> list users/"#;
 
-/// Start a prompt that completes commands and keys
+/// Start an interactive shell with tab completion for commands and keys
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ShellArgs {
@@ -43,7 +43,7 @@ pub(crate) struct ShellArgs {
 impl ShellArgs {
     pub(crate) async fn run(self, mut cli: Command) -> Result<(), Failure> {
         cli.build();
-        // Ctrl-C is for the command that runs.
+        // Catch SIGINT so that Ctrl-C interrupts the running command without exiting the shell.
         let _signals = Signals::of(&[Signal::INT])?;
         let client = self.cluster.client()?;
         let runtime = Handle::current();
@@ -57,7 +57,7 @@ impl ShellArgs {
         editor.set_helper(Some(completion));
         let history = history_file();
         if let Some(file) = &history {
-            // The first time there is none.
+            // Ignore errors, because the history file does not exist on the first run.
             drop(editor.load_history(file));
         }
         let mut ended = 0;
@@ -83,11 +83,11 @@ impl ShellArgs {
         if let Some(file) = &history {
             save(&mut editor, file);
         }
-        // For scripts that are read from standard input.
+        // Exit with the last command's exit code, so that scripts piped to the shell can detect failures.
         if ended == 0 { Ok(()) } else { Err(Failure::of_command(ended)) }
     }
 
-    /// What the command exits with.
+    /// Runs a `mokv` subcommand in a child process and returns its exit code.
     fn run_command(&self, args: &[OsString]) -> Result<u8, Failure> {
         let mut command = process::Command::new(env::current_exe().map_err(Failure::error)?);
         command.args(args).env("MOKV_ENDPOINTS", &self.cluster.endpoints);
@@ -97,7 +97,7 @@ impl ShellArgs {
     }
 }
 
-/// The words of a line, of which there is one at least. `mokv` before the others is as good.
+/// Splits a non-blank line into arguments, dropping an optional leading `mokv`.
 fn args(line: &str) -> Result<Vec<OsString>, String> {
     let mut words = Words::new(line);
     let mut args = Vec::new();
@@ -120,7 +120,7 @@ fn save(editor: &mut Editor<Completion, FileHistory>, file: &Path) {
     let made = file.parent().map_or(Ok(()), fs::create_dir_all);
     let saved = made.map_err(ReadlineError::from).and_then(|()| editor.save_history(file));
     if let Err(error) = saved {
-        output::note(format_args!("the history is not kept: {}: {error}", file.display()));
+        output::note(format_args!("can't save the shell history to {}: {error}", file.display()));
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_a_command() {
+    fn splits_line_into_arguments() {
         assert_eq!(args("set k 'a b'").expect("words"), ["set", "k", "a b"]);
         assert_eq!(args("mokv get k").expect("words"), ["get", "k"]);
         assert!(args("get 'k").is_err());

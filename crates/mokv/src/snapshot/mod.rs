@@ -1,4 +1,4 @@
-//! `mokv snapshot`: a copy of everything, kept outside of the cluster.
+//! The `mokv snapshot` command, which saves, verifies and restores full backups.
 
 mod restore;
 mod save;
@@ -11,12 +11,12 @@ use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv snapshot save backup.snap                            from any node, while the cluster runs
-  mokv snapshot status backup.snap                          checks every byte
+  mokv snapshot save backup.snap                            back up a running cluster through any node
+  mokv snapshot status backup.snap                          verify the whole file
   mokv snapshot restore backup.snap --data-dir /var/lib/mokv
-                                                            the first node of a new cluster; others join it";
+                                                            create the first node of a new cluster";
 
-/// Save, check and restore backups
+/// Save, verify and restore backups
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SnapshotArgs {

@@ -1,4 +1,4 @@
-//! `mokv snapshot restore`
+//! Implements the `mokv snapshot restore` command.
 
 use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -23,50 +23,52 @@ use crate::output::{self, TableOutput};
 use crate::serve::host;
 
 const EXAMPLES: &str = "\
-The new cluster has a new id and one member, which leads alone as soon as it is started. The other nodes join it with empty
-data directories; nodes of the old cluster can't. Pairs, sessions and leases are as they were saved.
+The restored cluster has a new ID and a single member, which becomes the leader on startup. Other nodes must join with empty
+data directories, not with data from the old cluster. Keys, sessions and leases are all restored.
 
-Restore on one machine alone, unlike with etcd. Restored nodes that meet refuse clients until one of them is left.
+Unlike with etcd, restore on only one machine. If separately restored nodes discover each other, they reject client requests
+until only one remains.
 
 Examples:
   mokv snapshot restore backup.snap --data-dir /var/lib/mokv --name node-0
   mokv snapshot restore /mnt/backups --at 12:02 --data-dir /var/lib/mokv --name node-0
-                                                             from a continuous backup
+                                                             restore from a continuous backup
   mokv --data-dir /var/lib/mokv --node-name node-0 --bind-addr 10.0.0.1:8401
-                                                             starts it
+                                                             start the restored node
   mokv --data-dir /var/lib/mokv --node-name node-1 --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
-                                                             on another machine, with an empty directory: joins it";
+                                                             join from another machine with an empty data directory";
 
 /// Create the data directory of a new cluster from a backup
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
-    /// Backup file, a snapshot from a data directory, or a continuous backup: what nodes were given as --backup-to
+    /// Backup to restore: a backup file, a snapshot from a data directory, or the --backup-to location of a continuous
+    /// backup
     #[arg(value_name = "FILE|DIR|URL")]
     file: PathBuf,
 
-    /// The moment, for a continuous backup, in your time zone: 12:02, "2026-12-22 12:02:30" or "10m ago" [default: the last one]
+    /// Local time to restore a continuous backup to, e.g. 12:02, "2026-12-22 12:02:30" or "10m ago" [default: latest]
     #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "revision")]
     at: Option<u64>,
 
-    /// The revision, for a continuous backup
+    /// Revision to restore a continuous backup to
     #[arg(long)]
     revision: Option<u64>,
 
-    /// Directory with the keys of a continuous backup: what nodes were given as --backup-secrets
+    /// Directory containing the secrets for a continuous backup, as passed to the nodes with --backup-secrets
     #[arg(long, alias = "backup-secrets", value_name = "DIR")]
     secrets: Option<PathBuf>,
 
-    /// Directory to create; it may exist if it is empty
+    /// Data directory to create. If it already exists, it must be empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Name of the new cluster's first node [default: the machine's name]
+    /// Name of the new cluster's first node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
-    /// Increase the revision by this number, so that clients cannot mistake new writes for old ones. It must be more
-    /// than the old cluster wrote after the backup. Use 0 to look at old data as it was
+    /// Increase the revision by this amount, so that clients cannot mistake new writes for old ones. Must exceed the
+    /// number of revisions written since the backup. Use 0 to keep the original revision when inspecting old data
     #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
     bump_revision: u64,
 
@@ -75,7 +77,8 @@ pub(crate) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    /// The continuous backup that is meant. `None`: it is a file.
+    /// Returns the location of the continuous backup if the source is a URL or directory, or `None` if it is a snapshot
+    /// file.
     fn continuous(&self, tasks: &Tasks) -> Result<Option<Place>, Failure> {
         let source = self.file.to_string_lossy();
         let to = match source.contains("://") {
@@ -87,7 +90,8 @@ impl RestoreArgs {
         Ok(Some(Place::new(tasks.clone(), Arc::new(OsDisk), options)))
     }
 
-    /// Makes the directory. Also returns when the last write was proposed, if that is known.
+    /// Restores the backup into a new data directory. Returns the new cluster's details and the time of the last
+    /// restored write in Unix milliseconds (0 if unknown).
     async fn restore(&self, tasks: &Tasks, initial_member: &InitialMember) -> Result<(Founded, u64), Failure> {
         let data_dir = self.data_dir.clone();
         if let Some(target) = self.continuous(tasks)? {
@@ -101,14 +105,14 @@ impl RestoreArgs {
         }
         if self.at.is_some() || self.revision.is_some() {
             return Err(Failure::usage(
-                "--at and --revision need a continuous backup: the directory or URL that nodes have as --backup-to",
+                "--at and --revision require a continuous backup: pass the directory or URL that the nodes use for --backup-to",
             ));
         }
         let made = restore(tasks, Arc::new(OsDisk), &self.file, data_dir, initial_member).await;
         let made = made.map_err(|error| {
             let failure = Failure::error(error);
             match import::format_of(&self.file) {
-                Some(format) => failure.and(format_args!("it holds {format}: `mokv import` reads that")),
+                Some(format) => failure.and(format_args!("the file contains {format}: use `mokv import` to load it")),
                 None => failure,
             }
         })?;
@@ -119,12 +123,16 @@ impl RestoreArgs {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let name = self.name.clone().unwrap_or_else(|| host().hostname);
         let initial_member = InitialMember { name, revisions_skipped: self.bump_revision };
-        // If root runs this, the new files are given to the owner of the directory, so that the server can use them.
+        // Remember the directory's owner. When running as root, the restored files are chowned to this owner so that
+        // the server can access them.
         let owner = fs::metadata(&self.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
         let (made, time_ms) = self.restore(&tasks, &initial_member).await?;
         if let Some((user, group)) = owner.filter(|(user, _)| geteuid().is_root() && *user != 0) {
-            hand_over(&self.data_dir, user, group)
-                .map_err(|error| Failure::error(format!("restored, but chown to user {user} failed: {error}")))?;
+            chown_recursive(&self.data_dir, user, group).map_err(|error| {
+                Failure::error(format!(
+                    "the backup was restored, but changing the data directory's owner to user {user} failed: {error}"
+                ))
+            })?;
         }
         let mut facts = Facts::default().fact("data_dir", self.data_dir.display());
         if time_ms != 0 {
@@ -139,7 +147,8 @@ impl RestoreArgs {
     }
 }
 
-/// The commands that start the first node of a new cluster and those that join it. Without `--bind-addr`, only nodes on the same machine can join.
+/// Returns instructions for starting the new cluster's nodes. The commands include `--bind-addr`, because nodes on
+/// other machines cannot join without it.
 pub(crate) fn next_commands(data_dir: &Path, name: &str) -> String {
     let dir = data_dir.display();
     format!(
@@ -148,11 +157,11 @@ pub(crate) fn next_commands(data_dir: &Path, name: &str) -> String {
     )
 }
 
-/// Gives a directory and all that is in it to somebody else.
-fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
+/// Recursively changes the owner of `path`, without following symlinks.
+fn chown_recursive(path: &Path, user: u32, group: u32) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
-            hand_over(&entry?.path(), user, group)?;
+            chown_recursive(&entry?.path(), user, group)?;
         }
     }
     lchown(path, Some(user), Some(group))

@@ -1,4 +1,4 @@
-//! `mokv snapshot save`
+//! Implements the `mokv snapshot save` command.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -15,22 +15,22 @@ use crate::output::{self, TableOutput};
 use crate::signals::until_interrupted;
 
 const EXAMPLES: &str = "\
-The copy has every write that was acknowledged before the command began. It comes from the first endpoint that answers,
-leader or not, while writes go on; a majority has to be up.
+The backup includes every write acknowledged before the command started. It is downloaded from the first reachable endpoint,
+which can be a follower, and does not block writes. The cluster must have a quorum.
 
 Examples:
   mokv snapshot save backup.snap
   mokv snapshot save nightly.snap --force --endpoints 10.0.0.2:8400,10.0.0.3:8400
   kubectl exec mokv-0 -- /mokv snapshot save - > backup.snap";
 
-/// Permissions of a backup. Only its owner can read it, because it has all data.
+/// Permissions for a backup file. Only the owner has access, because the file contains all of the cluster's data.
 const FILE_MODE: u32 = 0o600;
 
 /// Save a backup of a running cluster to a file
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SaveArgs {
-    /// Output file, created once the backup is complete and synced to disk. Use - for standard output
+    /// Output file, or - for standard output. The file appears only once the backup is complete and synced to disk
     #[arg(value_name = "FILE|-")]
     file: PathBuf,
 
@@ -52,7 +52,7 @@ impl SaveArgs {
             let write = |bytes: &[u8]| Ok(io::stdout().write_all(bytes)?);
             let facts = receive(&mut snapshot, write).await?;
             io::stdout().flush()?;
-            // Standard output has the copy.
+            // Print the summary to standard error, because standard output carries the snapshot data.
             output::note(format_args!("saved {facts}"));
             return Ok(());
         }
@@ -69,11 +69,11 @@ impl SaveArgs {
         Ok(facts.fact("file", self.file.display()).print(self.output.format)?)
     }
 
-    /// Fails before the download if there is a file that must not be replaced.
+    /// Fails early if the output file exists and `--force` was not given, to avoid a wasted download.
     fn check_free(&self) -> Result<(), Failure> {
         match !self.force && exists(&self.file) && !is_stream(&self.file) {
             true => Err(Failure::error(format!(
-                "{} is there already: name another file, or replace it with --force",
+                "{} already exists: choose a different file name, or use --force to overwrite it",
                 self.file.display()
             ))),
             false => Ok(()),
@@ -81,7 +81,7 @@ impl SaveArgs {
     }
 }
 
-/// Writes what comes, checked, and says what it is.
+/// Downloads and validates a snapshot, passing each chunk to `write`. Returns a summary of the snapshot.
 async fn receive(
     snapshot: &mut SnapshotStream,
     mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
@@ -90,7 +90,7 @@ async fn receive(
     let mut facts = None;
     let mut size = 0;
     let broken = |error| {
-        Failure::error(format!("the download is incomplete or damaged, {error}: no file was written, try again"))
+        Failure::error(format!("the download is incomplete or damaged: {error}. No file was written; try again"))
     };
     while let Some(piece) = snapshot.next().await? {
         decoder.push(&piece);
@@ -105,6 +105,6 @@ async fn receive(
         size += piece.len() as u64;
     }
     decoder.finish().map_err(broken)?;
-    // The decoder lets nothing end without a head.
+    // `facts` is always set here, because the decoder rejects snapshots without a header.
     Ok(facts.unwrap_or_default().bytes("size", size))
 }

@@ -1,4 +1,4 @@
-//! `mokv snapshot status`
+//! Implements the `mokv snapshot status` command.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::facts::Facts;
 use crate::output::TableOutput;
 
 const EXAMPLES: &str = "\
-It needs no cluster, and as much memory as a node with this data. A file that is damaged is told by exit code 1, with the
-place of the damage.
+This command works offline and needs as much memory as a node holding the data. If the file is corrupt, it reports the
+location of the corruption and exits with code 1.
 
 Examples:
   mokv snapshot status backup.snap

@@ -1,4 +1,4 @@
-//! `mokv txn`
+//! Implements the `mokv txn` command.
 
 mod script;
 
@@ -20,41 +20,42 @@ const GRAMMAR: &str = r#"Examples:
   mokv txn --then 'set a 1' --then 'set b 2' --then 'delete c'
   mokv txn < script
 
-Without --if, --then and --else it reads a script: comparisons, an empty line, what to do if all
-of them hold, an empty line, what to do otherwise. One on a line; # begins a line that says nothing.
+Without --if, --then or --else, a script is read from standard input. It has three sections separated
+by blank lines: comparisons, operations to run on success, and operations to run on failure.
+Write one item per line. Lines that start with # are comments.
 
 Comparisons:
   TARGET("KEY") OPERATOR WITH              OPERATOR: = != < >
-  TARGET("KEY", "END") OPERATOR WITH       for every key from KEY on and before END ("" is no bound)
-  TARGET: value, version, create, mod (revisions), lease (an id, 0 is none)
+  TARGET("KEY", "END") OPERATOR WITH       compare every key in [KEY, END); "" means unbounded
+  TARGET: value, version, create, mod (revisions), lease (lease ID, or 0 for none)
   present("KEY")   absent("KEY")
 
-Operations (put and del are set and delete, too):
+Operations (put and del are aliases for set and delete):
   set KEY VALUE|@FILE|--value VALUE [--ttl DURATION | --lease ID | --keep-ttl] [--previous]
   get KEY
   list [PREFIX] [--start KEY] [--end KEY] [--limit COUNT] [--keys-only] [--reverse]
   delete KEY [--previous]
   delete --prefix PREFIX | --start KEY | --end KEY | --all
 
-Words end at a space. In "quotes" \n \t \r \0 \\ \" and \xFF stand for those bytes; in 'quotes'
-everything stands for itself.
+Arguments are separated by spaces. Double quotes support the escapes \n \t \r \0 \\ \" and \xFF.
+Text in single quotes is taken literally.
 
-It prints SUCCESS or FAILURE, and what each operation did. FAILURE, which is exit code 5, says that
-a comparison did not hold."#;
+Prints SUCCESS or FAILURE, followed by the result of each operation. FAILURE means that a comparison
+was false, and the exit code is 5."#;
 
 /// Run a transaction: compare, then execute one of two lists of operations
 #[derive(Debug, Args)]
 #[command(after_help = GRAMMAR)]
 pub(crate) struct TxnArgs {
-    /// Comparison that must hold
+    /// Condition to check. May be repeated
     #[arg(long = "if", value_name = "COMPARISON")]
     compare: Vec<String>,
 
-    /// Operation to execute if all comparisons hold
+    /// Operation to execute if all conditions are true
     #[arg(long, value_name = "OPERATION")]
     then: Vec<String>,
 
-    /// Operation to execute otherwise
+    /// Operation to execute if any condition is false
     #[arg(long = "else", value_name = "OPERATION")]
     otherwise: Vec<String>,
 
@@ -77,12 +78,13 @@ impl TxnArgs {
         let answer = client.txn(txn.map_err(Failure::usage)?).await.map_err(Failure::of_write)?;
         let succeeded = answer.succeeded;
         let is_incomplete = answer.truncated;
-        // Lists say themselves that there is more.
+        // A truncated list is not an error, because its `more` flag is shown in the output. Any other truncation means
+        // that values are missing.
         let lacks_values =
             is_incomplete && !answer.results.iter().any(|done| matches!(done, TxnResult::List { more: true, .. }));
         if is_incomplete {
             note(format_args!(
-                "this is not all that was read: an answer has room for 1 MiB. `mokv get` and `mokv list` with --revision {} read the rest",
+                "the results were truncated at the 1 MiB response limit. To read the rest, use `mokv get` or `mokv list` with --revision {}",
                 answer.revision
             ));
         }
@@ -92,29 +94,29 @@ impl TxnArgs {
         }
         if lacks_values {
             return Err(Failure::error(
-                "the transaction was executed, but not every value that it read could be fetched: those are empty",
+                "the transaction was executed, but some values could not be fetched and are shown as empty",
             ));
         }
-        if succeeded { Ok(()) } else { Err(Failure::refused("a comparison did not hold")) }
+        if succeeded { Ok(()) } else { Err(Failure::refused("a comparison in the transaction was false")) }
     }
 }
 
 fn read_script() -> Result<String, Failure> {
     if io::stdin().is_terminal() {
         note(format_args!(
-            "comparisons, an empty line, what to do if they hold, an empty line, what to do otherwise, Ctrl-D:"
+            "Enter the comparisons, success operations and failure operations, with a blank line between sections. Press Ctrl-D to finish:"
         ));
     }
     text::read_to_string(io::stdin()).map_err(|error| Failure::error(format!("can't read standard input: {error}")))
 }
 
-/// The answer as JSON has it.
+/// JSON output for a transaction.
 #[derive(Debug, Serialize)]
 struct Answer {
     succeeded: bool,
     revision: u64,
     results: Vec<ResultJson>,
-    /// This is not all that was read.
+    /// Whether the results were truncated because they exceeded the response size limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
 }
@@ -125,7 +127,7 @@ enum ResultJson {
     Set(SetAnswer),
     Delete(DeleteAnswer),
     DeleteRange(DeleteRangeAnswer),
-    /// `null`: the key has no value.
+    /// Result of a get operation. Serialized as `null` if the key does not exist.
     Get(Option<Found>),
     List {
         pairs: Vec<Found>,
@@ -185,7 +187,7 @@ fn print(answer: &TxnAnswer, format: TableFormat) -> io::Result<()> {
                     writeln!(out, "and more")?;
                 }
             }
-            // There is no way to ask for one.
+            // This case cannot occur, because the CLI has no syntax for nested transactions.
             TxnResult::Txn(_) => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The text of a transaction. What it looks like stands in the help of `mokv txn`.
+//! Parser for transaction scripts. See `mokv txn --help` for the syntax.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -12,7 +12,7 @@ use crate::range_args::{PrefixArgs, RangeArgs};
 use crate::value::ValueArgs;
 use crate::words::Words;
 
-/// Builds a transaction from lines.
+/// Builds a transaction by parsing its comparisons and the operations of both branches.
 pub(super) fn build<S: AsRef<str>>(compare: &[S], then: &[S], otherwise: &[S]) -> Result<Txn, String> {
     let mut txn = Txn::new();
     for line in compare {
@@ -28,13 +28,15 @@ pub(super) fn build<S: AsRef<str>>(compare: &[S], then: &[S], otherwise: &[S]) -
     Ok(txn)
 }
 
-/// Reads a script: three parts with an empty line between each two.
+/// Parses a transaction script. A script has up to three sections separated by blank lines: comparisons, success
+/// operations and failure operations.
 pub(super) fn parse(script: &str) -> Result<Txn, String> {
     let mut parts = [const { Vec::new() }; 3];
     let mut part = 0;
     for line in script.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
         if !line.is_empty() {
-            let lines = parts.get_mut(part).ok_or("there are more than three parts")?;
+            let lines =
+                parts.get_mut(part).ok_or("the script has more than three sections: check for extra blank lines")?;
             lines.push(line);
         } else {
             part += 1;
@@ -42,22 +44,27 @@ pub(super) fn parse(script: &str) -> Result<Txn, String> {
     }
     let [compare, then, otherwise] = parts;
     if then.is_empty() && otherwise.is_empty() {
-        return Err("there is nothing to do: after the comparisons comes an empty line, then the operations".into());
+        return Err(
+            "the script has no operations: add a blank line after the comparisons, followed by the operations".into()
+        );
     }
     build(&compare, &then, &otherwise)
 }
 
 fn parse_compare(line: &str) -> Result<Compare, String> {
     let mut words = Words::new(line);
-    let target = text(words.next(&['('])?.ok_or("a comparison begins with what is compared")?)?;
+    let target = text(words.next(&['('])?.ok_or("a comparison must start with a target, such as value or version")?)?;
     if !words.take('(') {
-        return Err("after what is compared comes (\"KEY\")".into());
+        return Err("expected (\"KEY\") after the comparison target".into());
     }
-    let key = text(words.next(&[',', ')'])?.ok_or("the key is missing")?)?;
-    let end =
-        if words.take(',') { Some(text(words.next(&[')'])?.ok_or("the end of the keys is missing")?)?) } else { None };
+    let key = text(words.next(&[',', ')'])?.ok_or("the comparison is missing a key")?)?;
+    let end = if words.take(',') {
+        Some(text(words.next(&[')'])?.ok_or("expected the end of the key range after the comma")?)?)
+    } else {
+        None
+    };
     if !words.take(')') {
-        return Err("a ) is missing after the key".into());
+        return Err("expected `)` after the key".into());
     }
     let compare = match (target.as_str(), end) {
         ("present", None) => Compare::present(key),
@@ -69,11 +76,11 @@ fn parse_compare(line: &str) -> Result<Compare, String> {
         ("lease", end) => with_number(range(Compare::lease(key), end), &mut words)?,
         _ => {
             return Err(format!(
-                "{target:?} can't be compared: value, version, create, mod, lease, present, absent can"
+                "{target:?} can't be compared: expected value, version, create, mod, lease, present or absent"
             ));
         }
     };
-    if words.is_at_end() { Ok(compare) } else { Err("there is something after the comparison".into()) }
+    if words.is_at_end() { Ok(compare) } else { Err("unexpected text after the comparison".into()) }
 }
 
 fn range<T>(comparing: CompareBuilder<T>, end: Option<String>) -> CompareBuilder<T> {
@@ -92,7 +99,7 @@ enum Operator {
 
 fn operator(words: &mut Words<'_>) -> Result<Operator, String> {
     Ok(if words.take('=') {
-        // == is as good.
+        // Accept `==` as well as `=`.
         words.take('=');
         Operator::Equal
     } else if words.take('!') && words.take('=') {
@@ -102,13 +109,13 @@ fn operator(words: &mut Words<'_>) -> Result<Operator, String> {
     } else if words.take('<') {
         Operator::Less
     } else {
-        return Err("after the key comes one of = != < >".into());
+        return Err("expected an operator after the key: one of = != < >".into());
     })
 }
 
 fn with_value(comparing: CompareBuilder<bytes::Bytes>, words: &mut Words<'_>) -> Result<Compare, String> {
     let operator = operator(words)?;
-    let with = words.next(&[])?.ok_or("what it is compared with is missing")?;
+    let with = words.next(&[])?.ok_or("missing value after the comparison operator")?;
     Ok(match operator {
         Operator::Equal => comparing.equals(with),
         Operator::NotEqual => comparing.differs_from(with),
@@ -119,8 +126,8 @@ fn with_value(comparing: CompareBuilder<bytes::Bytes>, words: &mut Words<'_>) ->
 
 fn with_number(comparing: CompareBuilder<u64>, words: &mut Words<'_>) -> Result<Compare, String> {
     let operator = operator(words)?;
-    let with = text(words.next(&[])?.ok_or("what it is compared with is missing")?)?;
-    let with = with.parse().map_err(|_| format!("{with:?} is no whole number"))?;
+    let with = text(words.next(&[])?.ok_or("missing value after the comparison operator")?)?;
+    let with = with.parse().map_err(|_| format!("{with:?} is not a non-negative integer"))?;
     Ok(match operator {
         Operator::Equal => comparing.equals(with),
         Operator::NotEqual => comparing.differs_from(with),
@@ -130,10 +137,10 @@ fn with_number(comparing: CompareBuilder<u64>, words: &mut Words<'_>) -> Result<
 }
 
 fn text(word: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(word).map_err(|_| "a key is text, UTF-8".into())
+    String::from_utf8(word).map_err(|_| "keys must be valid UTF-8".into())
 }
 
-/// An operation's line.
+/// A single operation in a transaction script, parsed like a command line.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
 struct Line {
@@ -210,7 +217,7 @@ fn parse_op(line: &str) -> Result<TxnOp, String> {
         args.push(OsString::from_vec(word));
     }
     if args.is_empty() {
-        return Err("an operation is missing, such as: set KEY VALUE".into());
+        return Err("expected an operation, such as `set KEY VALUE`".into());
     }
     let line = Line::try_parse_from(args).map_err(|error| first_line(&error.to_string()))?;
     match line.op {
@@ -221,7 +228,7 @@ fn parse_op(line: &str) -> Result<TxnOp, String> {
     }
 }
 
-/// Without the usage of commands, which these only resemble.
+/// Returns the first line of a clap error. The usage text is omitted, because it does not apply to transaction scripts.
 fn first_line(error: &str) -> String {
     let line = error.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
     line.trim_start_matches("error: ").to_owned()
@@ -230,7 +237,7 @@ fn first_line(error: &str) -> String {
 impl SetOp {
     fn op(self) -> Result<TxnOp, String> {
         if self.value.is_stdin() {
-            return Err("standard input can't be read here. For the value \"-\" write: set KEY --value -".into());
+            return Err("values in a transaction can't be read from standard input. To store a literal \"-\", use: set KEY --value -".into());
         }
         let value = self.value.read().map_err(|failure| failure.to_string())?;
         let mut set = TxnOp::set(self.key, value);
@@ -254,7 +261,7 @@ impl DeleteOp {
     fn op(self) -> Result<TxnOp, String> {
         let Some(key) = self.key else {
             if self.range.is_all() && !self.all {
-                return Err("say which keys: --prefix, --start, --end, or --all for every one".into());
+                return Err("specify the keys to delete with --prefix, --start, --end or --all".into());
             }
             return Ok(TxnOp::delete_range(self.range.range()));
         };
@@ -283,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_is_what_it_says() {
+    fn parses_full_script() {
         let script = "\
 # Takes the task, if nobody has.
 mod(\"todo/7\") != 0
@@ -323,16 +330,16 @@ list doing/ --limit 3 --reverse --keys-only
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn reports_syntax_errors() {
         let table = [
-            ("", "nothing to do"),
-            ("absent(a)", "nothing to do"),
+            ("", "no operations"),
+            ("absent(a)", "no operations"),
             ("size(a) = 1\n\nget a", "size(a) = 1: \"size\" can't be compared"),
-            ("mod(a) = x\n\nget a", "no whole number"),
+            ("mod(a) = x\n\nget a", "not a non-negative integer"),
             ("mod(a) ~ 1\n\nget a", "one of = != < >"),
-            ("mod(a = 1\n\nget a", ") is missing"),
-            ("mod a = 1\n\nget a", "comes (\"KEY\")"),
-            ("mod(a) = 1 2\n\nget a", "something after"),
+            ("mod(a = 1\n\nget a", "expected `)`"),
+            ("mod a = 1\n\nget a", "expected (\"KEY\")"),
+            ("mod(a) = 1 2\n\nget a", "unexpected text after"),
             ("mod(a) =\n\nget a", "missing"),
             ("absent(a, b)\n\nget a", "can't be compared"),
             ("mod(\"\\xff\") = 1\n\nget a", "UTF-8"),
@@ -342,8 +349,8 @@ list doing/ --limit 3 --reverse --keys-only
             ("\nset a -", "standard input"),
             ("\nset a @/no/such/file", "/no/such/file"),
             ("\ndelete", "required"),
-            ("\ndelete --prefix \"\"", "say which keys"),
-            ("\nset a \"1", "\" is missing"),
+            ("\ndelete --prefix \"\"", "specify the keys"),
+            ("\nset a \"1", "missing closing double quote"),
             ("\nget a\n\nget b\n\nget c", "more than three"),
         ];
         for (script, expected) in table {

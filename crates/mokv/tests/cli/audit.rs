@@ -1,4 +1,4 @@
-//! The audit log as an operator reads it, and as logrotate treats it.
+//! Tests for the contents and rotation of the audit log.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::serve::Server;
 use crate::tls::Certs;
 use crate::{cluster, free_ports, wait_until};
 
-/// A node with TLS, and the certificates of one of its users.
+/// A TLS-enabled test node, together with a client certificate for connecting to it.
 struct Node {
     server: Server,
     user_dir: String,
@@ -32,7 +32,7 @@ impl Node {
         Self { server, user_dir, _dir: dir }
     }
 
-    /// Tries to log in, which is refused and noted.
+    /// Attempts to log in with a wrong password, which produces an audit event.
     fn log_in(&self, user: &str) {
         let tls = ClientTls::in_dir(&self.user_dir).expect("certificates");
         let refused = Runtime::new().expect("threads").block_on(async {
@@ -43,7 +43,7 @@ impl Node {
     }
 }
 
-/// The users whose log-ins a file has, without repetitions.
+/// Returns the user names from the login events in an audit log, with consecutive duplicates removed.
 fn users(file: &Path) -> Vec<String> {
     let lines = fs::read_to_string(file).unwrap_or_default();
     let events = lines.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
@@ -54,7 +54,7 @@ fn users(file: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_file_has_all_events_whatever_the_log_level() {
+fn audit_file_ignores_log_level() {
     let dir = tempfile::tempdir().expect("directory");
     for level in ["off", "error", "warn", "info"] {
         let file = dir.path().join(level);
@@ -97,17 +97,17 @@ fn logrotate_needs_no_signal() {
     node.log_in("alice");
     wait_until("the event is written", || users(&file) == ["alice"]);
     fs::rename(&file, &old).expect("renamed");
-    // The node checks at most ten times a second where the path leads.
+    // Wait longer than the 100 ms interval at which the node checks for log rotation.
     thread::sleep(Duration::from_millis(200));
     node.log_in("bob");
     node.server.stop();
     assert_eq!(users(&old), ["alice"]);
-    // On a busy machine the client sends alice's log-in again, which is one more event.
+    // Check only the last event. On a busy machine, a retry of alice's login may also appear in the new file.
     assert_eq!(users(&file).last().map(String::as_str), Some("bob"));
 }
 
 #[test]
-fn a_file_that_can_not_be_opened_again_stays_in_use() {
+fn old_file_is_used_if_reopen_fails() {
     let dir = tempfile::tempdir().expect("directory");
     let [folder, moved] = ["log", "moved"].map(|name| dir.path().join(name));
     fs::create_dir(&folder).expect("created");
@@ -115,6 +115,6 @@ fn a_file_that_can_not_be_opened_again_stays_in_use() {
     fs::rename(&folder, &moved).expect("renamed");
     node.log_in("alice");
     let log = node.server.stop_and_say();
-    assert!(log.contains("log/audit can't be opened again: No such file or directory"), "{log}");
+    assert!(log.contains("log/audit can't be reopened: No such file or directory"), "{log}");
     assert_eq!(users(&moved.join("audit")), ["alice"]);
 }

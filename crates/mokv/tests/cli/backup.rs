@@ -1,4 +1,4 @@
-//! Copies of everything, new clusters made of them, and of what is left of a lost one.
+//! Tests for saving and restoring snapshots, and for recovering a cluster from a single node.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::cluster::{self, Dev, directory};
 use crate::serve::Server;
 use crate::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
 
-/// Pairs of 100 kB each.
+/// Number of 100 kB values in the large test data set.
 const LARGE_PAIRS: usize = 300;
 
 fn json(ended: &Ended) -> Value {
@@ -24,7 +24,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn a_copy_is_saved_checked_and_restored() {
+fn snapshot_is_saved_verified_and_restored() {
     let dir = directory();
     let dev = Dev::start(&dir.path().join("cluster"), cluster::free_ports());
     let ask = |args: &[&str]| dev.ask(&dev.endpoints(), args);
@@ -34,14 +34,15 @@ fn a_copy_is_saved_checked_and_restored() {
     let mut saved = save();
     assert_eq!((&saved["keys"], &saved["revision"]), (&Value::from(1), &Value::from(1)));
     let there = ask(&["snapshot", "save", text(&copy)]);
-    assert!(there.code == 1 && there.err.contains("is there already"), "{}", there.err);
+    assert!(there.code == 1 && there.err.contains("already exists"), "{}", there.err);
     assert_eq!(ask(&["snapshot", "save", text(&copy), "--force"]).code, 0);
 
-    // To standard output, as out of a container.
+    // Save the snapshot to standard output, as users do with `kubectl exec`.
     let args = ["snapshot", "save", "-", "--endpoints", &dev.endpoints()];
     let piped = dir.path().join("piped.snap");
     wait_until("nothing is written meanwhile", || {
-        // Soon after it has formed, the cluster still notes the starts of its nodes.
+        // Retry until the state hash is stable. A newly formed cluster still writes entries that record its nodes'
+        // startups.
         let before = std::mem::replace(&mut saved, save());
         let output = mokv(&args).output().expect("mokv");
         assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("keys 1"), "{output:?}");
@@ -79,7 +80,7 @@ fn a_copy_is_saved_checked_and_restored() {
     assert_eq!(status[0]["cluster_id"], restored["cluster_id"]);
 }
 
-/// A node with some megabytes of data, so that writing them to a file takes a while.
+/// Starts a node with about 30 MB of data, so that saving a snapshot takes a noticeable time.
 fn large(dir: &Path) -> Server {
     let server = Server::start_at(free_ports(3), &dir.join("data"), &["--bootstrap"], &[]);
     wait_until("it serves", || server.is_ready());
@@ -90,15 +91,15 @@ fn large(dir: &Path) -> Server {
     server
 }
 
-/// The names of the files in a folder.
+/// Returns the names of the files in `dir`.
 fn files(dir: &Path) -> Vec<String> {
     let entries = dir.read_dir().expect("directory").map(|entry| entry.expect("an entry").file_name());
     entries.map(|name| name.into_string().expect("UTF-8")).collect()
 }
 
-/// As crontabs on several machines with a shared disk do it.
+/// Simulates cron jobs on several machines that write to the same file on a shared disk.
 #[test]
-fn files_that_several_processes_write_at_once_are_whole() {
+fn concurrent_saves_produce_complete_files() {
     let dir = tempfile::tempdir().expect("directory");
     let server = large(dir.path());
     let shared = dir.path().join("shared");
@@ -125,7 +126,7 @@ fn files_that_several_processes_write_at_once_are_whole() {
 }
 
 #[test]
-fn a_save_that_fails_or_is_interrupted_leaves_the_backup_that_was_there() {
+fn failed_or_interrupted_save_keeps_previous_backup() {
     let dir = tempfile::tempdir().expect("directory");
     let server = large(dir.path());
     let backups = dir.path().join("backups");
@@ -135,7 +136,7 @@ fn a_save_that_fails_or_is_interrupted_leaves_the_backup_that_was_there() {
     let is_as_before = || files(&backups) == ["file"] && fs::read(&file).expect("read") == b"of yesterday";
     let args = ["snapshot", "save", text(&file), "--force", "--endpoints", server.endpoint()];
 
-    // As a disk without room: no file may be larger than 512 bytes times this.
+    // Simulate a full disk by limiting the file size to 1000 blocks of 512 bytes.
     let mut limited = Command::new("sh");
     limited.args(["-c", "trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_mokv")]).args(args);
     let ended = Ended::from(limited.output().expect("sh"));
@@ -149,7 +150,7 @@ fn a_save_that_fails_or_is_interrupted_leaves_the_backup_that_was_there() {
         while files(&backups).len() == 1 && child.try_wait().expect("mokv").is_none() {}
         kill_process(Pid::from_child(&child), Signal::TERM).expect("a signal");
         let ended = child.wait().expect("mokv");
-        // It may have been done before.
+        // Try again if the save finished before the signal arrived.
         !ended.success() && {
             assert_eq!(ended.code(), Some(128 + Signal::TERM.as_raw()));
             assert!(is_as_before(), "{:?}", files(&backups));
@@ -160,7 +161,7 @@ fn a_save_that_fails_or_is_interrupted_leaves_the_backup_that_was_there() {
 }
 
 #[test]
-fn a_new_cluster_is_made_of_what_one_node_has() {
+fn recovers_cluster_from_single_node() {
     let dir = directory();
     let cluster = dir.path().join("cluster");
     let dev = Dev::start(&cluster, crate::cluster::free_ports());

@@ -1,4 +1,4 @@
-//! Certificates, authorities and revocation lists as they are on a bad day, and what a user is told.
+//! Tests for CA rotation, certificate revocation, and the error messages for invalid TLS files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use time::{Duration, OffsetDateTime};
 use crate::serve::Server;
 use crate::{Ended, cluster, free_ports, run, wait_until};
 
-/// The folder of an authority.
+/// A directory that contains a test CA and the certificates it has issued.
 struct Certs(PathBuf);
 
 impl Certs {
@@ -25,14 +25,14 @@ impl Certs {
         run(&[&["cert"], args, &["--dir", self.0.to_str().expect("UTF-8")]].concat())
     }
 
-    /// Runs a command that has to succeed, and returns the folder that it made.
+    /// Runs a `mokv cert` subcommand, asserts that it succeeds, and returns the directory it created.
     fn make(&self, args: &[&str]) -> String {
         let made = self.run(args);
         assert_eq!(made.code, 0, "{}", made.err);
         self.0.join(args[1 % args.len()]).to_str().expect("UTF-8").to_owned()
     }
 
-    /// Makes the revocation list of the present authority.
+    /// Returns a PEM revocation list, signed by the current CA, for the certificate in the `revoked` directory.
     fn list(&self, revoked: &str) -> String {
         let shown = run(&["cert", "show", &format!("{revoked}/tls.crt"), "-o", "json"]);
         let shown: Value = serde_json::from_str(&shown.out).expect("JSON");
@@ -65,7 +65,7 @@ fn start(data: &Path, tls_dir: &str) -> Server {
     server
 }
 
-/// What `mokv status` warns of.
+/// Returns the warning that `mokv status` reports for the node, or an empty string.
 fn warning(server: &Server, tls_dir: &str) -> String {
     let status = server.ask(&["status", "-o", "json", "--tls-dir", tls_dir]);
     let status: Value = serde_json::from_str(&status.out).unwrap_or_else(|_| panic!("{}", status.err));
@@ -73,18 +73,18 @@ fn warning(server: &Server, tls_dir: &str) -> String {
 }
 
 #[test]
-fn a_folder_never_changes_from_a_user_to_a_node_or_back() {
+fn user_and_node_certificates_cannot_overwrite_each_other() {
     let dir = cluster::directory();
     let certs = Certs::new(dir.path());
     for (args, other, reason) in [
-        (["create-client", "app"], ["create-node", "app"], "has the certificate of the user \"app\""),
-        (["create-node", "node-0"], ["create-client", "node-0"], "has the certificate of the node \"node-0\""),
+        (["create-client", "app"], ["create-node", "app"], "already contains a certificate for user \"app\""),
+        (["create-node", "node-0"], ["create-client", "node-0"], "already contains a certificate for node \"node-0\""),
     ] {
         let cert = Path::new(&certs.make(&args)).join("tls.crt");
         let before = fs::read(&cert).expect("a certificate");
         let refused = certs.run(&other);
         assert_eq!(refused.code, 1, "{}", refused.err);
-        assert!(refused.err.contains(reason) && refused.err.contains("remove that folder first"), "{}", refused.err);
+        assert!(refused.err.contains(reason) && refused.err.contains("remove the directory first"), "{}", refused.err);
         assert_eq!(fs::read(&cert).expect("a certificate"), before);
         certs.make(&args);
         assert_ne!(fs::read(&cert).expect("a certificate"), before, "the same kind renews");
@@ -92,7 +92,7 @@ fn a_folder_never_changes_from_a_user_to_a_node_or_back() {
 }
 
 #[test]
-fn an_authority_is_replaced_while_a_user_is_revoked() {
+fn revocation_survives_ca_rotation() {
     let dir = cluster::directory();
     let certs = Certs::new(dir.path());
     let (node, gone) = (certs.make(&["create-node", "node"]), certs.make(&["create-client", "gone"]));
@@ -104,7 +104,7 @@ fn an_authority_is_replaced_while_a_user_is_revoked() {
     for tls_dir in [&old_app, &gone] {
         fs::copy(certs.0.join("ca.crt"), Path::new(tls_dir).join("ca.crt")).expect("copied");
     }
-    // It restarts with a certificate of the new authority.
+    // Start the node with a certificate issued by the new CA.
     let server = start(&dir.path().join("data"), &node);
     for tls_dir in [&app, &old_app, &node] {
         let written = server.ask(&["set", "k", "v", "--tls-dir", tls_dir]);
@@ -117,7 +117,7 @@ fn an_authority_is_replaced_while_a_user_is_revoked() {
 }
 
 #[test]
-fn a_running_node_says_that_its_revocation_list_is_empty_and_keeps_the_one_from_before() {
+fn empty_revocation_list_is_reported_and_previous_list_kept() {
     let dir = cluster::directory();
     let certs = Certs::new(dir.path());
     let [gone, app] = ["gone", "app"].map(|user| certs.make(&["create-client", user]));
@@ -125,7 +125,7 @@ fn a_running_node_says_that_its_revocation_list_is_empty_and_keeps_the_one_from_
     let crl = Path::new(&node).join("crl.pem");
     fs::write(&crl, certs.list(&gone)).expect("written");
     let server = start(&dir.path().join("data"), &node);
-    // As a failed download leaves it.
+    // Truncate the revocation list, as a failed download would.
     fs::write(&crl, "").expect("written");
     let reason = "crl.pem should have a revocation list, and has nothing";
     wait_until("the status warns", || warning(&server, &app).contains(reason));
@@ -137,7 +137,7 @@ fn a_running_node_says_that_its_revocation_list_is_empty_and_keeps_the_one_from_
 }
 
 #[test]
-fn the_settings_are_checked_with_their_certificates() {
+fn config_command_validates_certificates() {
     let dir = cluster::directory();
     let certs = Certs::new(dir.path());
     let node = certs.make(&["create-node", "node"]);
@@ -166,11 +166,11 @@ fn the_settings_are_checked_with_their_certificates() {
 }
 
 #[test]
-fn nodes_that_refuse_each_other_say_why() {
+fn ca_mismatch_between_nodes_is_logged_once() {
     let dir = cluster::directory();
     let port = free_ports(6);
     let join = format!("127.0.0.1:{port},127.0.0.1:{}", port + 3);
-    // An authority for each machine, with one gossip key.
+    // Give each node its own CA but the same gossip key, so that discovery succeeds and TLS fails.
     let folders = ["a", "b"].map(|name| Certs::new(&dir.path().join(name)).make(&["create-node", "node"]));
     let key = |folder: &str| Path::new(folder).join("gossip.key");
     fs::copy(key(&folders[0]), key(&folders[1])).expect("copied");
@@ -179,7 +179,7 @@ fn nodes_that_refuse_each_other_say_why() {
         let more = ["--tls-dir", &folders[number], "--retry-join", &join, "--bootstrap-expect", "2"];
         Server::start_named(Some(&name), port, &dir.path().join(&name), &more, &[])
     });
-    // They call each other several times a second.
+    // Let the nodes make many connection attempts, to check that the error is logged only once.
     thread::sleep(std::time::Duration::from_secs(5));
     for log in nodes.map(Server::stop_and_say) {
         let lines: Vec<&str> = log.lines().filter(|line| line.contains("can't connect to the node at")).collect();

@@ -1,4 +1,4 @@
-//! Whole clusters, run by `mokv dev`, used and mistreated as a person would.
+//! End-to-end tests against three-node clusters started by `mokv dev`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,19 +15,19 @@ use tempfile::TempDir;
 use crate::processes::child_of;
 use crate::{Ended, mokv, run_with_stdin, wait_until};
 
-/// A cluster's ports, and as many for its metrics.
+/// Size of a port range. Each test cluster reserves one range for gRPC and gossip, and one for metrics.
 const PORTS_EACH: u16 = 30;
 
-/// A running `mokv dev` with three nodes. Dropped, it is killed; its nodes end by themselves.
+/// A three-node cluster run by `mokv dev`. Dropping it kills `mokv dev`, which makes the nodes exit.
 pub(crate) struct Dev {
     child: Child,
-    /// Open as long as somebody may print on it.
+    /// Kept open so that `mokv dev` does not get a broken pipe when it prints.
     _stdout: BufReader<ChildStdout>,
     nodes: Vec<Value>,
 }
 
 impl Dev {
-    /// Starts a cluster and waits until it says that it serves.
+    /// Starts a cluster and waits until it is ready.
     pub(crate) fn start(dir: &Path, port: u16) -> Self {
         let mut command = mokv(&["dev", "--nodes", "3", "-o", "json", "--rpc-port", &port.to_string()]);
         command.args(["--metrics-port", &(port + PORTS_EACH).to_string(), "--data-dir"]).arg(dir);
@@ -49,7 +49,7 @@ impl Dev {
         (0..3).map(|node| self.address(node)).collect::<Vec<_>>().join(",")
     }
 
-    /// A client command, asked of these endpoints.
+    /// Runs a `mokv` client command against the given endpoints.
     pub(crate) fn ask(&self, endpoints: &str, args: &[&str]) -> Ended {
         run_with_stdin(&[args, &["--endpoints", endpoints][..]].concat(), b"")
     }
@@ -60,7 +60,7 @@ impl Dev {
         status.as_array().expect("nodes").clone()
     }
 
-    /// Waits until every node serves and has the same state as the others.
+    /// Waits until all nodes are ready and have the same applied index and state hash.
     pub(crate) fn wait_until_whole(&self) {
         wait_until("three nodes are ready and equal", || {
             let status = self.status();
@@ -76,7 +76,7 @@ impl Dev {
         status.iter().position(|node| node["state"] == "leader").expect("a leader")
     }
 
-    /// Kills the process that is the node at the moment.
+    /// Sends SIGKILL to the node's current process.
     pub(crate) fn kill_node(&self, node: usize) {
         kill_process(child_of(self.child.id(), &format!("node-{node}")), Signal::KILL).expect("a signal");
     }
@@ -92,13 +92,13 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // It may have ended.
+        // Ignore errors, because the process may have already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// The first of a cluster's ports.
+/// Reserves enough consecutive ports for one cluster and returns the first port.
 pub(crate) fn free_ports() -> u16 {
     crate::free_ports(2 * PORTS_EACH)
 }
@@ -134,7 +134,7 @@ fn a_cluster_survives_a_killed_leader_and_a_restart() {
 }
 
 #[test]
-fn every_command_does_what_it_says() {
+fn basic_commands_work() {
     let dir = directory();
     let dev = Dev::start(dir.path(), free_ports());
     let all = dev.endpoints();
@@ -179,7 +179,7 @@ fn every_command_does_what_it_says() {
     let target = if dev.leader() == 1 { "node-2" } else { "node-1" };
     let transfer = ask(&["member", "transfer", target]);
     assert_eq!((transfer.code, transfer.out), (0, format!("{target} leads\n")), "{}", transfer.err);
-    // The node that is asked may hear of the new leader a moment later.
+    // Poll, because the queried node may not know about the new leader yet.
     wait_until("all nodes have their roles", || {
         let nodes: Value = serde_json::from_str(&ask(&["members", "-o", "json"]).out).expect("JSON");
         let nodes = nodes.as_array().expect("nodes");
@@ -190,9 +190,9 @@ fn every_command_does_what_it_says() {
     });
     assert_eq!(ask(&["leave", "--node", "node-9", "--yes"]).code, 3);
     let endpoints = dev.endpoints();
-    assert_eq!(dev.ask(&endpoints, &["leave", "--yes"]).code, 2, "which one is not said");
+    assert_eq!(dev.ask(&endpoints, &["leave", "--yes"]).code, 2, "--node should be required with several endpoints");
     assert_eq!(ask(&["member", "remove", "node-0", "--yes"]).code, 0);
-    // The one that was removed may never hear of it.
+    // Query a remaining member, because the removed node may never learn of its removal.
     wait_until("a member knows that it is gone", || {
         let members = dev.ask(dev.address(1), &["member", "list", "-o", "json"]);
         let members: Value = serde_json::from_str(&members.out).expect("JSON");
@@ -202,7 +202,7 @@ fn every_command_does_what_it_says() {
 }
 
 #[test]
-fn an_import_goes_on_while_nodes_die() {
+fn import_survives_node_failures() {
     let dir = directory();
     let dev = Dev::start(dir.path(), free_ports());
     let file = |name: &str| dir.path().join(name).to_str().expect("UTF-8").to_owned();
@@ -210,7 +210,7 @@ fn an_import_goes_on_while_nodes_die() {
     let mut lines = String::new();
     let mut expected = BTreeMap::new();
     for n in 0..10_000 {
-        // Every second line is of a key that has been there before.
+        // Every second line reuses a key, to check that the last write wins.
         let key = if n % 2 == 0 { format!("key-{n}") } else { format!("often-{}", n % 7) };
         writeln!(lines, "{{\"key\":\"{key}\",\"value\":\"{n}\"}}").expect("text");
         expected.insert(key, n.to_string());
@@ -227,7 +227,7 @@ fn an_import_goes_on_while_nodes_die() {
     assert!(ended.err.starts_with("imported 10000 pairs in "), "{}", ended.err);
     assert_eq!(acknowledged(), 10_000);
 
-    // What is acknowledged survives all of them at once.
+    // Acknowledged writes must survive killing all nodes.
     for node in 0..3 {
         wait_until("the node runs", || TcpStream::connect(dev.address(node)).is_ok());
         dev.kill_node(node);
@@ -248,7 +248,7 @@ fn pair(line: &str) -> (String, String) {
 }
 
 #[test]
-fn nodes_end_with_dev_even_when_it_is_killed() {
+fn nodes_exit_when_dev_is_killed() {
     let dir = directory();
     let port = free_ports();
     let mut dev = Dev::start(dir.path(), port);
@@ -258,7 +258,7 @@ fn nodes_end_with_dev_even_when_it_is_killed() {
         wait_until("the node has ended", || TcpStream::connect(dev.address(node)).is_err());
     }
 
-    // And the next one takes over what they left.
+    // A new `mokv dev` must be able to reuse the ports and data of the killed cluster.
     wait_until("the ports are free", || {
         let is_free = |node: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port + PORTS_EACH + 10 * node)).is_ok();
         (0..3).all(is_free)

@@ -51,7 +51,7 @@ fn wrong_usage_is_exit_code_2() {
         &["dev", "--nodes", "10"],
         &["--rpc-port", "8400", "get", "a"],
         &["import", "f", "--in-flight", "0"],
-        // In settings, 0 is "never". Here it would be "at once".
+        // Zero is rejected, because users may expect "never" (as in server settings) but would get "immediately".
         &["set", "a", "1", "--ttl", "0"],
         &["incr", "a", "--ttl", "0s"],
         &["ttl", "a", "0"],
@@ -60,18 +60,18 @@ fn wrong_usage_is_exit_code_2() {
         &["get", "a", "--timeout", "0"],
         &["import", "f", "--retry-for", "0s"],
         &["txn", "--then", "set a 1 --ttl 0"],
-        // Options that would have no effect.
+        // Options that would have no effect are rejected.
         &["txn", "--then", "delete --prefix b --previous"],
         &["import", "f", "--once"],
         &["import", "f", "--etcd-user", "a:b"],
         &["import", "--from-etcd", "127.0.0.1:1", "--retry-for", "1s"],
         &["elect", "e", "--observe", "--", "true"],
         &["list", "-0", "-o", "table"],
-        // As chat programs write it.
+        // Typographic quotes, e.g. pasted from a chat, are rejected.
         &["txn", "--if", "value(a) = “b”", "--then", "get a"],
         &["txn", "--then", "set a “b”"],
     ];
-    // A command that is not refused reaches no cluster.
+    // Use an unused port, so that a wrongly accepted command cannot reach a real cluster.
     let nobody = format!("127.0.0.1:{}", free_port());
     for args in table {
         let ended: crate::Ended = crate::mokv(args).env("MOKV_ENDPOINTS", &nobody).output().expect("mokv").into();
@@ -95,7 +95,7 @@ fn unknown_commands_get_a_suggestion_and_usage_lists_only_what_is_required() {
 }
 
 #[test]
-fn nobody_there_is_exit_code_4_and_says_what_to_do() {
+fn unreachable_cluster_exits_with_code_4_and_hint() {
     let endpoint = format!("127.0.0.1:{}", free_port());
     let table: &[&[&str]] = &[
         &["get", "a"],
@@ -129,9 +129,9 @@ fn nobody_there_is_exit_code_4_and_says_what_to_do() {
 }
 
 #[test]
-fn the_port_of_clients_is_named_where_another_one_was_given() {
+fn wrong_port_error_suggests_client_port() {
     let dir = tempfile::tempdir().expect("directory");
-    // Gossip, clients, metrics.
+    // Reserve the gossip, gRPC and metrics ports, in that order.
     let first = free_ports(3);
     let _server = Server::start_at(first, &dir.path().join("data"), &["--bootstrap"], &[]);
     for (port, reason) in [(first, "8401 is for gossip"), (first + 2, "this is the metrics port; clients use 8400")] {
@@ -143,7 +143,7 @@ fn the_port_of_clients_is_named_where_another_one_was_given() {
 }
 
 #[test]
-fn status_shows_who_did_not_answer() {
+fn status_lists_unreachable_nodes() {
     let endpoint = format!("127.0.0.1:{}", free_port());
     let ended = run(&["status", "--endpoints", &endpoint]);
     assert_eq!(ended.code, 4);
@@ -163,7 +163,7 @@ fn endpoints_come_from_the_environment_too() {
 }
 
 #[test]
-fn a_value_file_that_is_missing_is_named() {
+fn error_names_missing_value_file() {
     let ended = run(&["set", "a", "@/no/such/file"]);
     assert_eq!(ended.code, 1);
     assert!(ended.err.contains("/no/such/file"), "{}", ended.err);
@@ -181,7 +181,7 @@ fn import_names_the_bad_line() {
 }
 
 #[test]
-fn import_gives_up_after_its_time() {
+fn import_fails_after_retry_timeout() {
     let endpoint = format!("127.0.0.1:{}", free_port());
     let args = ["import", "-", "--endpoints", &endpoint, "--retry-for", "300ms"];
     let ended = run_with_stdin(&args, b"{\"key\":\"a\",\"value\":\"1\"}\n");

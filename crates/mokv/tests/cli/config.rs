@@ -14,7 +14,7 @@ fn serve_with_env(name: &str, value: &str) -> Ended {
 }
 
 #[test]
-fn an_unknown_key_of_the_file_names_the_nearest() {
+fn unknown_config_key_gets_suggestion() {
     let ended = serve_with_file("node-name: a\nrpc-prot: 8400\n");
     assert_eq!(ended.code, 2);
     assert!(ended.err.contains("`rpc-prot`") && ended.err.contains("did you mean `rpc-port`?"), "{}", ended.err);
@@ -23,14 +23,14 @@ fn an_unknown_key_of_the_file_names_the_nearest() {
 }
 
 #[test]
-fn an_unknown_variable_names_the_nearest() {
+fn unknown_variable_gets_suggestion() {
     let ended = serve_with_env("MOKV_NODENAME", "a");
     assert_eq!(ended.code, 2);
     assert!(ended.err.contains("did you mean `MOKV_NODE_NAME`?"), "{}", ended.err);
 }
 
 #[test]
-fn wrong_values_name_their_place() {
+fn invalid_values_report_their_source() {
     let ended = serve_with_file("rpc-port: many\n");
     assert_eq!(ended.code, 2);
     assert!(ended.err.contains("`rpc-port` in") && ended.err.contains("1 to 65535"), "{}", ended.err);
@@ -39,16 +39,16 @@ fn wrong_values_name_their_place() {
     assert!(ended.err.contains("MOKV_REQUEST_TIMEOUT: invalid duration \"10x\""), "{}", ended.err);
     let ended = run(&["--log-level", "inof"]);
     assert_eq!(ended.code, 2);
-    assert!(ended.err.contains("\"inof\" is no level"), "{}", ended.err);
+    assert!(ended.err.contains("\"inof\" is not a valid log level"), "{}", ended.err);
     let ended = run(&["--bind-addr", "0.0.0.0:8401", "--data-dir", "/proc/none"]);
     assert_eq!(ended.code, 2);
     assert!(ended.err.contains("set advertise-addr"), "{}", ended.err);
 }
 
 #[test]
-fn characters_of_text_programs_are_named() {
+fn typographic_characters_are_reported() {
     for (yaml, reason) in [
-        ("log-level: info\nrpc-port:\u{a0}8400\n", "line 2: U+00A0 is a special space"),
+        ("log-level: info\nrpc-port:\u{a0}8400\n", "line 2: U+00A0 is a non-ASCII space"),
         ("node-name: “a”\n", "line 1: “ is a typographic quote"),
         ("```yaml\nrpc-port: 8400\n```\n", "Markdown fence"),
     ] {
@@ -65,7 +65,7 @@ fn a_missing_file_is_named() {
 }
 
 #[test]
-fn a_command_refuses_files_that_are_missing_as_a_node_does() {
+fn config_and_serve_both_reject_missing_files() {
     let dir = tempfile::tempdir().expect("directory");
     let (data_dir, port) = (dir.path().join("data"), free_ports(3));
     for setting in ["--encrypt-key-file", "--audit-log", "--tls-dir"] {
@@ -81,7 +81,7 @@ fn a_command_refuses_files_that_are_missing_as_a_node_does() {
 }
 
 #[test]
-fn a_command_shows_each_setting_and_where_it_comes_from() {
+fn config_shows_value_and_source_of_each_setting() {
     let dir = tempfile::tempdir().expect("directory");
     let file = dir.path().join("c.yaml");
     fs::write(&file, "data-dir: data\nencrypt-key: AAECAwQFBgcICQoLDA0ODw==\nlog-level: Warning\n").expect("file");

@@ -1,4 +1,4 @@
-//! The commands of the data model, against a real cluster.
+//! Tests for the key-value, transaction, watch, lease and lock commands against a real cluster.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cluster::{Dev, directory, free_ports};
 use crate::{Ended, mokv, run_with_stdin, wait_until};
 
-/// A cluster, and those who ask it.
+/// A test cluster with helpers for running CLI commands against it.
 pub(crate) struct Shell {
     dev: Dev,
     endpoints: String,
@@ -34,7 +34,7 @@ impl Shell {
         run_with_stdin(&self.with_endpoints(args), stdin)
     }
 
-    /// Asks, and checks the exit code and what was printed.
+    /// Runs a command and asserts its exit code and standard output.
     pub(crate) fn expect(&self, args: &[&str], code: i32, out: &str) {
         let ended = self.ask(args);
         assert_eq!((ended.code, ended.out.as_str()), (code, out), "{args:?}: {}", ended.err);
@@ -52,7 +52,7 @@ impl Shell {
         Running { child, lines: BufReader::new(Box::new(lines)) }
     }
 
-    /// The same for a command whose lines are those on stderr.
+    /// Starts a command in the background and captures its standard error.
     pub(crate) fn begin_noting(&self, args: &[&str]) -> Running {
         let mut child = self.spawn(args, Stdio::null(), Stdio::piped());
         let lines = child.stderr.take().expect("stderr");
@@ -60,21 +60,21 @@ impl Shell {
     }
 
     fn spawn(&self, args: &[&str], stdout: Stdio, stderr: Stdio) -> Child {
-        // Whoever runs the tests may have them ignore signals, as `nohup` does.
+        // Reset signal handling to the defaults, because the test runner may ignore some signals (e.g. under `nohup`).
         let mut command = Command::new("env");
         command.args(["--default-signal", env!("CARGO_BIN_EXE_mokv")]).args(self.with_endpoints(args));
         command.env_clear().stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         command.spawn().expect("mokv")
     }
 
-    /// Before a command of the user's.
+    /// Adds `--endpoints` to `args`, placing it before any `--` separator.
     pub(crate) fn with_endpoints<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
         let split = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
         [&args[..split], &["--endpoints", &self.endpoints], &args[split..]].concat()
     }
 }
 
-/// A command that goes on. Dropped, it is killed.
+/// A command running in the background. The process is killed on drop.
 pub(crate) struct Running {
     child: Child,
     lines: BufReader<Box<dyn Read>>,
@@ -87,10 +87,10 @@ impl Running {
         line.trim_end_matches('\n').to_owned()
     }
 
-    /// Returns when a line with this text has come.
+    /// Reads the command's output until a line contains `text`. Panics if the output ends first.
     pub(crate) fn wait_for(&mut self, text: &str) {
         let has_come = self.lines.by_ref().lines().any(|line| line.expect("text").contains(text));
-        assert!(has_come, "it ended without {text:?}");
+        assert!(has_come, "the command exited without printing {text:?}");
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -104,14 +104,14 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended.
+        // Ignore errors, because the process may have already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
 #[test]
-fn writes_have_conditions_and_lives() {
+fn writes_support_conditions_and_ttls() {
     let shell = Shell::start();
     shell.expect(&["set", "a", "1", "--if-absent"], 0, "OK\n");
     let refused = shell.ask(&["set", "a", "2", "--if-absent"]);
@@ -222,13 +222,13 @@ fn watches_print_what_changes_or_run_a_command() {
     assert_eq!(shell.ask(&["watch"]).code, 2);
 
     let mut table = shell.begin(&["watch", "--all", "--list-first", "-o", "table"]);
-    assert!(table.line().contains("have"), "from here on it listens to signals");
+    assert!(table.line().contains("have"), "the watch should list the existing keys first");
     table.signal(Signal::INT);
     assert_eq!(table.code(), 0);
 }
 
 #[test]
-fn leases_keep_keys() {
+fn leases_control_key_lifetime() {
     let shell = Shell::start();
     let granted = shell.ask(&["lease", "grant", "60s"]);
     assert_eq!(granted.code, 0, "{}", granted.err);
@@ -283,11 +283,11 @@ fn locks_and_elections_are_held_while_a_command_runs() {
     shell.expect(&["count", "l/"], 0, "0\n");
     shell.expect(&["lock", "l", "--try", "--", "sh", "-c", "kill -9 $$"], 137, "");
 
-    // A lock that is lost ends the command.
+    // Losing the lock must terminate the child process.
     let mut losing = shell.begin(&["lock", "l", "--", "sh", "-c", "echo begun; exec sleep 600"]);
     assert_eq!(losing.line(), "begun");
     let leases = || shell.ask(&["lease", "list", "-o", "plain"]).out;
-    // That of a command which gave up waiting may end a little later than the command.
+    // Wait for earlier leases to end. The lease of a timed-out `mokv lock` can briefly outlive its process.
     wait_until("one lease is left", || leases().lines().count() == 1);
     let lease = leases();
     shell.expect(&["lease", "revoke", lease.trim()], 0, "deleted 1 key\n");
@@ -306,9 +306,10 @@ fn locks_and_elections_are_held_while_a_command_runs() {
     shell.expect(&["elect", "e", "two", "--", "sh", "-c", "exit 4"], 4, "");
 }
 
-/// A pipeline that writes now and then has to see what came of each line before it writes the next.
+/// The import must report each write as soon as it is acknowledged, because the producer may wait for that before
+/// sending the next line.
 #[test]
-fn an_import_from_a_slow_pipe_tells_of_each_write_as_it_is_acknowledged() {
+fn import_from_slow_pipe_reports_each_ack_immediately() {
     let shell = Shell::start();
     let acked = shell.dir.path().join("acked");
     let args = shell.with_endpoints(&["import", "-", "--ack-log", acked.to_str().expect("UTF-8")]);

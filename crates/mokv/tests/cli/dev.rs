@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::{free_port, free_ports, mokv, run};
 
-/// Runs a cluster of one node until it serves. Returns the folder of certificates that it prints, if it has TLS.
+/// Starts a single-node dev cluster, waits until it is ready, then stops it. Returns the client's TLS directory if TLS
+/// is enabled.
 fn run_once(dir: &Path, port: u16, more: &[&str]) -> Option<String> {
     let (rpc, metrics) = (port.to_string(), (port + 2).to_string());
     let mut command = mokv(&["dev", "--nodes", "1", "-o", "json", "--rpc-port", &rpc, "--metrics-port", &metrics]);
@@ -16,11 +17,11 @@ fn run_once(dir: &Path, port: u16, more: &[&str]) -> Option<String> {
     let mut line = String::new();
     let mut stdout = BufReader::new(dev.stdout.take().expect("stdout"));
     stdout.read_line(&mut line).expect("a line");
-    // It has ended if it does not serve.
+    // Ignore errors, because the process has already exited if startup failed.
     kill_process(Pid::from_child(&dev), Signal::TERM).unwrap_or_default();
     let ended = dev.wait_with_output().expect("mokv");
     let ready: Value = serde_json::from_str(&line)
-        .unwrap_or_else(|_| panic!("it does not serve: {}", String::from_utf8_lossy(&ended.stderr)));
+        .unwrap_or_else(|_| panic!("the cluster did not start: {}", String::from_utf8_lossy(&ended.stderr)));
     ready["tls_dir"].as_str().map(str::to_owned)
 }
 
@@ -32,7 +33,7 @@ fn a_cluster_that_became_secure_stays_secure() {
     let tls_dir = run_once(dir.path(), port, &["--secure"]);
     assert!(tls_dir.is_some());
     assert_eq!(run_once(dir.path(), port, &[]), tls_dir);
-    // As an earlier release left it.
+    // Simulate a `dev.json` from an older release, which has no `is_secure` field.
     fs::write(dir.path().join("dev.json"), format!(r#"{{"nodes":1,"rpc_port":{port}}}"#)).expect("written");
     assert_eq!(run_once(dir.path(), port, &[]), tls_dir);
 }
@@ -56,12 +57,12 @@ fn a_port_in_use_is_named_before_anything_starts() {
 }
 
 #[test]
-fn a_cluster_beside_another_one_gets_a_command_that_works() {
+fn port_conflict_suggests_working_command() {
     let first = free_ports(3);
     let _taken = TcpListener::bind((Ipv4Addr::LOCALHOST, first)).expect("a port");
     let (port, metrics_port) = (first.to_string(), (first + 2).to_string());
     let dir = tempfile::tempdir().expect("directory");
-    // The directory of the cluster that runs.
+    // Create a data directory that appears to belong to the cluster occupying the port.
     let held = dir.path().join("dev");
     fs::create_dir(&held).expect("created");
     fs::write(held.join("dev.json"), format!(r#"{{"nodes":1,"rpc_port":{port}}}"#)).expect("written");
@@ -69,7 +70,7 @@ fn a_cluster_beside_another_one_gets_a_command_that_works() {
     let args =
         ["dev", "--nodes", "1", "--secure", "--data-dir", dir, "--rpc-port", &port, "--metrics-port", &metrics_port];
     let ended = run(&args);
-    let offered = ended.err.split("beside it: mokv ").nth(1).expect("a command").trim();
+    let offered = ended.err.split("on free ports: mokv ").nth(1).expect("a command").trim();
     assert!(offered.contains(" --secure ") && !offered.ends_with(dir), "{offered}");
 
     let mut dev = mokv(&offered.split(' ').collect::<Vec<_>>()).args(["-o", "json"]).spawn().expect("mokv");

@@ -1,5 +1,7 @@
-//! What older releases have stored still opens. `formats/` has a data directory of each format, and what its node
-//! exported before it stopped. Exports of today also say how long a key lives.
+//! Checks that data written by older releases can still be read.
+//!
+//! `formats/` contains a data directory for each on-disk format and an export of its expected contents. Only keys and
+//! values are compared, because the old exports have no TTLs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +14,7 @@ use crate::from_etcd::post;
 use crate::run;
 use crate::serve::Server;
 
-/// A copy of a directory, and the pairs that it has.
+/// Copies a fixture into a temporary directory. Returns the copy's path and the pairs it should contain.
 fn stored(name: &str) -> (TempDir, PathBuf, Vec<Value>) {
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/formats");
     let expected = pairs(&fs::read_to_string(formats.join(name).with_extension("jsonl")).expect("the export"));
@@ -22,13 +24,13 @@ fn stored(name: &str) -> (TempDir, PathBuf, Vec<Value>) {
     (dir, data_dir, expected)
 }
 
-/// Format 1 came with commit `ccf250a`, whose binary wrote the directory: values that are text, binary and empty, a number, a key with a
-/// time to live, one with a lease, a snapshot, and deletions in the log after it.
+/// Opens a format 1 data directory written by release `ccf250a`. The fixture has text, binary, empty and numeric
+/// values, a TTL, a lease, and a snapshot followed by deletions in the log.
 #[test]
-fn format_1_opens_whole() {
+fn opens_format_1() {
     let (_dir, data_dir, expected) = stored("1");
 
-    // The second time, it reads what this release has written.
+    // Start the node twice, so that the second run also reads data written by the current version.
     for _ in 0..2 {
         let server = Server::start_on(&data_dir);
         let exported = server.ask(&["export", "-"]).out;
@@ -45,7 +47,7 @@ fn format_1_opens_whole() {
     }
 }
 
-/// A continuous backup is kept for years. This one has a snapshot and log entries after it.
+/// Continuous backups must remain restorable for years. The fixture contains a snapshot followed by log entries.
 #[test]
 fn a_continuous_backup_of_format_1_is_restored() {
     let (dir, backup, expected) = stored("backup-1");
@@ -58,10 +60,10 @@ fn a_continuous_backup_of_format_1_is_restored() {
     server.stop();
 }
 
-/// With feature level 5 came permissions and all that etcd's API writes: keys of any bytes, transactions whose comparisons decide between
-/// writes, compactions. The directory has each both in its snapshot and in the log after it.
+/// Opens a data directory that uses the features of level 5: permissions, binary keys, etcd transactions and
+/// compactions. Each feature appears in both the snapshot and the log.
 #[test]
-fn format_1_with_feature_level_5_opens_whole() {
+fn opens_format_1_with_feature_level_5() {
     let (_dir, data_dir, expected) = stored("1-level-5");
     for _ in 0..2 {
         let server = Server::start_on(&data_dir);
@@ -74,7 +76,7 @@ fn format_1_with_feature_level_5_opens_whole() {
     }
 }
 
-/// The keys and values of an export.
+/// Parses an export, keeping only the key and value of each line.
 fn pairs(export: &str) -> Vec<Value> {
     let pair = |line| {
         let mut pair: Value = serde_json::from_str(line).expect("a line of JSON");

@@ -1,4 +1,4 @@
-//! `mokv import --from-etcd`, from a cluster whose etcd API it reads.
+//! Tests for `mokv import --from-etcd` and `mokv export --to-etcd`. A second mökv cluster stands in for etcd.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::data::Shell;
 use crate::wait_until;
 
-/// The answer to a call of etcd's JSON.
+/// Sends a POST request to the etcd JSON API and returns the raw HTTP response.
 pub(crate) fn post(endpoint: &str, path: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(endpoint).expect("a connection");
     let length = body.len();
@@ -30,7 +30,7 @@ fn put_bytes(shell: &Shell) {
 }
 
 #[test]
-fn everything_is_copied_and_what_changes_follows() {
+fn import_copies_all_keys_and_mirrors_changes() {
     let (old, new) = (Shell::start(), Shell::start());
     let old_endpoints = old.with_endpoints(&[])[1];
     for number in 0..3 {
@@ -42,7 +42,7 @@ fn everything_is_copied_and_what_changes_follows() {
 
     let once = new.ask(&["import", "--from-etcd", old_endpoints, "--once"]);
     assert_eq!(once.code, 0, "{}", once.err);
-    assert!(once.err.contains("not in etcd stay: 1"), "{}", once.err);
+    assert!(once.err.contains("kept 1 key(s) that exist in mökv but not in etcd"), "{}", once.err);
     let everything = "k/0\tv\nk/1\tv\nk/2\tv\nown\tv\nshort\tv\n\"\\xff\\x00\"\t1\n";
     new.expect(&["list"], 0, everything);
 
@@ -57,7 +57,7 @@ fn everything_is_copied_and_what_changes_follows() {
 }
 
 #[test]
-fn a_copy_deletes_what_it_has_brought_and_goes_to_etcd_as_well() {
+fn copy_works_both_ways_and_mirrors_deletions() {
     let (old, new) = (Shell::start(), Shell::start());
     let (old_endpoints, new_endpoints) = (old.with_endpoints(&[])[1], new.with_endpoints(&[])[1]);
     let mut held = old.begin(&["lock", "l", "--ttl", "4s", "-o", "json"]);
@@ -83,7 +83,7 @@ fn a_copy_deletes_what_it_has_brought_and_goes_to_etcd_as_well() {
 }
 
 #[test]
-fn an_export_names_keys_that_are_no_text_and_an_import_says_who_copies_them() {
+fn binary_keys_are_exported_but_rejected_on_import() {
     let shell = Shell::start();
     put_bytes(&shell);
     let exported = shell.ask(&["export"]);

@@ -1,4 +1,4 @@
-//! What people type who come from elsewhere, and data that looks like something else.
+//! Usability tests for command syntax borrowed from other stores, and for data that could be mistaken for options.
 
 use std::fs;
 use std::io::Write;
@@ -8,7 +8,7 @@ use crate::data::Shell;
 use crate::{Ended, mokv, run};
 
 #[test]
-fn commands_have_the_names_and_places_of_other_stores() {
+fn accepts_aliases_and_argument_order_of_other_stores() {
     let shell = Shell::start();
     shell.expect(&["put", "users/1", "ann"], 0, "OK\n");
     shell.expect(&["set", "users/10", "bob"], 0, "OK\n");
@@ -27,7 +27,7 @@ fn commands_have_the_names_and_places_of_other_stores() {
     assert_eq!((seen.code, seen.out.as_str()), (0, "users/1\nusers/10\n"), "{}", seen.err);
     let deleted = shell.ask(&["del", "--prefix", "users/1"]);
     assert_eq!(deleted.out, "deleted 2 keys\n");
-    assert!(deleted.err.contains("users/1 is also the beginning of users/10"), "{}", deleted.err);
+    assert!(deleted.err.contains("users/1 also matched users/10"), "{}", deleted.err);
     let revision = deleted.err.split("--revision ").nth(1).and_then(|rest| rest.split('`').next()).expect("a revision");
     shell.expect(&["get", "users/1", "--revision", revision], 0, "ann");
 
@@ -38,7 +38,7 @@ fn commands_have_the_names_and_places_of_other_stores() {
 }
 
 #[test]
-fn data_is_never_taken_for_something_else() {
+fn special_keys_and_values_are_not_misinterpreted() {
     let shell = Shell::start();
     let asked = shell.ask(&["set", "note", "--help"]);
     assert_eq!((asked.code, asked.out.as_str()), (2, ""));
@@ -57,9 +57,9 @@ fn data_is_never_taken_for_something_else() {
     shell.expect(&["txn", "--then", "get 'a\nb'"], 0, "SUCCESS\n\"a\\nb\"\t1\n");
 }
 
-/// More than one answer has room for.
+/// The CLI must print complete results even if they exceed the size limit of a single response.
 #[test]
-fn large_answers_come_whole() {
+fn large_results_are_not_truncated() {
     let shell = Shell::start();
     let value = "v".repeat(120_000);
     let keys: Vec<String> = (0..12).map(|n| format!("large/{n:02}")).collect();
@@ -84,7 +84,7 @@ fn large_answers_come_whole() {
 }
 
 #[test]
-fn an_import_reads_what_people_have() {
+fn import_reads_common_formats() {
     let shell = Shell::start();
     let dir = tempfile::tempdir().expect("directory");
     let import = |name: &str, text: &[u8], more: &[&str]| {
@@ -100,7 +100,7 @@ fn an_import_reads_what_people_have() {
     assert_eq!(ended.code, 0, "{}", ended.err);
     let ended = import("mixed", b"C=3\nnonsense\nD=4\n", &["--keep-going"]);
     assert_eq!(ended.code, 1);
-    assert!(ended.err.contains("line 2: not KEY=VALUE"), "{}", ended.err);
+    assert!(ended.err.contains("line 2: expected KEY=VALUE"), "{}", ended.err);
     shell.expect(&["list"], 0, "C\t3\nD\t4\na\t1\nb\t2\n");
 
     let file = dir.path().join("etcd.json");
@@ -111,7 +111,7 @@ fn an_import_reads_what_people_have() {
         "--data-dir",
         dir.path().join("data").to_str().expect("UTF-8"),
     ]);
-    assert!(restored.code != 0 && restored.err.contains("`mokv import` reads that"), "{}", restored.err);
+    assert!(restored.code != 0 && restored.err.contains("use `mokv import` to load it"), "{}", restored.err);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_shell_runs_lines_as_commands() {
 }
 
 #[test]
-fn a_manual_page_comes_from_the_same_source() {
+fn generates_manual_pages() {
     let page = run(&["man", "lock"]);
     assert!(page.code == 0 && page.out.contains(".TH") && page.out.contains("fencing token"), "{}", page.err);
     let dir = tempfile::tempdir().expect("directory");

@@ -1,10 +1,10 @@
-//! A node that was told to leave, under a supervisor that starts it again.
+//! Tests for a node that is restarted by its supervisor after `mokv leave`.
 
 use crate::names::members;
 use crate::serve::Server;
 use crate::{free_ports, run, wait_until};
 
-/// As on Kubernetes, where a container restarts when its process ends.
+/// Simulates Kubernetes, which restarts the container even after the node has left the cluster.
 #[test]
 fn a_node_that_has_left_joins_again_when_it_is_added_or_its_pod_is_replaced() {
     let dir = tempfile::tempdir().expect("directory");
@@ -21,7 +21,7 @@ fn a_node_that_has_left_joins_again_when_it_is_added_or_its_pod_is_replaced() {
     let leave = |leaving: Server| {
         wait_until("three voters", are_three_voters);
         wait_until("the command succeeds", || first.ask(&["leave", "--node", "n2", "--yes"]).code == 0);
-        // It has ended by itself.
+        // The node exits by itself after leaving. This call checks that it exited cleanly.
         leaving.stop();
     };
     for _ in 0..2 {

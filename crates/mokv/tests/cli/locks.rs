@@ -1,4 +1,4 @@
-//! Locks and elections as people and scripts use them, and what becomes of the commands that they run.
+//! Tests for `mokv lock` and `mokv elect`, including how they supervise child processes.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,14 +12,14 @@ use crate::processes::runs;
 use crate::terminal::terminal;
 use crate::{mokv, wait_until};
 
-/// The key that a lock prints.
+/// Waits for `mokv lock` to acquire the lock and returns the key that it prints.
 fn key(held: &mut Running) -> String {
     let held: Value = serde_json::from_str(&held.line()).expect("JSON");
     held["key"].as_str().expect("a key").to_owned()
 }
 
 #[test]
-fn a_lock_is_taken_only_while_its_holder_has_its_key() {
+fn lock_is_lost_when_its_key_is_deleted_or_overwritten() {
     let shell = Shell::start();
     shell.expect(&["set", "orders/17", "paid"], 0, "OK\n");
     shell.expect(&["lock", "orders", "--try", "--", "true"], 0, "");
@@ -32,8 +32,8 @@ fn a_lock_is_taken_only_while_its_holder_has_its_key() {
         wait_until("two stand in the queue", || shell.ask(&["count", "l/"]).out == "2\n");
         let value = if write == ["set"] { &["x"][..] } else { &[] };
         assert_eq!(shell.ask(&[write, &[key.as_str()], value].concat()).code, 0);
-        assert_eq!(held.code(), 5, "it is told that {write:?} took the lock from it");
-        assert_ne!(self::key(&mut waiting), key, "the next one has it");
+        assert_eq!(held.code(), 5, "the holder should lose the lock after {write:?}");
+        assert_ne!(self::key(&mut waiting), key, "the next waiter should acquire the lock");
         waiting.signal(Signal::TERM);
         assert_eq!(waiting.code(), 0);
         shell.ask(&["delete", &key]);
@@ -41,7 +41,7 @@ fn a_lock_is_taken_only_while_its_holder_has_its_key() {
 }
 
 #[test]
-fn who_stops_waiting_leaves_no_place_behind() {
+fn cancelled_waiter_leaves_the_queue() {
     let shell = Shell::start();
     let mut held = shell.begin(&["lock", "l", "--ttl", "10m", "-o", "json"]);
     key(&mut held);
@@ -62,7 +62,7 @@ fn who_stops_waiting_leaves_no_place_behind() {
 }
 
 #[test]
-fn a_command_ends_with_all_that_it_started_before_the_next_one_begins() {
+fn process_group_exits_before_next_holder_starts() {
     let shell = Shell::start();
     let begin = || {
         let mut held = shell.begin(&["lock", "l", "--ttl", "10s", "--", "sh", "-c", "sleep 600 & echo $$ $!; wait"]);
@@ -72,14 +72,17 @@ fn a_command_ends_with_all_that_it_started_before_the_next_one_begins() {
     };
     let next = |pids: &[String], signal: Signal| {
         shell.expect(&["lock", "l", "--", "true"], 0, "");
-        assert!(!pids.iter().any(|pid| runs(pid)), "after {signal:?}: {pids:?} run beside the next holder");
+        assert!(
+            !pids.iter().any(|pid| runs(pid)),
+            "after {signal:?}: {pids:?} are still running although the lock has a new holder"
+        );
     };
     for signal in [Signal::HUP, Signal::QUIT, Signal::USR1, Signal::TERM, Signal::KILL, Signal::STOP] {
         let (held, pids) = begin();
         held.signal(signal);
         next(&pids, signal);
     }
-    // The lock is lost while the command runs.
+    // Losing the lock must also terminate the command and its children.
     let (held, pids) = begin();
     assert_eq!(shell.ask(&["delete", "--prefix", "l/"]).code, 0);
     assert_eq!(held.code(), 5);
@@ -110,18 +113,18 @@ fn a_command_gets_the_terminal_when_it_asks_and_gives_it_back() {
 }
 
 #[test]
-fn an_export_says_how_long_a_key_lives_and_which_ones_end_with_a_lease() {
+fn export_includes_ttls_and_marks_leased_keys() {
     let shell = Shell::start();
     let mut held = shell.begin(&["lock", "l", "-o", "json"]);
     let key = key(&mut held);
     shell.expect(&["set", "session", "alice", "--ttl", "1h"], 0, "OK\n");
     shell.expect(&["set", "config", "blue"], 0, "OK\n");
     let exported = shell.ask(&["export"]);
-    assert!(exported.err.contains("1 of them end with a lease"), "{}", exported.err);
+    assert!(exported.err.contains("1 exported pairs are attached to a lease"), "{}", exported.err);
     let plain = shell.ask(&["export", "--plain"]);
     assert_eq!(plain.out, "{\"key\":\"config\",\"value\":\"blue\"}\n{\"key\":\"session\",\"value\":\"alice\"}\n");
-    assert!(plain.err.contains("left out 1 pairs that end with a lease"), "{}", plain.err);
-    assert!(plain.err.contains("1 of them have a time to live"), "{}", plain.err);
+    assert!(plain.err.contains("skipped 1 pairs that are attached to a lease"), "{}", plain.err);
+    assert!(plain.err.contains("1 pairs were exported without their TTL"), "{}", plain.err);
     held.signal(Signal::TERM);
     assert_eq!(held.code(), 0);
     shell.expect(&["delete", "--prefix", "s"], 0, "deleted 1 key\n");
@@ -129,7 +132,7 @@ fn an_export_says_how_long_a_key_lives_and_which_ones_end_with_a_lease() {
     let mut import = mokv(&shell.with_endpoints(&["import", "-"])).stdin(Stdio::piped()).spawn().expect("mokv");
     import.stdin.take().expect("stdin").write_all(exported.out.as_bytes()).expect("a reader");
     let ended = import.wait_with_output().expect("mokv");
-    assert!(ended.status.success() && String::from_utf8_lossy(&ended.stderr).contains("left out 1 pairs"), "{ended:?}");
+    assert!(ended.status.success() && String::from_utf8_lossy(&ended.stderr).contains("skipped 1 pairs"), "{ended:?}");
     let ttl = shell.json(&["ttl", "session"])["ttl_ms"].as_u64().expect("a ttl");
     assert!((3_000_000..=3_600_000).contains(&ttl), "{ttl}");
     shell.expect(&["ttl", "config"], 0, "none\n");

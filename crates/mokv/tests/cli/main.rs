@@ -1,4 +1,4 @@
-//! The real binary, as a user or a script meets it.
+//! End-to-end tests that run the `mokv` binary.
 
 #![allow(missing_docs)]
 
@@ -35,17 +35,17 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Longer than anything takes on a machine that is busy with other tests.
+/// Timeout for waiting on a condition. It is generous because other tests may be loading the machine.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// `mokv` with these arguments, in an environment of its own.
+/// Builds a `mokv` command with an empty environment and captured output.
 fn mokv(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
     command.args(args).env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-/// What came of a run.
+/// The exit code and output of a finished command.
 struct Ended {
     code: i32,
     out: String,
@@ -59,11 +59,11 @@ impl From<Output> for Ended {
     }
 }
 
-/// Waits until `reached` says so, but not for ever.
+/// Polls `reached` until it returns `true`. Panics after `WAIT_MAX`.
 fn wait_until(what: &str, mut reached: impl FnMut() -> bool) {
     let started = Instant::now();
     while !reached() {
-        assert!(started.elapsed() < WAIT_MAX, "in vain: {what}");
+        assert!(started.elapsed() < WAIT_MAX, "timed out waiting until: {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
@@ -74,19 +74,20 @@ fn run(args: &[&str]) -> Ended {
 
 fn run_with_stdin(args: &[&str], stdin: &[u8]) -> Ended {
     let mut child = mokv(args).stdin(Stdio::piped()).spawn().expect("mokv");
-    // A command that fails early does not read all.
+    // Ignore write errors, because a command that fails early does not read all of its input.
     drop(child.stdin.take().expect("stdin").write_all(stdin));
     child.wait_with_output().expect("mokv").into()
 }
 
-/// Ports for the tests: below those that the system gives to connections, which would take them before a node does.
+/// Port range for test nodes. It is below the ephemeral range, so outgoing connections cannot take a port before a node
+/// binds it.
 const PORTS: Range<u16> = 20_000..30_000;
 
-/// The first of so many ports that nobody uses. Nobody else is given them.
+/// Reserves `count` consecutive free ports and returns the first. Each call returns a different range.
 fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let ports = PORTS.end - PORTS.start;
-    // Another process of these tests begins elsewhere.
+    // Derive the starting port from the process ID to avoid collisions with concurrent test runs.
     let begin = u16::try_from(std::process::id() % u32::from(ports)).expect("a place");
     loop {
         let first = PORTS.start + (begin + NEXT.fetch_add(count, Ordering::Relaxed)) % ports;

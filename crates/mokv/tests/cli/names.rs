@@ -1,4 +1,4 @@
-//! Who a node is, its data directory says: not its name, and not its address.
+//! Checks that a node's identity comes from its data directory, not from its name or address.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::serve::Server;
 use crate::{Ended, free_ports, mokv, wait_until};
 
-/// Each node as the cluster has it: its name and whether it votes.
+/// Returns the name of each cluster member and whether it is a voter.
 pub(crate) fn members(server: &Server) -> Vec<(String, bool)> {
     let listed = server.ask(&["member", "list", "-o", "json"]);
     let listed: Value = serde_json::from_str(&listed.out).unwrap_or_default();
@@ -17,7 +17,7 @@ pub(crate) fn members(server: &Server) -> Vec<(String, bool)> {
 }
 
 #[test]
-fn cloned_hosts_form_one_cluster_though_they_have_one_name() {
+fn hosts_with_same_hostname_form_one_cluster() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(9);
     let join = format!("127.0.0.1:{port}");
@@ -44,7 +44,7 @@ fn cloned_hosts_form_one_cluster_though_they_have_one_name() {
 }
 
 #[test]
-fn a_newcomer_with_a_name_that_is_taken_ends_nobody_and_says_who_has_it() {
+fn new_node_with_duplicate_name_waits_and_reports_conflict() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(6);
     let join = format!("127.0.0.1:{port}");
@@ -63,9 +63,9 @@ fn a_newcomer_with_a_name_that_is_taken_ends_nobody_and_says_who_has_it() {
     serving.stop();
 }
 
-/// As a pod is, and a machine that gets its address anew.
+/// Simulates a rescheduled pod, or a machine that restarts with a new IP address.
 #[test]
-fn a_node_that_is_back_at_once_at_another_address_is_a_member_at_once() {
+fn node_rejoins_immediately_at_new_address() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(12);
     let join = format!("127.0.0.1:{port},127.0.0.1:{}", port + 3);
@@ -92,9 +92,9 @@ fn a_node_that_is_back_at_once_at_another_address_is_a_member_at_once() {
     [first, second, moved].into_iter().for_each(Server::stop);
 }
 
-/// As when the pods of a StatefulSet are restarted.
+/// Simulates a rolling restart of a StatefulSet, in which every pod gets a new address.
 #[test]
-fn all_nodes_move_one_after_the_other_and_no_call_fails() {
+fn rolling_address_change_fails_no_requests() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(18);
     let join: Vec<String> = (0..6).map(|place| format!("127.0.0.1:{}", port + 3 * place)).collect();
@@ -105,7 +105,7 @@ fn all_nodes_move_one_after_the_other_and_no_call_fails() {
     };
     let mut nodes: Vec<Server> = (0..3).map(|node| start(node, node)).collect();
     wait_until("three nodes are ready", || nodes.iter().all(Server::is_ready));
-    // They go on leading to the nodes, as the DNS names of pods do.
+    // Give the client both the old and the new addresses, to mimic the stable DNS names of pods.
     let endpoints: Vec<String> = (0..6).map(|place| format!("127.0.0.1:{}", port + 3 * place + 1)).collect();
     let args = ["bench", "--check", "--clients", "8", "--duration", "10m", "-o", "json", "--endpoints"];
     let bench = mokv(&[&args[..], &[&endpoints.join(",")]].concat()).spawn().expect("mokv");

@@ -1,4 +1,4 @@
-//! A cluster that lost its disk, and another one in its place at the same address.
+//! Tests for a new cluster that appears at the address of an old one after a disk loss.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -51,17 +51,18 @@ fn a_client_stays_with_the_cluster_that_it_first_reached() {
     let ended = Ended::from(watch.wait_with_output().expect("mokv"));
     assert_eq!(ended.code, 5, "{}", ended.err);
     assert!(ended.err.contains("another cluster"), "{}", ended.err);
-    // Who asked for a list gets that of the new cluster, or its changes if it was there before them.
+    // A `--list-first` watch switches to the new cluster. The new key arrives either in the listing or as a change,
+    // depending on timing.
     while !line().ends_with("\tother\tw") {}
     listing.kill().expect("a process");
     listing.wait().expect("a process");
     second.stop();
 }
 
-/// A node with `--bootstrap` that lost its disk and started before the others began a cluster of its own, and clients got answers from
-/// both.
+/// A `--bootstrap` node that loses its disk and restarts before its peers forms a new cluster. It must stop serving
+/// when the original cluster returns, so that clients do not see both.
 #[test]
-fn a_cluster_that_began_with_a_lost_disk_gives_way_to_the_old_one() {
+fn cluster_bootstrapped_after_disk_loss_yields_to_original() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(9);
     let join = format!("127.0.0.1:{port},127.0.0.1:{},127.0.0.1:{}", port + 3, port + 6);
@@ -97,7 +98,7 @@ fn a_cluster_that_began_with_a_lost_disk_gives_way_to_the_old_one() {
     let saved = anew.ask(&["snapshot", "save", backup.to_str().expect("UTF-8")]);
     assert_eq!(saved.code, 0, "what was written is not lost: {}", saved.err);
 
-    // As it says.
+    // Follow the advice in the readiness message: move the data directory away and restart.
     anew.stop();
     fs::rename(dir.path().join("n0"), dir.path().join("aside")).expect("a directory");
     let back = start(0);
@@ -107,9 +108,9 @@ fn a_cluster_that_began_with_a_lost_disk_gives_way_to_the_old_one() {
     others.into_iter().for_each(Server::stop);
 }
 
-/// As a unit file says that is the same on every machine.
+/// Simulates machines that share a systemd unit file, so that every node is started with `--bootstrap`.
 #[test]
-fn a_node_that_could_begin_a_cluster_joins_the_one_that_there_is() {
+fn bootstrap_node_joins_existing_cluster() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(6);
     let join = format!("127.0.0.1:{port}");

@@ -1,4 +1,4 @@
-//! What `ps` says of other processes, on Linux as on macOS.
+//! Helpers for inspecting processes. They use `ps`, which works on both Linux and macOS.
 
 use std::process::Command;
 
@@ -9,13 +9,13 @@ fn ps(args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// Whether a process runs. One that has ended and whose parent has not noticed it does not.
+/// Returns whether a process is running. Zombie processes do not count.
 pub(crate) fn runs(pid: &str) -> bool {
     let state = ps(&["-o", "stat=", "-p", pid]);
     !state.trim().is_empty() && !state.trim().starts_with('Z')
 }
 
-/// The child of a process that was started with this argument.
+/// Finds the child process of `parent` whose command line contains `argument`.
 pub(crate) fn child_of(parent: u32, argument: &str) -> Pid {
     let parent = parent.to_string();
     let child = ps(&["-A", "-ww", "-o", "ppid=,pid=,args="]).lines().find_map(|line| {

@@ -1,4 +1,4 @@
-//! Clusters made of a backup: their revisions, and what happens if a backup is restored on more than one machine.
+//! Tests for revision numbers after a restore, and for restoring the same backup on several machines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::names::members;
 use crate::serve::Server;
 use crate::{free_ports, run, wait_until};
 
-/// A backup of a cluster with the key `k`, and its revision.
+/// Creates a backup that contains the key `k`. Returns the backup's path and revision.
 fn backup(dir: &Path) -> (PathBuf, u64) {
     let (file, data_dir) = (dir.join("backup.snap"), dir.join("source"));
     let source = Server::start_at(free_ports(3), &data_dir, &["--bootstrap"], &[]);
@@ -35,9 +35,10 @@ fn revision(json: &str) -> u64 {
     answer["revision"].as_u64().expect("a revision")
 }
 
-/// Clients of the old cluster may have seen revisions that the backup does not have.
+/// Resuming an old watch after a restore must fail, because the client may have seen revisions that are missing from
+/// the backup.
 #[test]
-fn a_watch_from_before_a_restore_is_told_that_it_missed_changes() {
+fn watch_from_before_restore_reports_compaction() {
     let dir = tempfile::tempdir().expect("directory");
     let (file, saved) = backup(dir.path());
     let restore = |name: &str, more: &[&str]| {
@@ -65,7 +66,7 @@ fn a_watch_from_before_a_restore_is_told_that_it_missed_changes() {
     assert!(revision(&server.ask(&["set", "k", "w", "-o", "json"]).out) > restored);
 }
 
-/// Starts a watch through etcd's API. Returns the revision from which it has to begin again.
+/// Starts a watch through the etcd API, waits for it to be cancelled, and returns the reported compaction revision.
 async fn etcd_watch(endpoint: &str, start_revision: u64) -> u64 {
     let mut client = WatchClient::connect(format!("http://{endpoint}")).await.expect("a node");
     let start_revision = start_revision.cast_signed();
@@ -82,7 +83,8 @@ async fn etcd_watch(endpoint: &str, start_revision: u64) -> u64 {
     }
 }
 
-/// Three machines on which the same backup was restored, as one does it with etcd.
+/// Three nodes that were each restored from the same backup. This is the normal procedure for etcd, but a mistake with
+/// mökv.
 struct Restored {
     dir: TempDir,
     port: u16,
@@ -114,7 +116,7 @@ impl Restored {
         Server::start_named(Some(&name(node)), self.port + 3 * node, &self.data_dir(node), &more, &[])
     }
 
-    /// Moves the data away, as the node says.
+    /// Moves the node's data directory aside and starts the node with an empty one.
     fn start_empty(&self, node: u16) -> Server {
         fs::rename(self.data_dir(node), self.dir.path().join(format!("{}.old", name(node)))).expect("rename");
         self.start(node)
@@ -131,7 +133,7 @@ fn refuses_as_copy(server: &Server) -> bool {
 }
 
 #[test]
-fn restored_nodes_that_meet_refuse_clients_until_one_of_them_is_left() {
+fn separately_restored_nodes_reject_clients_until_one_remains() {
     let restored = Restored::new();
     let [first, second, third] = [0, 1, 2].map(|node| restored.start(node));
     wait_until("all refuse clients", || [&first, &second, &third].into_iter().all(refuses_as_copy));
@@ -156,7 +158,7 @@ fn restored_nodes_that_meet_refuse_clients_until_one_of_them_is_left() {
 }
 
 #[test]
-fn a_restored_cluster_that_has_grown_goes_on_when_it_meets_another_restored_node() {
+fn restored_multi_node_cluster_keeps_serving_despite_duplicate_restore() {
     let restored = Restored::new();
     let first = restored.start(0);
     let second = restored.start_empty(1);

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::{Ended, WAIT_MAX, free_ports, mokv, run, wait_until};
 
-/// A node of its own, ended with the test.
+/// A `mokv serve` process. The process shuts down when this value is dropped.
 pub(crate) struct Server {
     child: Child,
     endpoint: String,
@@ -18,14 +18,14 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a node of a new cluster and waits until it listens.
+    /// Bootstraps a single-node cluster and waits until it accepts connections.
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("directory");
         let server = Self::start_with(&dir.path().join("data"), &["--bootstrap"], &[]);
         Self { _dir: Some(dir), ..server }
     }
 
-    /// Starts a node on a directory and waits until it listens.
+    /// Starts a node with the given data directory and waits until it accepts connections.
     pub(crate) fn start_on(data_dir: &Path) -> Self {
         Self::start_with(data_dir, &[], &[])
     }
@@ -34,12 +34,12 @@ impl Server {
         Self::start_at(free_ports(3), data_dir, more, variables)
     }
 
-    /// Starts a node with the three ports from this one on.
+    /// Starts a node that uses `port` for gossip, `port + 1` for gRPC and `port + 2` for metrics.
     pub(crate) fn start_at(port: u16, data_dir: &Path, more: &[&str], variables: &[(&str, &str)]) -> Self {
         Self::start_named(Some("n"), port, data_dir, more, variables)
     }
 
-    /// Without a name, that of the host is the node's.
+    /// Starts a node with the given name. If `name` is `None`, the node uses the host name.
     pub(crate) fn start_named(
         name: Option<&str>,
         port: u16,
@@ -67,12 +67,12 @@ impl Server {
         run(&[args, &["--endpoints", &self.endpoint][..]].concat())
     }
 
-    /// Stops the node, and checks that it ended well.
+    /// Stops the node and asserts that it exits with code 0.
     pub(crate) fn stop(self) {
         self.stop_and_say();
     }
 
-    /// The same. Answers what it had logged.
+    /// Stops the node, asserts that it exits with code 0, and returns its log output.
     pub(crate) fn stop_and_say(self) -> String {
         let ended = Self::end(self.child);
         assert_eq!(ended.code, 0, "{}", ended.err);
@@ -87,7 +87,7 @@ impl Server {
         self.probe("/readyz").starts_with("HTTP/1.1 200 ")
     }
 
-    /// What the metrics port answers.
+    /// Sends a GET request to the node's metrics port and returns the raw HTTP response.
     pub(crate) fn probe(&self, path: &str) -> String {
         let port: u16 = self.endpoint.rsplit_once(':').expect("a port").1.parse().expect("a number");
         let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, port + 1)).expect("a listener");
@@ -111,7 +111,7 @@ impl Server {
 fn a_signal_stops_the_server_cleanly() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut server = Server::start();
-        // `wait_with_output` would close it, and so stop the server by itself.
+        // Keep stdin open. Otherwise `wait_with_output` would close it, which stops the server even without a signal.
         let stdin = server.child.stdin.take();
         server.signal(signal);
         let ended = Server::end(server.child);
@@ -121,7 +121,7 @@ fn a_signal_stops_the_server_cleanly() {
 }
 
 #[test]
-fn the_end_of_standard_input_stops_the_server_of_a_parent() {
+fn closing_stdin_stops_server() {
     let mut server = Server::start();
     server.child.stdin.as_mut().expect("stdin").write_all(b"what is written does not matter").expect("write");
     let ended = Server::end(server.child);
@@ -129,7 +129,7 @@ fn the_end_of_standard_input_stops_the_server_of_a_parent() {
 }
 
 #[test]
-fn a_service_manager_is_told() {
+fn notifies_systemd() {
     let dir = tempfile::tempdir().expect("directory");
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("a socket");
@@ -140,7 +140,9 @@ fn a_service_manager_is_told() {
     let wait_for = |said: &str| {
         let mut message = [0; 1024];
         loop {
-            let length = socket.recv(&mut message).unwrap_or_else(|error| panic!("{said} was not said: {error}"));
+            let length = socket
+                .recv(&mut message)
+                .unwrap_or_else(|error| panic!("the notification {said} was not received: {error}"));
             if String::from_utf8_lossy(&message[..length]).lines().any(|line| line == said) {
                 return;
             }
@@ -157,11 +159,11 @@ fn a_service_manager_is_told() {
     drop(stdin);
 }
 
-/// As that of a pod, whose name is known only after it was started.
+/// Simulates a pod whose DNS name does not resolve until after it has started.
 #[test]
 fn probes_are_answered_while_the_node_waits_for_its_own_address() {
     let dir = tempfile::tempdir().expect("directory");
-    // No name server is asked for a name like this.
+    // `a..b` is not a valid host name, so resolving it fails without a DNS query.
     let server = Server::start_with(&dir.path().join("data"), &["--bootstrap", "--advertise-addr", "a..b:8400"], &[]);
     assert!(server.probe("/livez").starts_with("HTTP/1.1 200 "));
     let readiness = server.probe("/readyz");
@@ -170,10 +172,10 @@ fn probes_are_answered_while_the_node_waits_for_its_own_address() {
     server.stop();
 }
 
-/// Whoever reads the log hangs, is gone, or has no room.
+/// The node must keep working if its log reader hangs or exits, or if the log disk is full.
 #[test]
-fn a_node_serves_and_stops_whatever_becomes_of_its_log() {
-    // Only Linux has this device.
+fn broken_log_output_does_not_block_node() {
+    // `/dev/full` exists only on Linux, so fall back to `/dev/null` elsewhere.
     let full = || fs::File::options().write(true).open("/dev/full").map_or_else(|_| Stdio::null(), Stdio::from);
     type Fate = fn(&mut Child);
     let logs: [(&str, Fate, &dyn Fn() -> Stdio); 3] = [
@@ -189,7 +191,7 @@ fn a_node_serves_and_stops_whatever_becomes_of_its_log() {
         command.args(["--rpc-port", &(port + 1).to_string(), "--metrics-port", &(port + 2).to_string()]);
         let mut child = command.arg("--data-dir").arg(dir.path()).stderr(log()).spawn().expect("mokv");
         become_of(&mut child);
-        // Far more lines than a pipe has room for.
+        // Generate enough log output to overflow the pipe buffer.
         wait_until("the node serves", || run(&["set", "k", "v", "--endpoints", &endpoint]).code == 0);
         for n in 0..100 {
             let written = run(&["set", &format!("k{n}"), "v", "--endpoints", &endpoint]);

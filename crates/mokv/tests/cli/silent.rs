@@ -1,4 +1,4 @@
-//! A node that takes connections and answers nothing: its process stands still, or its disk does.
+//! Tests for a node that accepts connections but never responds, as happens when its process or disk hangs.
 
 use rustix::process::Signal;
 
@@ -6,7 +6,7 @@ use crate::serve::Server;
 use crate::{free_ports, run, wait_until};
 
 #[test]
-fn a_node_that_stands_still_fails_no_write_of_others_and_is_named_where_it_is_asked_alone() {
+fn client_fails_over_from_hung_node_or_reports_it() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(9);
     let join = format!("127.0.0.1:{port}");

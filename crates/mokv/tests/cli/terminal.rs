@@ -1,4 +1,4 @@
-//! What commands show on a terminal, where files and pipes get the exact bytes.
+//! Tests for output that is formatted differently on a terminal than in a pipe.
 
 use std::fs::File;
 use std::io::Read;
@@ -9,7 +9,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 use crate::data::Shell;
 use crate::mokv;
 
-/// A terminal, and the file by which commands open it.
+/// Opens a pseudo-terminal. Returns the master side and the device path for child processes.
 pub(crate) fn terminal() -> (File, String) {
     let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
     grantpt(&master).and_then(|()| unlockpt(&master)).expect("a terminal");
@@ -17,14 +17,14 @@ pub(crate) fn terminal() -> (File, String) {
     (master.into(), name)
 }
 
-/// What a command shows on a terminal with 80 columns.
+/// Runs a command on an 80-column pseudo-terminal and returns its output.
 fn shown(shell: &Shell, args: &[&str]) -> String {
     let (mut terminal, name) = terminal();
     let screen = File::options().read(true).write(true).open(name).expect("the terminal");
     tcsetwinsize(&screen, Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 }).expect("a size");
     let mut command = mokv(&shell.with_endpoints(args));
     assert!(command.env("NO_COLOR", "1").stdout(screen).status().expect("mokv").success());
-    // Closes the screen, so that reading ends.
+    // Close the command's side of the pseudo-terminal, so that the read loop terminates.
     drop(command);
     let (mut text, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(length @ 1..) = terminal.read(&mut buffer) {
@@ -34,7 +34,7 @@ fn shown(shell: &Shell, args: &[&str]) -> String {
 }
 
 #[test]
-fn values_do_not_change_a_terminal() {
+fn control_characters_are_escaped_on_terminal() {
     let shell = Shell::start();
     let value = "\x1b[2Jone\ntwo\x07";
     shell.expect(&["set", "k", value], 0, "OK\n");

@@ -1,4 +1,4 @@
-//! Certificates as a user makes them, and a cluster that changes over to them while it is used.
+//! Tests for creating certificates, authenticating, and migrating a live cluster to TLS.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -24,7 +24,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use crate::serve::Server;
 use crate::{cluster, free_ports, mokv, run, run_with_stdin, wait_until};
 
-/// An authority's folder.
+/// A directory that contains a test CA and the certificates it has issued.
 pub(crate) struct Certs(PathBuf);
 
 impl Certs {
@@ -34,7 +34,7 @@ impl Certs {
         certs
     }
 
-    /// Makes a certificate, and answers its folder.
+    /// Runs a `mokv cert` subcommand and returns the certificate directory it created.
     pub(crate) fn make(&self, args: &[&str]) -> String {
         let dir = self.0.to_str().expect("UTF-8");
         let made = run(&[&["cert"], args, &["--dir", dir]].concat());
@@ -43,7 +43,7 @@ impl Certs {
     }
 }
 
-/// Increments a counter, one call after the other, and says how often. No call may fail.
+/// A background client that increments a counter in a loop and counts its requests. It panics if any request fails.
 struct Counting {
     is_over: Arc<AtomicBool>,
     counted: Arc<AtomicU64>,
@@ -71,7 +71,7 @@ impl Counting {
         Self { is_over, counted, thread }
     }
 
-    /// Waits until it has come on.
+    /// Waits until the background client has completed at least 20 more requests.
     fn goes_on(&self) {
         let before = self.counted.load(Ordering::Relaxed);
         wait_until("calls are answered", || {
@@ -88,7 +88,7 @@ impl Counting {
 }
 
 #[test]
-fn a_cluster_changes_over_to_tls_while_it_is_used() {
+fn cluster_migrates_to_tls_under_load() {
     let dir = cluster::directory();
     let certs = Certs::new(dir.path(), "ca");
     let (node, user) = (certs.make(&["create-node", "node"]), certs.make(&["create-client", "app"]));
@@ -137,7 +137,7 @@ fn a_cluster_changes_over_to_tls_while_it_is_used() {
 }
 
 #[test]
-fn a_users_certificate_is_no_nodes() {
+fn node_refuses_to_start_with_user_certificate() {
     let dir = cluster::directory();
     let user = Certs::new(dir.path(), "ca").make(&["create-client", "app"]);
     let data = dir.path().join("data");
@@ -150,7 +150,7 @@ fn a_users_certificate_is_no_nodes() {
     assert!(ended.err.contains("is no node's: it lacks the name node.mokv.internal"), "{}", ended.err);
 }
 
-/// What the port of clients answers to a GET of the metrics, with or without the certificate in the folder.
+/// Fetches `/metrics` from the client port over TLS. Presents the client certificate only if `is_user` is set.
 fn metrics_page(endpoint: &str, tls_dir: &Path, is_user: bool) -> String {
     let file = |name: &str| tls_dir.join(name);
     let mut roots = RootCertStore::empty();
@@ -171,14 +171,14 @@ fn metrics_page(endpoint: &str, tls_dir: &Path, is_user: bool) -> String {
         let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
         tls.write_all(request).await.expect("a listener");
         let mut answer = Vec::new();
-        // The connection may end without a farewell.
+        // Ignore errors, because the server may close the connection without a TLS `close_notify`.
         tls.read_to_end(&mut answer).await.unwrap_or_default();
         String::from_utf8(answer).expect("UTF-8")
     })
 }
 
 #[test]
-fn one_flag_gives_a_cluster_to_try_certificates() {
+fn dev_secure_enables_tls() {
     let dir = cluster::directory();
     let port = cluster::free_ports();
     let (rpc, metrics) = (port.to_string(), (port + 30).to_string());
@@ -202,7 +202,7 @@ fn one_flag_gives_a_cluster_to_try_certificates() {
 }
 
 #[test]
-fn a_restored_cluster_knows_its_users_and_no_log_their_passwords() {
+fn users_survive_restore_and_passwords_are_not_logged() {
     const PASSWORD: &str = "correct horse";
     let dir = cluster::directory();
     let certs = Certs::new(dir.path(), "ca");
@@ -269,7 +269,7 @@ fn a_restored_cluster_knows_its_users_and_no_log_their_passwords() {
     server.stop();
 }
 
-/// The subcommands that a command's help lists.
+/// Extracts the subcommand names from `--help` output.
 fn subcommands(help: &str) -> Vec<String> {
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| line.starts_with("  "));
     let names = listed.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
@@ -277,7 +277,7 @@ fn subcommands(help: &str) -> Vec<String> {
 }
 
 #[test]
-fn no_help_shows_a_password_or_a_key() {
+fn help_does_not_leak_secrets() {
     const KEY: &str = "c2VjcmV0LWMyVmpjbVYwLTE2MTYxNjE2MTYxNjE2MTY=";
     const SECRETS: [(&str, &str); 3] =
         [("MOKV_USER", "alice:rosebud"), ("MOKV_PASSWORD", "rosebud"), ("MOKV_ENCRYPT_KEY", KEY)];
@@ -308,7 +308,7 @@ fn no_help_shows_a_password_or_a_key() {
         &["completion", "zsh"],
         &["completion", "bash"],
         &["config", "-o", "json"],
-        // Without TLS nobody can log in.
+        // These commands fail because login requires TLS. The error message must not leak the password.
         &["get", "k"],
         &["get", "k", "--user", "bob:secret"],
     ] {

@@ -1,4 +1,4 @@
-//! Traces that a node sends to a collector.
+//! Tests for exporting traces to an OpenTelemetry collector.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +13,7 @@ use crate::cluster::directory;
 use crate::serve::Server;
 use crate::{free_ports, wait_until};
 
-/// Keeps the spans that it gets.
+/// A mock OTLP collector that stores all received spans.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<Span>>>);
 
@@ -40,7 +40,7 @@ fn events(span: &Span) -> Vec<&str> {
 }
 
 #[test]
-fn each_call_has_a_span_with_its_waits_and_without_keys() {
+fn spans_record_stages_but_not_keys() {
     let (runtime, collector) = (Runtime::new().expect("a runtime"), Collector::default());
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("an address"));

@@ -1,4 +1,4 @@
-//! A continuous backup: what it has, keys that come back, and a new cluster as it was at a moment.
+//! Tests for continuous backups: status, restoring keys, and point-in-time recovery of a cluster.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ fn json(ended: &Ended) -> Value {
 }
 
 #[test]
-fn a_deleted_prefix_comes_back_from_the_continuous_backup() {
+fn restores_deleted_prefix_from_continuous_backup() {
     let dir = directory();
     let (data_dir, backups) = (dir.path().join("data"), dir.path().join("backups"));
     let backups = backups.to_str().expect("UTF-8");
@@ -54,7 +54,7 @@ fn a_deleted_prefix_comes_back_from_the_continuous_backup() {
     assert_eq!(server.ask(&["get", "users/new"]).code, 3);
     assert_eq!(server.ask(&["get", "other"]).out, "x");
 
-    // The region is lost. A new cluster begins with the same moment.
+    // Simulate losing the whole cluster, then restore a new cluster at the revision before the deletion.
     server.stop();
     let new = dir.path().join("new");
     let new_dir = new.to_str().expect("UTF-8");
@@ -70,7 +70,7 @@ fn a_deleted_prefix_comes_back_from_the_continuous_backup() {
 }
 
 #[test]
-fn a_damaged_or_empty_backup_is_named() {
+fn damaged_or_empty_backup_is_reported() {
     let dir = directory();
     let backups = dir.path().join("backups");
     fs::create_dir(&backups).expect("directory");
@@ -95,7 +95,7 @@ fn a_damaged_or_empty_backup_is_named() {
 }
 
 #[test]
-fn a_cluster_that_lost_all_disks_begins_with_its_backup() {
+fn cluster_restores_from_backup_after_losing_all_disks() {
     let dir = directory();
     let backups = dir.path().join("backups");
     let backups = backups.to_str().expect("UTF-8");

@@ -1,4 +1,4 @@
-//! Commands while nodes can't be reached.
+//! Tests for client commands when nodes are unreachable.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::serve::Server;
 use crate::{Ended, free_ports, mokv, wait_until};
 
-/// As through `kubectl port-forward`: the node answers there, and nothing can connect to the address that it gives to others.
+/// Simulates `kubectl port-forward`, where a node is reachable through the endpoint but not at its advertised address.
 #[test]
 fn status_shows_a_node_that_only_the_endpoint_reaches() {
     let dir = tempfile::tempdir().expect("directory");
@@ -26,14 +26,14 @@ fn status_shows_a_node_that_only_the_endpoint_reaches() {
 }
 
 #[test]
-fn a_benchmark_waits_as_long_as_it_was_told() {
+fn bench_waits_for_unavailable_node() {
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports(3);
     let start = |data_dir: &Path| Server::start_at(port, data_dir, &["--bootstrap"], &[]);
     let data_dir = dir.path().join("data");
     let endpoint = format!("127.0.0.1:{}", port + 1);
     let args = ["bench", "--check", "--duration", "10m", "--timeout", "60s", "--endpoints", &endpoint];
-    // There is no node yet.
+    // Start the benchmark before the node, so that it has to wait for a connection.
     let bench = mokv(&args).spawn().expect("mokv");
     let server = start(&data_dir);
     let wait_for_writes = |server: &Server| {

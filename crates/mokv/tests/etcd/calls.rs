@@ -1,4 +1,4 @@
-//! Random calls about few keys, so that they meet.
+//! Generates random etcd requests. The key space is small, so that requests often touch the same keys.
 
 use bytes::Bytes;
 use mokv_proto::etcd::etcdserverpb::compare::TargetUnion;
@@ -18,7 +18,7 @@ const KEYS: [&[u8]; 7] = [b"a", b"ab", b"b", b"c", b"\0", b"\xff", b""];
 const ENDS: [&[u8]; 7] = [b"", b"", b"\0", b"b", b"c", b"a", b"\xff"];
 const VALUES: [&[u8]; 4] = [b"", b"1", b"2", b"\x00\xff"];
 
-/// Long enough not to end in a test.
+/// Lease TTL in seconds, long enough that no lease expires during a test.
 const TTL: i64 = 10_000;
 
 #[derive(Debug, Clone)]
@@ -34,12 +34,12 @@ pub(crate) enum Call {
     Leases(LeaseLeasesRequest),
 }
 
-/// Draws calls, and knows how far the stores have come.
+/// Generates random requests and tracks the servers' current and compacted revisions.
 pub(crate) struct Generator {
     random: SmallRng,
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
-    /// That of the last call, if it was a compaction.
+    /// Target revision of the last request if it was a compaction, otherwise 0.
     compacting: i64,
 }
 
@@ -48,7 +48,7 @@ impl Generator {
         Self { random: SmallRng::seed_from_u64(seed), revision: 1, compacted: 0, compacting: 0 }
     }
 
-    /// Takes in what a call was answered.
+    /// Updates the tracked revisions from a response.
     pub(crate) fn learn(&mut self, answer: &Answer) {
         if let Some(revision) = answer.revision() {
             self.learned(revision);
@@ -74,7 +74,7 @@ impl Generator {
             550..650 => Call::Delete(self.delete()),
             650..900 => Call::Txn(self.txn(2)),
             900..905 => {
-                // Some of what was, and now and then what is not.
+                // Usually compact at a recent revision, and occasionally at an invalid future revision.
                 let revision = self.revision - self.random.random_range(-1..50);
                 self.compacting = revision;
                 Call::Compact(CompactionRequest { revision, physical: false })
@@ -95,7 +95,7 @@ impl Generator {
     }
 
     fn key(&mut self) -> Bytes {
-        // Without one, a call is refused.
+        // Pick the empty key only rarely, because requests with an empty key are rejected.
         let known = if self.random.random_bool(0.02) { KEYS.len() } else { KEYS.len() - 1 };
         self.one_of(&KEYS[..known])
     }
@@ -117,7 +117,7 @@ impl Generator {
             range.limit = self.random.random_range(-1..4);
         }
         if self.seldom() {
-            // By the key alone: ties come in any order.
+            // Sort only by key, because the order of ties is unspecified for other sort targets.
             range.sort_order = self.random.random_range(0..3);
         }
         if self.seldom() {
@@ -152,7 +152,8 @@ impl Generator {
     }
 
     fn txn(&mut self, depth: u32) -> TxnRequest {
-        // etcd ends when a key is deleted and then put with what it had, in one transaction.
+        // Never mix deletes with `ignore_value` or `ignore_lease` puts in one transaction. etcd crashes if such a put
+        // follows a delete of the same key.
         let deletes = self.random.random();
         self.txn_of(depth, deletes)
     }

@@ -1,4 +1,4 @@
-//! The same calls as JSON over HTTP/1.1.
+//! Sends etcd requests as JSON over HTTP/1.1.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 
 use crate::calls::Call;
 
-/// A connection to a server.
+/// An HTTP connection to a server's etcd JSON API.
 pub(crate) struct Pages {
     connection: SendRequest<Full<Bytes>>,
     host: String,
@@ -32,7 +32,7 @@ impl Pages {
         }
     }
 
-    /// The answer without who gave it.
+    /// Sends a request and returns the JSON response, with server-specific fields removed.
     pub(crate) async fn answer(&mut self, call: &Call) -> Value {
         let (path, kind, message) = match call {
             Call::Range(range) => ("kv/range", "RangeRequest", range.encode_to_vec()),
@@ -60,7 +60,7 @@ impl Pages {
             }
         }
         if matches!(call, Call::TimeToLive(_)) {
-            // It passes meanwhile, and etcd keeps the keys in no order.
+            // Normalize the response, because the remaining TTL depends on timing and etcd returns the keys unordered.
             answer["TTL"] = (answer["TTL"] != "-1").into();
             answer["keys"].as_array_mut().into_iter().for_each(|keys| keys.sort_by_key(Value::to_string));
         }

@@ -1,11 +1,11 @@
-//! etcd's API beside a real etcd: the same calls, one after the other, have the same answers.
+//! Differential tests that send the same requests to mökv and a real etcd, and compare the responses.
 //!
-//! Needs `etcd` (`apt-get install etcd-server`), so it runs when it is asked for:
+//! The tests require `etcd` (`apt-get install etcd-server`) and are ignored by default. Run them with:
 //!
 //!     MOKV_ETCD_CALLS=100000 cargo test --workspace --test etcd -- --ignored
 //!
-//! Answers are compared but for who gave them, for times to a second, and for the order of what sorts alike. A failing seed is named, and
-//! `MOKV_ETCD_SEED` replays it.
+//! The comparison ignores server IDs, remaining TTLs and unspecified ordering. A failure prints its seed, which can be
+//! replayed with `MOKV_ETCD_SEED`.
 
 #![allow(missing_docs, clippy::disallowed_methods)]
 
@@ -30,12 +30,12 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Revisions at which everything is read in the end.
+/// Number of random past revisions at which all keys are compared at the end of the test.
 const REVISIONS_READ: usize = 200;
 
 #[tokio::test]
 #[ignore = "needs etcd on the PATH"]
-async fn the_same_calls_have_the_same_answers() {
+async fn grpc_responses_match_etcd() {
     let seed = setting("MOKV_ETCD_SEED", 1);
     let (mut ours, mut theirs) = (Side::mokv().await, Side::etcd().await);
     let mut generator = Generator::new(seed);
@@ -64,7 +64,7 @@ async fn the_same_calls_have_the_same_answers() {
     assert_eq!(our.len(), their.len());
 }
 
-/// Everything that has happened from one revision to another.
+/// Collects all watch events from revision `from` through revision `to`.
 async fn events(side: &mut Side, from: i64, to: i64) -> Vec<Event> {
     let create = WatchCreateRequest {
         key: vec![0].into(),
@@ -88,7 +88,7 @@ async fn events(side: &mut Side, from: i64, to: i64) -> Vec<Event> {
 
 #[tokio::test]
 #[ignore = "needs etcd on the PATH"]
-async fn the_same_json_has_the_same_answers() {
+async fn json_responses_match_etcd() {
     let seed = setting("MOKV_ETCD_SEED", 2);
     let (ours, theirs) = (Side::mokv().await, Side::etcd().await);
     let (mut our_pages, mut their_pages) = (ours.pages().await, theirs.pages().await);

@@ -1,4 +1,4 @@
-//! The two servers, and their answers without what may differ.
+//! Starts the mökv and etcd servers, and normalizes their responses for comparison.
 
 use std::fs;
 use std::net::TcpListener;
@@ -20,7 +20,7 @@ use tonic::{Response, Status};
 use crate::calls::Call;
 use crate::json::Pages;
 
-/// An answer without who gave it.
+/// An etcd API response with server-specific fields removed.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Answer {
     Range(RangeResponse),
@@ -32,7 +32,7 @@ pub(crate) enum Answer {
     Revoke(LeaseRevokeResponse),
     TimeToLive(LeaseTimeToLiveResponse),
     Leases(LeaseLeasesResponse),
-    /// Code and text.
+    /// A gRPC error code and message.
     Error(i32, String),
 }
 
@@ -52,7 +52,7 @@ impl Answer {
         }
     }
 
-    /// The revision of the store.
+    /// Returns the revision from the response header, or `None` for an error.
     pub(crate) fn revision(&self) -> Option<i64> {
         self.header().map(|header| header.revision)
     }
@@ -63,7 +63,7 @@ fn anonymous(header: &mut Option<ResponseHeader>) {
     *header = revision.map(|revision| ResponseHeader { revision, ..ResponseHeader::default() });
 }
 
-/// A server, and clients of it.
+/// A server under test (mökv or etcd) and its gRPC clients.
 pub(crate) struct Side {
     address: String,
     kv: KvClient<Channel>,
@@ -73,7 +73,7 @@ pub(crate) struct Side {
     _dir: TempDir,
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 struct Ended(Child);
 
 impl Drop for Ended {
@@ -89,7 +89,7 @@ fn free_ports<const N: usize>() -> [u16; N] {
 }
 
 fn folder() -> TempDir {
-    // In memory, where there is that: nothing here is about disks.
+    // Use an in-memory file system if available, because these tests do not depend on durability.
     let shared = Path::new("/dev/shm");
     if shared.is_dir() { TempDir::new_in(shared) } else { TempDir::new() }.expect("a folder")
 }
@@ -184,7 +184,8 @@ impl Side {
             Call::TimeToLive(ask) => {
                 let mut answer = self.lease.lease_time_to_live(ask).await.map(Response::into_inner)?;
                 anonymous(&mut answer.header);
-                // It passes meanwhile, and etcd keeps the keys in no order.
+                // Normalize the response, because the remaining TTL depends on timing and etcd returns the keys
+                // unordered.
                 answer.ttl = answer.ttl.signum();
                 answer.keys.sort();
                 Answer::TimeToLive(answer)

@@ -1,4 +1,5 @@
-//! A continuous backup in an S3 server, while the leader, the server and a restore are killed: what was called safe comes back.
+//! Tests continuous backup to S3 while the leader, the S3 server and restore processes are killed. Every revision
+//! reported as backed up must be restorable.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -17,7 +18,7 @@ const USER: &str = "backup-test";
 const PASSWORD: &str = "backup-test-secret";
 const TARGET: &str = "s3://backups/prod";
 
-/// An S3 server on loopback. Its objects outlive its processes.
+/// A local MinIO server. Its data persists across restarts.
 struct S3 {
     dir: PathBuf,
     addr: String,
@@ -27,7 +28,7 @@ struct S3 {
 
 impl S3 {
     fn new(dir: &Path) -> Self {
-        // A bucket is a directory.
+        // Create the bucket. MinIO treats each top-level directory as a bucket.
         std::fs::create_dir_all(dir.join("backups")).expect("a bucket");
         let [addr, console] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
         Self { dir: dir.to_owned(), addr, console, child: None }
@@ -49,7 +50,8 @@ impl S3 {
         }
     }
 
-    /// With keys in it, no library asks a cloud for some.
+    /// Returns the AWS environment variables for this server. Explicit credentials prevent the S3 client from querying
+    /// a cloud metadata service.
     fn variables(&self) -> Vec<(String, String)> {
         let endpoint = format!("http://{}", self.addr);
         let pairs = [
@@ -61,7 +63,7 @@ impl S3 {
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
     }
 
-    /// Begins to restore the last moment, or a revision.
+    /// Spawns `mokv snapshot restore` for the given revision, or for the latest state if `revision` is `None`.
     fn restore(&self, to: &Path, revision: Option<u64>) -> Child {
         let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
         command
@@ -81,7 +83,7 @@ impl Drop for S3 {
     }
 }
 
-/// What a node says of the backup, as soon as it can.
+/// Polls the node until its backup has a restorable time range, then returns the backup status.
 async fn status(node: &Node) -> GetBackupResponse {
     eventually("the backup is read", async || match node.client().backup().await {
         Ok(found) if !found.spans.is_empty() => Ok(found),
@@ -92,8 +94,8 @@ async fn status(node: &Node) -> GetBackupResponse {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an S3 server"]
-async fn what_is_safe_in_a_bucket_comes_back_whoever_is_killed() {
-    if !has("what_is_safe_in_a_bucket_comes_back_whoever_is_killed", &[Tool::S3]) {
+async fn s3_backup_is_restorable_after_kills() {
+    if !has("s3_backup_is_restorable_after_kills", &[Tool::S3]) {
         return;
     }
     let rounds = number("MOKV_FAULTS_BACKUP_ROUNDS", 3);

@@ -1,5 +1,5 @@
-//! A client of the whole cluster, while its nodes die and restart: nobody who calls it notices, nothing is done twice, and
-//! whoever watches misses nothing.
+//! Tests client failover while nodes are killed and restarted. No request may fail, no write may be applied twice, and
+//! no watch may miss an event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use tokio::task::JoinSet;
 use crate::cluster::Cluster;
 use crate::tools::{number, say};
 
-/// What every caller allows.
+/// Timeout for each client request.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 const CALLERS: u64 = 16;
 const COUNTERS: u64 = 4;
 
-/// Between two kills of the leader.
+/// Interval at which the leader is killed.
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 
 const WATCHERS: usize = 1000;
-/// Clients that they share.
+/// Number of clients that the watchers are spread across.
 const WATCHING_CLIENTS: usize = 10;
 const WATCHED_WRITES: u64 = 300;
 
-/// How often each operation was done, and each counter added to.
+/// Statistics shared by all callers: completed requests, increments per counter, and the highest latency.
 #[derive(Default)]
 struct Done {
     calls: AtomicU64,
@@ -37,7 +37,7 @@ struct Done {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_failover_reaches_a_caller() {
+async fn failover_is_transparent_to_callers() {
     let seconds = number("MOKV_FAULTS_CLIENT_SECONDS", 60);
     let mut cluster = Cluster::start(&[]).await;
     let client = cluster.client(0).with_timeout(DEADLINE);
@@ -78,7 +78,7 @@ async fn no_failover_reaches_a_caller() {
     say(format_args!("{calls} calls, {kills} kills of the leader, a rolling restart: no error, slowest {slowest} ms"));
 }
 
-/// One caller: everything that the client can do, until it is told to stop or meets an error.
+/// Performs random client operations until `stop` is set or a request fails.
 async fn call(client: Client, caller: u64, done: Arc<Done>, stop: Arc<AtomicBool>) -> Result<(), Error> {
     let mut random = SmallRng::seed_from_u64(caller);
     let own = format!("own-{caller}");
@@ -97,7 +97,7 @@ async fn call(client: Client, caller: u64, done: Arc<Done>, stop: Arc<AtomicBool
                 expected = Some(value);
             }
             6..=7 => {
-                // Nobody else writes it: what is read is what was written last.
+                // Only this caller writes the key, so the read must return its last write.
                 let found = client.get(&own).await?.map(|pair| String::from_utf8_lossy(&pair.value).into_owned());
                 assert_eq!(found, expected, "{own}");
             }
@@ -108,7 +108,7 @@ async fn call(client: Client, caller: u64, done: Arc<Done>, stop: Arc<AtomicBool
                     let value: u64 = String::from_utf8_lossy(&pair.value).parse().expect("a number");
                     (value, pair.mod_revision)
                 });
-                // A transaction that adds one, if nobody was faster.
+                // Increment the counter with a compare-and-swap transaction.
                 let key = format!("counter-{counter}");
                 let txn = Txn::new()
                     .when(Compare::mod_revision(&key).equals(revision))
@@ -136,7 +136,7 @@ async fn a_thousand_watchers_miss_nothing_while_nodes_die() {
         watchers.spawn(see(watch.from_revision(1).await.expect("a watch")));
     }
 
-    // Written while the leader is killed, and then each node is restarted.
+    // Keep writing while the leader is killed and each node is then restarted in turn.
     let mut written = BTreeMap::new();
     for n in 0..WATCHED_WRITES {
         match n * 5 / WATCHED_WRITES * (WATCHED_WRITES / 5) == n {
@@ -155,7 +155,7 @@ async fn a_thousand_watchers_miss_nothing_while_nodes_die() {
             }
             false => {}
         }
-        // Now and then several keys in one revision.
+        // Every tenth write changes two keys in a single revision.
         let revision = if n % 10 == 0 {
             let txn = Txn::new().then(TxnOp::set(format!("w/{n}-a"), "1")).then(TxnOp::set(format!("w/{n}-b"), "1"));
             writer.txn(txn).await.expect("txn").revision
@@ -169,7 +169,7 @@ async fn a_thousand_watchers_miss_nothing_while_nodes_die() {
 
     let began = Instant::now();
     while let Some(seen) = watchers.join_next().await {
-        let seen = seen.expect("a watcher").unwrap_or_else(|error| panic!("a watcher was told: {error}"));
+        let seen = seen.expect("a watcher").unwrap_or_else(|error| panic!("a watch failed: {error}"));
         assert!(seen.is_sorted_by(|(one, _), (other, _)| one < other), "in order, each once");
         assert!(seen.iter().copied().eq(written.iter().map(|(revision, events)| (*revision, *events))));
     }
@@ -180,7 +180,7 @@ async fn a_thousand_watchers_miss_nothing_while_nodes_die() {
     ));
 }
 
-/// The revisions that a watcher is told of, and how many keys changed in each, up to the end.
+/// Records each revision and its number of events until the watch sees the key `w/end`.
 async fn see(mut watch: Watch) -> Result<Vec<(u64, usize)>, Error> {
     let mut seen = Vec::new();
     loop {

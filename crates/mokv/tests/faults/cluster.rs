@@ -1,4 +1,4 @@
-//! Three processes that are one cluster.
+//! A test cluster of three `mokv` processes.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use crate::history::{Counts, History};
 use crate::node::{Node, Place};
 
-/// Long enough for a busy machine; every wait ends as soon as its condition holds.
+/// Timeout for `eventually`. It is generous so that tests also pass on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Small files, so that segments end, snapshots are taken and the log is purged while something breaks.
+/// Settings with small size limits, so that segment rotation, snapshots and log purging all happen during a fault.
 pub(crate) const SMALL_FILES: [(&str, &str); 2] = [("log-segment-size", "256KiB"), ("snapshot-threshold", "1MiB")];
 
-/// The same, and elections that take a third of the usual time.
+/// The `SMALL_FILES` settings, plus short timeouts for faster elections.
 pub(crate) const SMALL_AND_QUICK: [(&str, &str); 5] = [
     SMALL_FILES[0],
     SMALL_FILES[1],
@@ -30,12 +30,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Three processes on loopback, with directories beside each other.
+    /// Starts a three-node cluster on localhost in a temporary directory.
     pub(crate) async fn start(settings: &[(&str, &str)]) -> Self {
         Self::start_with(settings, |_| {}).await
     }
 
-    /// The same, with places that were changed.
+    /// Starts a three-node cluster, calling `change` to customize each node's environment.
     pub(crate) async fn start_with(settings: &[(&str, &str)], change: impl Fn(&mut Place)) -> Self {
         let dir = TempDir::new().expect("directory");
         let places = (0..3).map(|index| {
@@ -47,7 +47,7 @@ impl Cluster {
         Self::start_in(dir, places, settings).await
     }
 
-    /// A process in each place.
+    /// Starts one node per entry in `places` and joins them into a cluster.
     pub(crate) async fn start_in(dir: TempDir, places: Vec<Place>, settings: &[(&str, &str)]) -> Self {
         let named = places.into_iter().enumerate();
         let nodes = named.map(|(index, place)| Node::new(format!("node-{index}"), place, settings, dir.path()));
@@ -60,7 +60,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a node whose directory is new.
+    /// Adds the node at `index` to the cluster, retrying until it succeeds. The node must have a fresh data directory.
     pub(crate) async fn join(&self, index: usize) {
         let first = usize::from(index == 0);
         let (member, addr) = (self.nodes[first].client(), self.nodes[index].addr());
@@ -73,27 +73,27 @@ impl Cluster {
         }
     }
 
-    /// Kills all processes before any of them can notice.
+    /// Kills all nodes at once, so that none of them can react to the others failing.
     pub(crate) fn kill_all(&mut self) {
         self.nodes.iter().for_each(|node| node.signal(rustix::process::Signal::KILL));
         self.nodes.iter_mut().for_each(Node::reap);
     }
 
-    /// A client of all nodes that asks this one first.
+    /// Returns a client for the whole cluster that tries the node at index `first` before the others.
     pub(crate) fn client(&self, first: usize) -> Client {
         let count = self.nodes.len();
         let addresses: Vec<_> = (0..count).map(|step| self.nodes[(first + step) % count].addr()).collect();
         Client::connect(&addresses.join(",")).expect("addresses")
     }
 
-    /// Waits until each running node answers linearizable reads.
+    /// Waits until every running node serves linearizable reads.
     pub(crate) async fn serving(&self) {
         for node in self.nodes.iter().filter(|node| node.runs()) {
             eventually("a read works", async || node.reads().await).await;
         }
     }
 
-    /// The node that leads in the highest term that any of these knows.
+    /// Waits until one of `nodes` is the leader in the highest term among them, and returns its index.
     pub(crate) async fn leader_of(&self, nodes: &[usize]) -> usize {
         eventually("there is a leader", async || {
             let mut statuses = Vec::new();
@@ -111,14 +111,14 @@ impl Cluster {
         self.leader_of(&[0, 1, 2]).await
     }
 
-    /// The leader and its term.
+    /// Returns the current leader's index and term.
     pub(crate) async fn leader_and_term(&self) -> (usize, u64) {
         let leader = self.leader().await;
         (leader, eventually("a status", async || self.nodes[leader].status().await).await.term)
     }
 
-    /// Waits until all have applied the same entries, checks that their states are the same and that one of them leads,
-    /// and returns what they have.
+    /// Waits until all nodes have applied the same log entries, then returns the stored pairs. Asserts that all nodes
+    /// have identical state and that there is exactly one leader.
     pub(crate) async fn settled(&self) -> Vec<Pair> {
         eventually("all have applied the same", async || {
             let mut statuses = Vec::new();
@@ -146,31 +146,39 @@ impl Cluster {
                 .iter()
                 .zip(&others)
                 .all(|(one, other)| Pair { revision: 0, ..one.clone() } == Pair { revision: 0, ..other.clone() });
-            assert!(same && pairs.len() == others.len(), "{} has other pairs than {}", node.name, self.nodes[0].name);
+            assert!(
+                same && pairs.len() == others.len(),
+                "{} has different data than {}",
+                node.name,
+                self.nodes[0].name
+            );
         }
         pairs
     }
 
-    /// Waits until all is well again, and judges what the clients saw by what all nodes have now.
+    /// Waits for the cluster to recover, then checks the recorded client history against the final state. Panics on any
+    /// violation.
     pub(crate) async fn judge(&self, history: &History) -> Counts {
         self.serving().await;
         let pairs = self.settled().await;
         match history.judge(&pairs) {
             Ok(counts) => counts,
             Err(faults) => {
-                panic!("{} faults, of which the first are: {:#?}", faults.len(), &faults[..faults.len().min(10)])
+                panic!("{} consistency violations, starting with: {:#?}", faults.len(), &faults[..faults.len().min(10)])
             }
         }
     }
 }
 
-/// Repeats until it succeeds.
+/// Retries `attempt` until it succeeds. Panics with the last error on timeout.
 pub(crate) async fn eventually<T, E: Debug>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         match attempt().await {
             Ok(value) => return value,
-            Err(error) if Instant::now() > deadline => panic!("not in {PATIENCE:?}: {what}: {error:?}"),
+            Err(error) if Instant::now() > deadline => {
+                panic!("timed out after {PATIENCE:?} waiting until: {what}: {error:?}")
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }

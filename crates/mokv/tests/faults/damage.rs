@@ -1,5 +1,5 @@
-//! Flipped bits. A node whose disk changed what it had promised to keep says which file it is, and does not start; the
-//! others go on.
+//! Tests for on-disk bit flips. A node with a corrupt file must name the file and refuse to start, while the other
+//! nodes keep serving.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use crate::cluster::{Cluster, SMALL_FILES};
 use crate::load::{Load, Reach};
 use crate::tools::{number, say};
 
-/// Where in a segment the records begin; before it the header has this many bytes.
+/// Byte offset of the first record in a log segment. The header occupies only the first `SEGMENT_HEADER_BYTES`.
 const RECORDS_AT: usize = 512;
 const SEGMENT_HEADER_BYTES: usize = 32;
 
-/// The same of a slot of the mark.
+/// Size of each of the two slots in the `mark` file, which stores the last durable log position.
 const SLOT_BYTES: usize = 64;
 const SLOTS_AT: [usize; 2] = [0, 4096];
 
@@ -27,7 +27,7 @@ async fn a_flipped_bit_is_refused() {
     let mut cluster = Cluster::start(&SMALL_FILES).await;
     let load = Load::start(&cluster, Reach::All);
     let victim = 2;
-    // Until the log is purged, so that nothing but the snapshot has its beginning.
+    // Write until the first log segment is purged, so that the node cannot start without its snapshot.
     let dir = cluster.nodes[victim].place.data_dir.clone();
     while segments(&dir).first().is_none_or(|first| first.ends_with("00000000000000000001.seg")) {
         load.progress(500).await;
@@ -53,7 +53,7 @@ async fn a_flipped_bit_is_refused() {
             let said = cluster.nodes[victim].failure().await;
             let name = file.file_name().expect("name").to_string_lossy();
             assert!(said.contains(&*name), "seed {seed}, {name} at {places:?}: {said}");
-            // A text file has lines, not offsets.
+            // The error must include a byte offset, except for the identity file, which is plain text.
             assert!(said.contains("offset") || *file == identity, "seed {seed}, {name} at {places:?}: {said}");
             assert!(fs::read(file).expect("read") == damaged, "{name} was changed");
             fs::write(file, &sound).expect("write");
@@ -66,7 +66,8 @@ async fn a_flipped_bit_is_refused() {
     say(format_args!("{refused} flipped bits refused: {counts:?}"));
 }
 
-/// Where to flip: one place, but for the mark, which is written in turns and good as long as one of its slots is.
+/// Picks a random byte offset to corrupt. For the `mark` file, picks one offset per slot, because the file is valid as
+/// long as either slot is intact.
 fn places(file: &Path, bytes: &[u8], random: &mut SmallRng) -> Vec<usize> {
     if file.ends_with("mark") {
         return SLOTS_AT.iter().map(|slot| slot + random.random_range(0..SLOT_BYTES)).collect();
@@ -84,7 +85,7 @@ fn segments(data_dir: &Path) -> Vec<PathBuf> {
     files(&data_dir.join("log"), "seg")
 }
 
-/// The files of a kind in their order.
+/// Returns the files in `dir` with the given extension, sorted by name.
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let listed = fs::read_dir(dir).expect("list").map(|entry| entry.expect("entry").path());
     let mut files: Vec<PathBuf> =

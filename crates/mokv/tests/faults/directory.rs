@@ -1,4 +1,4 @@
-//! Whose a data directory is: one process's, and for life.
+//! Checks that a data directory can be used by only one process at a time, and that it determines the node's identity.
 
 use std::fs;
 use std::process::Command;
@@ -23,7 +23,7 @@ async fn the_second_process_on_a_directory_is_refused() {
     cluster.judge(&load.stop().await).await;
 }
 
-/// A node without its directory is another node: it votes only when it was taken in again.
+/// A node that loses its data directory gets a new ID. It must be added to the cluster again before it can vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
     let mut cluster = Cluster::start(&SMALL_FILES).await;
@@ -42,7 +42,7 @@ async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
     let members = cluster.client(0).members().await.expect("members");
     assert!(members.iter().any(|member| member.node_id == before), "the old one is a member until it is removed");
 
-    // The way that docs/operations.md tells.
+    // Replace the member using the procedure in docs/operations.md.
     mokv(&cluster, &["member", "remove", &before.to_string()]);
     mokv(&cluster, &["member", "add", &cluster.nodes[lost].addr()]);
     let members = cluster.client(0).members().await.expect("members");
@@ -52,7 +52,7 @@ async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
     cluster.judge(&load.stop().await).await;
 }
 
-/// Runs a command, asked of the two nodes that are never touched here.
+/// Runs a CLI command against nodes 0 and 1, which stay healthy in these tests.
 fn mokv(cluster: &Cluster, args: &[&str]) {
     let endpoints = format!("{},{}", cluster.nodes[0].addr(), cluster.nodes[1].addr());
     let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));

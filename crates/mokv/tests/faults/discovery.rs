@@ -1,4 +1,4 @@
-//! Processes that find each other by gossip, and a membership that follows.
+//! Tests for gossip-based discovery and automatic membership changes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +12,7 @@ use crate::load::{Load, Reach};
 use crate::node::{Node, Place};
 use crate::tools::say;
 
-/// Processes that do not run yet, each of which knows all of them.
+/// Configures `count` nodes with each other's gossip addresses, without starting them.
 fn pool(count: usize, settings: &[(&str, &str)]) -> Cluster {
     let dir = TempDir::new().expect("directory");
     let places: Vec<Place> = (0..count).map(|index| Place::local(dir.path().join(format!("node-{index}")))).collect();
@@ -24,13 +24,13 @@ fn pool(count: usize, settings: &[(&str, &str)]) -> Cluster {
     Cluster { nodes: nodes.collect(), dir }
 }
 
-/// The members as this node sees them, by name: their ids and whether they vote.
+/// Returns one node's view of the membership, as a map from name to `(node ID, is voter)`.
 async fn members(cluster: &Cluster, asked: usize) -> Result<BTreeMap<String, (u64, bool)>, String> {
     let members = cluster.nodes[asked].client().members().await.map_err(|error| error.to_string())?;
     Ok(members.into_iter().map(|of| (of.name.clone(), (of.node_id, of.role() == Role::Voter))).collect())
 }
 
-/// Waits until there are so many members, and so many of them vote.
+/// Waits until the cluster has exactly `count` members and `voters` voters.
 async fn until_members(cluster: &Cluster, asked: usize, count: usize, voters: usize) -> BTreeMap<String, (u64, bool)> {
     eventually("the membership is as it should be", async || {
         let members = members(cluster, asked).await?;
@@ -41,7 +41,7 @@ async fn until_members(cluster: &Cluster, asked: usize, count: usize, voters: us
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_that_start_in_any_order_become_one_cluster() {
+async fn three_nodes_form_cluster_in_any_start_order() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let mut cluster = pool(3, &[]);
         for index in order {
@@ -53,7 +53,7 @@ async fn three_that_start_in_any_order_become_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_that_start_at_once_and_expect_three_are_one_cluster() {
+async fn five_nodes_with_bootstrap_expect_three_form_one_cluster() {
     let mut cluster = pool(5, &[("bootstrap-expect", "3")]);
     cluster.nodes.iter_mut().for_each(|node| node.start(false));
     let first = until_members(&cluster, 0, 5, 5).await;
@@ -73,7 +73,7 @@ async fn a_node_joins_though_the_leader_was_killed() {
     let leader = cluster.leader().await;
     cluster.nodes[leader].kill();
     newcomer.start(false);
-    // Of four, three vote.
+    // Only three of the four members vote, because the number of voters is kept odd.
     until_members(&cluster, (leader + 1) % 3, 4, 3).await;
     load.progress(100).await;
     cluster.nodes[leader].start(false);
@@ -83,7 +83,7 @@ async fn a_node_joins_though_the_leader_was_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_disk_takes_its_own_place() {
+async fn node_replaces_its_old_member_after_disk_loss() {
     let mut cluster = pool(3, &[("bootstrap-expect", "3")]);
     cluster.nodes.iter_mut().for_each(|node| node.start(false));
     let before = until_members(&cluster, 0, 3, 3).await;
@@ -129,7 +129,7 @@ async fn three_grow_to_five_and_shrink_again_under_load() {
     let gap = history.longest_gap(begin, end);
     let counts = cluster.judge(&history).await;
     say(format_args!("3 -> 5 -> 3 nodes, longest time without an acknowledged write {gap:?}: {counts:?}"));
-    // It refuses to start again on its data, and says what to do.
+    // A node that has left the cluster must refuse to restart with its old data, and must explain why.
     others[0].start(false);
     let (status, said) = (others[0].exit().await, others[0].said());
     assert_eq!(status.code(), Some(2), "a supervisor would start it again for ever: {said}");
@@ -137,7 +137,7 @@ async fn three_grow_to_five_and_shrink_again_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_of_each_node_in_turn_changes_no_membership() {
+async fn rolling_restart_keeps_membership() {
     let mut cluster = pool(3, &[("bootstrap-expect", "3")]);
     cluster.nodes.iter_mut().for_each(|node| node.start(false));
     let before = until_members(&cluster, 0, 3, 3).await;

@@ -1,5 +1,5 @@
-//! Disks that hang or turn read-only, directories that vanish, descriptors that run out: an error or an end, but never an
-//! acknowledgement of what is not kept.
+//! Tests for hung or read-only disks, deleted directories, and file descriptor exhaustion. A node may return errors or
+//! exit, but must never acknowledge a write that is not durable.
 
 use std::fs;
 use std::time::Duration;
@@ -30,7 +30,7 @@ async fn a_disk_that_turns_read_only_ends_the_process() {
         let said = cluster.nodes[node].failure().await;
         assert!(said.contains("the log can't go on"), "{role}: {said}");
         load.progress(200).await;
-        // Still read-only: it does not start either, and says so.
+        // Restarting must fail with an error while the disk is still read-only.
         cluster.nodes[node].start(false);
         cluster.nodes[node].failure().await;
         images[node].unmount();
@@ -42,11 +42,12 @@ async fn a_disk_that_turns_read_only_ends_the_process() {
     say(format_args!("read-only disks: {counts:?}"));
 }
 
-/// A frozen file system hangs every sync. One is done without; with two, nothing is acknowledged until one is back.
+/// Freezing a file system blocks all syncs. The cluster must tolerate one frozen disk, and must not acknowledge writes
+/// while two are frozen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and loop devices"]
-async fn a_majority_of_disks_has_to_answer() {
-    if !has("a_majority_of_disks_has_to_answer", &TOOLS) {
+async fn writes_require_majority_of_working_disks() {
+    if !has("writes_require_majority_of_working_disks", &TOOLS) {
         return;
     }
     const FROZEN: Duration = Duration::from_secs(5);
@@ -60,7 +61,7 @@ async fn a_majority_of_disks_has_to_answer() {
     let one = images[leader].freeze();
     load.progress(200).await;
     let two = images[(leader + 1) % 3].freeze();
-    // What the second disk had is acknowledged yet.
+    // Writes that were synced before the freeze may still be acknowledged, so wait for the count to stabilize.
     let mut acknowledged = load.acknowledged();
     eventually("acknowledgements end", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -78,8 +79,8 @@ async fn a_majority_of_disks_has_to_answer() {
     say(format_args!("frozen disks: {counts:?}"));
 }
 
-/// The open files of a directory that was deleted go on working; the next one can't be made. The node ends then, and what
-/// it had is on the others.
+/// A node whose data directory is deleted keeps running until it needs to create a file. It must then exit, and the
+/// other nodes must still have all the data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow, and beside the disks' other faults"]
 async fn a_deleted_directory_ends_the_process() {
@@ -101,11 +102,11 @@ async fn a_deleted_directory_ends_the_process() {
     say(format_args!("a deleted directory: {counts:?}"));
 }
 
-/// Without descriptors there are no new connections and no new segments.
+/// A node that runs out of file descriptors must exit, because it cannot create new log segments.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs prlimit"]
-async fn a_process_without_descriptors_ends() {
-    if !has("a_process_without_descriptors_ends", &[Tool::UtilLinux]) {
+async fn node_exits_when_out_of_file_descriptors() {
+    if !has("node_exits_when_out_of_file_descriptors", &[Tool::UtilLinux]) {
         return;
     }
     let mut cluster = Cluster::start(&SMALL_FILES).await;

@@ -1,4 +1,4 @@
-//! What `mokv doctor` says of real troubles.
+//! Checks that `mokv doctor` diagnoses real, injected faults.
 
 use std::fs::{self, File};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -19,7 +19,7 @@ use crate::node::{Node, Place};
 use crate::strace::Strace;
 use crate::tools::{Tool, faketime_library, has, say};
 
-/// Waits until the node that is asked has a finding of this kind with these words.
+/// Waits until the node reports a finding of the given kind whose summary contains `words`.
 async fn found(asked: &Node, kind: &str, words: &str) -> Finding {
     let finding = eventually("doctor says what is wrong", async || {
         let findings = asked.client().diagnose().await.map_err(|error| error.to_string())?.findings;
@@ -90,7 +90,7 @@ async fn doctor_sees_two_clusters_in_one_gossip() {
         let name = place.data_dir.file_name().expect("a name").to_string_lossy().into_owned();
         Node::new(name, place.clone(), settings, dir.path())
     };
-    // Each forms a cluster of its own and stores something, before they hear of each other. An empty one would join the other.
+    // Bootstrap each node separately and write a key to it. Without data, one cluster would simply join the other.
     for place in &places {
         let mut alone = node(place, &[]);
         alone.start(true);
@@ -109,7 +109,7 @@ async fn doctor_sees_two_clusters_in_one_gossip() {
 async fn doctor_warns_before_a_certificate_expires() {
     const DAY: u64 = 86_400;
     let dir = TempDir::new().expect("directory");
-    // Of 365 days, 360 are over.
+    // Backdate the 365-day certificate by 360 days, so that it is about to expire.
     let made = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs() - 360 * DAY;
     let ca = Created::authority("test", made).expect("an authority");
     let authority = Authority::read(&ca.cert, &ca.key).expect("an authority");
@@ -160,7 +160,7 @@ async fn doctor_warns_before_a_disk_is_full() {
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, nearly_all).expect("room");
     found(&node, "disk_nearly_full", "% full").await;
     fill(&image);
-    // The log has reserved some room.
+    // Keep writing until the log's preallocated space is used up.
     let value = vec![b'v'; 32 << 10];
     eventually("writes are refused", async || match node.client().set("key", value.clone()).await {
         Err(Error::DiskFull(_)) => Ok(()),
@@ -192,8 +192,8 @@ async fn doctor_names_a_clock_that_is_wrong() {
 
 #[test]
 #[ignore = "needs root and network namespaces"]
-fn doctor_names_who_does_not_reach_whom() {
-    if !has("doctor_names_who_does_not_reach_whom", &network::TOOLS) {
+fn doctor_reports_broken_links() {
+    if !has("doctor_reports_broken_links", &network::TOOLS) {
         return;
     }
     let network = Network::new(3);

@@ -1,4 +1,4 @@
-//! Disks that fill up.
+//! Tests for running out of disk space.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -13,7 +13,7 @@ use crate::tools::{has, say};
 
 const BALLAST: &str = "ballast";
 
-/// Takes all room but a few kilobytes that the file system keeps for itself.
+/// Fills the file system with a ballast file until no more data can be written.
 pub(crate) fn fill(image: &Image) {
     let mut ballast = File::create(image.path(BALLAST)).expect("ballast");
     let mut piece = vec![1; 1 << 20];
@@ -38,8 +38,8 @@ async fn until_full(cluster: &Cluster, node: usize) {
     .await;
 }
 
-/// Segments and snapshots of the usual proportions, but small: the log goes on for a while in what was reserved, a
-/// snapshot finds no room.
+/// Full disks must cause writes to be rejected while reads keep working. Small log segments make the preallocated space
+/// run out quickly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and loop devices"]
 async fn full_disks_refuse_writes_and_nothing_else() {
@@ -53,7 +53,7 @@ async fn full_disks_refuse_writes_and_nothing_else() {
     let load = Load::start(&cluster, Reach::All);
     load.progress(500).await;
 
-    // One: it stops leading, and the others go on.
+    // If only the leader's disk is full, another node must take over and writes must continue.
     let leader = cluster.leader().await;
     fill(&images[leader]);
     until_full(&cluster, leader).await;
@@ -64,7 +64,7 @@ async fn full_disks_refuse_writes_and_nothing_else() {
     .await;
     load.progress(500).await;
 
-    // All: nobody can write, everybody can read.
+    // If all disks are full, writes must be rejected but reads must still work.
     for index in (0..3).filter(|index| *index != leader) {
         fill(&images[index]);
     }
@@ -74,7 +74,8 @@ async fn full_disks_refuse_writes_and_nothing_else() {
             other => Err(format!("{other:?}")),
         })
         .await;
-        // One that was full before the others lacks what they wrote, and says so: then another one answers.
+        // Read through a client that can fail over, because a node whose disk filled up early lags behind and rejects
+        // reads.
         cluster.client(index).get("register-0").await.expect("reads go on");
     }
 
@@ -88,17 +89,18 @@ async fn full_disks_refuse_writes_and_nothing_else() {
     say(format_args!("full disks: {refused} refused, {counts:?}"));
 }
 
-/// The log has room in what it reserved; the snapshot that is due has none, and comes when there is some.
+/// If there is no disk space for a snapshot, the node must postpone it until space is freed. The log keeps using its
+/// preallocated space in the meantime.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and loop devices"]
-async fn a_snapshot_that_finds_no_room_is_put_off() {
-    if !has("a_snapshot_that_finds_no_room_is_put_off", &TOOLS) {
+async fn snapshot_is_postponed_when_disk_is_full() {
+    if !has("snapshot_is_postponed_when_disk_is_full", &TOOLS) {
         return;
     }
     let disks = tempfile::TempDir::new().expect("directory");
     let images = Image::three(disks.path(), 24);
     let places = images.iter().map(Image::place).collect();
-    // Segments so large that the log does not need another one, and a snapshot after each half a megabyte.
+    // Use large segments and a low snapshot threshold, so that snapshots run out of space before the log does.
     let settings = [("log-segment-size", "4MiB"), ("snapshot-threshold", "512KiB")];
     let mut cluster = Cluster::start_in(tempfile::TempDir::new().expect("directory"), places, &settings).await;
     images.iter().for_each(fill);
@@ -108,7 +110,7 @@ async fn a_snapshot_that_finds_no_room_is_put_off() {
         said.then_some(()).ok_or(load.acknowledged())
     })
     .await;
-    // Killed while its snapshot is put off.
+    // Kill and restart a node while its snapshot is postponed.
     cluster.nodes[0].kill();
     cluster.nodes[0].start(false);
     images.iter().for_each(empty);

@@ -1,23 +1,22 @@
-//! What clients saw, and the judgement of it.
+//! Records client operations and checks them for linearizability.
 //!
-//! Every call is kept with its beginning and its end, and ends in one of three ways: it was answered, it *failed* (it had
-//! no effect, nor will it), or its outcome is *unknown*. Every write has a value of its own. The store numbers its writes
-//! with revisions and an answer says which one it shows, so no search is needed to find an order that explains what was
-//! seen: the revisions are the order, and it is right if
+//! Each operation has a start time, an end time and an outcome: it succeeded, it *failed* (and will never take effect),
+//! or its outcome is *unknown*. Every write uses a unique value. Responses include a revision, which gives the order of
+//! operations without a search. A history is valid if:
 //!
-//! 1. no two acknowledged writes share a revision,
-//! 2. no call is answered at a revision that was outdated before it began: a write's is above, a read's not below, every
-//!    revision that anybody was told of before,
-//! 3. a read shows the last write of its key at its revision,
-//! 4. in the end each key has what its last write gave it, and was written as often as acknowledged, or more by at most
-//!    those whose outcome is unknown. Nothing that was refused shows anywhere.
+//! 1. No two acknowledged writes have the same revision.
+//! 2. Revisions respect real time. A write's revision is greater than every revision observed before it started, and a
+//!    read's revision is greater or equal.
+//! 3. Each read returns the latest write to its key as of the read's revision.
+//! 4. In the final state, each key has the value of its last write. Its version counts all acknowledged writes, plus at
+//!    most the writes with an unknown outcome. Failed writes are never visible.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mokv_client::Pair;
 
-/// One call of one client. Times count from the beginning of the load.
+/// One recorded client operation. Times are relative to the start of the workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) client: usize,
@@ -27,7 +26,7 @@ pub(crate) struct Call {
     pub(crate) op: Op,
 }
 
-/// What was asked for, and what came of it.
+/// A read or write operation and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Op {
     Set { value: String, outcome: Outcome<Written> },
@@ -37,29 +36,29 @@ pub(crate) enum Op {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome<T> {
     Answered(T),
-    /// Without effect, and why.
+    /// The request failed and had no effect. Contains the error message.
     Failed(String),
-    /// With or without effect, and why nobody knows.
+    /// The request may or may not have taken effect. Contains the error message.
     Unknown(String),
 }
 
-/// The answer to a write.
+/// The response to a successful write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Written {
     pub(crate) revision: u64,
 }
 
-/// The answer to a read.
+/// The response to a read that found its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) value: String,
-    /// Of the last write to the key.
+    /// Revision of the last write to the key.
     pub(crate) mod_revision: u64,
-    /// What the answer reflects.
+    /// Store revision at which the read was served.
     pub(crate) revision: u64,
 }
 
-/// How much was judged.
+/// Number of operations in a history, by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) acknowledged: u64,
@@ -74,7 +73,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Judges the calls by what every node has in the end. An error has all that is wrong.
+    /// Checks the history against the cluster's final state, `pairs`. On failure, returns a description of every
+    /// violation.
     pub(crate) fn judge(&self, pairs: &[Pair]) -> Result<Counts, Vec<String>> {
         let mut judge = Judge { writes: Writes::of(self), faults: Vec::new() };
         judge.shared_revisions();
@@ -98,7 +98,7 @@ impl History {
         counts
     }
 
-    /// All writes: when they ended, and how.
+    /// Returns the completion time and outcome of each write.
     pub(crate) fn writes(&self) -> impl Iterator<Item = (Duration, &Outcome<Written>)> {
         self.calls.iter().filter_map(|call| match &call.op {
             Op::Set { outcome, .. } => Some((call.end, outcome)),
@@ -106,7 +106,7 @@ impl History {
         })
     }
 
-    /// How long nobody's write was acknowledged, at most, in a span of time.
+    /// Returns the longest period between `from` and `until` without an acknowledged write.
     pub(crate) fn longest_gap(&self, from: Duration, until: Duration) -> Duration {
         let acknowledged = self.writes().filter(|(_, outcome)| matches!(outcome, Outcome::Answered(_)));
         let mut ends: Vec<Duration> =
@@ -117,12 +117,12 @@ impl History {
     }
 }
 
-/// The writes of one key.
+/// Lookup tables for the writes in a history.
 #[derive(Default)]
 struct Writes<'a> {
-    /// By key and value.
+    /// The outcome of each write, indexed by key and value.
     by_value: BTreeMap<(&'a str, &'a str), &'a Outcome<Written>>,
-    /// Acknowledged ones by key and revision.
+    /// The value of each acknowledged write, indexed by key and revision.
     by_revision: BTreeMap<(&'a str, u64), &'a str>,
     all_revisions: Vec<u64>,
 }
@@ -143,7 +143,8 @@ impl<'a> Writes<'a> {
         writes
     }
 
-    /// What is wrong with a value that the key is said to have since `mod_revision`, as of `revision`.
+    /// Checks a value that was read at `revision` against the recorded writes. Returns a description of the violation,
+    /// if any.
     fn explain(&self, key: &str, value: &str, mod_revision: u64, revision: u64) -> Option<String> {
         let later = self.by_revision.range((key, mod_revision + 1)..=(key, revision.max(mod_revision + 1))).next();
         if let Some(((_, at), lost)) = later.filter(|((_, at), _)| *at <= revision) {
@@ -198,7 +199,7 @@ impl Judge<'_> {
     }
 
     fn reads(&mut self, history: &History) {
-        // When the first write to a key was acknowledged.
+        // For each key, find the time of its first acknowledged write.
         let mut written: BTreeMap<&str, Duration> = BTreeMap::new();
         for call in &history.calls {
             if let Op::Set { outcome: Outcome::Answered(_), .. } = &call.op {
@@ -221,7 +222,7 @@ impl Judge<'_> {
     }
 
     fn end(&mut self, pairs: &[Pair]) {
-        // Acknowledged and unknown.
+        // Count the acknowledged writes and the writes with an unknown outcome for each key.
         let mut counts: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
         for ((key, _), outcome) in &self.writes.by_value {
             let (acknowledged, unknown) = counts.entry(key).or_default();
@@ -277,7 +278,8 @@ mod tests {
         Pair { key: key.into(), value, mod_revision, version, revision: 9, create_revision: 1, ..Default::default() }
     }
 
-    /// k: a at 1, b unknown, c at 3; b was there at 2.
+    /// Returns a valid history and its final state. The write of `b` has an unknown outcome, but a read shows that it
+    /// took effect at revision 2.
     fn good() -> (Vec<Call>, Vec<Pair>) {
         let calls = vec![
             set("k", "a", 0, acknowledged(1)),
@@ -291,14 +293,14 @@ mod tests {
     }
 
     #[test]
-    fn a_right_history_is_accepted() {
+    fn accepts_valid_history() {
         let (calls, pairs) = good();
         let counts = Counts { acknowledged: 3, failed: 1, unknown: 1, reads: 1 };
         assert_eq!(History { calls }.judge(&pairs), Ok(counts));
     }
 
     #[test]
-    fn each_wrong_one_is_found() {
+    fn detects_each_kind_of_violation() {
         type Change = fn(&mut Vec<Call>, &mut Vec<Pair>);
         let table: [(&str, Change); 11] = [
             ("is lost", |_, pairs| drop(pairs.pop())),

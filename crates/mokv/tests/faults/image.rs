@@ -1,4 +1,4 @@
-//! Small ext4 file systems in files: disks that can lose their power, fill up, hang, and turn read-only.
+//! Loop-mounted ext4 images for simulating power loss and full, hung or read-only disks.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -6,21 +6,23 @@ use std::path::{Path, PathBuf};
 use crate::node::Place;
 use crate::tools::{Tool, run, runs};
 
-/// What tests with an image need.
+/// Tools required by tests that use a disk image.
 pub(crate) const TOOLS: [Tool; 4] = [Tool::Root, Tool::Ext4, Tool::Python, Tool::UtilLinux];
 
-/// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`: what was not synced is gone, and nothing works from then on.
+/// Python script that simulates a power loss using `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`. Unsynced
+/// data is discarded and all further I/O fails.
 const SHUTDOWN: &str = "import fcntl, os, struct, sys
 fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, struct.pack('I', 2))";
 
-/// A mounted file system. It must outlive the processes that use it: declare it before their cluster.
+/// A mounted ext4 image, unmounted on drop. Declare it before the cluster, so that it outlives the processes that use
+/// it.
 pub(crate) struct Image {
     file: PathBuf,
     mount: PathBuf,
 }
 
 impl Image {
-    /// A new file system of so many MiB in a file in `dir`, mounted beside it.
+    /// Creates an ext4 image of the given size in `dir` and mounts it at `dir/name`.
     pub(crate) fn new(dir: &Path, name: &str, mebibytes: u64) -> Self {
         let image = Self { file: dir.join(format!("{name}.img")), mount: dir.join(name) };
         File::create_new(&image.file).and_then(|file| file.set_len(mebibytes << 20)).expect("image");
@@ -30,12 +32,12 @@ impl Image {
         image
     }
 
-    /// One for each of three nodes.
+    /// Creates one disk image for each node of a three-node cluster.
     pub(crate) fn three(dir: &Path, mebibytes: u64) -> Vec<Self> {
         (0..3).map(|index| Self::new(dir, &format!("disk-{index}"), mebibytes)).collect()
     }
 
-    /// A node with its directory on this disk.
+    /// Returns a node configuration with its data directory on this disk.
     pub(crate) fn place(&self) -> Place {
         Place::local(self.mount.join("data"))
     }
@@ -52,17 +54,19 @@ impl Image {
         run("umount", [&self.mount]);
     }
 
-    /// What is not on the disk is lost. Everything fails until [`Image::unmount`] and [`Image::mount`].
+    /// Simulates a power loss by discarding unsynced data. All I/O fails until the image is unmounted and mounted
+    /// again.
     pub(crate) fn power_off(&self) {
         run("python3", ["-c", SHUTDOWN, &text(&self.mount)]);
     }
 
-    /// The file system gives up, as after a write error: it can be read, but not written until it is mounted again.
+    /// Makes the file system read-only until it is remounted, as ext4 does after an I/O error.
     pub(crate) fn abort(&self) {
         run("mount", ["-o", "remount,abort", &text(&self.mount)]);
     }
 
-    /// Writes and syncs hang while the result lives. It must end before the processes do: declare it after their cluster.
+    /// Blocks all writes and syncs until the returned guard is dropped. Declare the guard after the cluster, so that
+    /// the disk is unfrozen before the nodes are killed.
     pub(crate) fn freeze(&self) -> Frozen<'_> {
         run("fsfreeze", ["-f", &text(&self.mount)]);
         Frozen(self)
@@ -75,12 +79,12 @@ fn text(path: &Path) -> String {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        // Nothing is mounted after a test that failed between the two.
+        // Ignore errors, because a failed test may have left the image unmounted.
         runs("umount", [&self.mount]);
     }
 }
 
-/// See [`Image::freeze`].
+/// A guard that unfreezes the file system when dropped. Returned by [`Image::freeze`].
 pub(crate) struct Frozen<'a>(&'a Image);
 
 impl Drop for Frozen<'_> {

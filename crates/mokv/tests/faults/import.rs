@@ -1,6 +1,6 @@
-//! An import that goes on while the leader is killed and comes back.
+//! Checks that an import completes without data loss when the leader is killed.
 //!
-//! `CRASH_TEST_LINES=FILE` imports each line of a file of your own, for example a dictionary.
+//! Set `CRASH_TEST_LINES=FILE` to use the lines of your own file (e.g. a dictionary) as keys.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 
-/// Lines where no file is given.
+/// Number of keys to generate if `CRASH_TEST_LINES` is not set.
 const LINES: usize = 20_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,7 +58,7 @@ async fn an_import_outlives_the_leader_and_loses_nothing() {
     assert_eq!(keys.len(), lines.len());
 }
 
-/// Distinct lines: of the file that the environment names, or made up.
+/// Returns the keys to import: the unique lines of the `CRASH_TEST_LINES` file if set, otherwise generated keys.
 fn lines() -> BTreeSet<String> {
     match std::env::var_os("CRASH_TEST_LINES") {
         Some(path) => {

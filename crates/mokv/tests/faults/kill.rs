@@ -1,4 +1,4 @@
-//! kill -9 in the middle of writes, again and again, on the same directories.
+//! Repeatedly kills nodes with SIGKILL under write load and restarts them on the same data directories.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -7,12 +7,12 @@ use crate::cluster::{Cluster, SMALL_AND_QUICK};
 use crate::load::{Load, Reach};
 use crate::tools::{number, say};
 
-/// Acknowledged writes before a kill, so that it comes in the middle of many.
+/// Number of acknowledged writes to wait for before each kill, so that the kill happens under load.
 const WRITES: u64 = 200;
 
-/// Nobody is left who remembers: all that counts is on the disks.
+/// Kills all nodes at once, so that the cluster has to recover entirely from disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_kill_9_of_all_nodes() {
+async fn acknowledged_writes_survive_kill_9_of_all_nodes() {
     const ROUNDS: usize = 6;
     let mut cluster = Cluster::start(&SMALL_AND_QUICK).await;
     let load = Load::start(&cluster, Reach::All);
@@ -26,12 +26,12 @@ async fn what_was_acknowledged_survives_kill_9_of_all_nodes() {
     say(format_args!("all nodes killed {ROUNDS} times: {counts:?}"));
 }
 
-/// A leader that led on in its old term after such a restart would write new entries where the others have those that it
-/// lost with its memory: same term, same index, another content.
+/// A killed leader may lose unsynced entries that it has already replicated. If it resumed its old term after
+/// restarting, it could write different entries with the same term and index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_comes_back_at_once_does_not_lead_on_in_its_old_term() {
+async fn restarted_leader_does_not_resume_old_term() {
     const ROUNDS: usize = 6;
-    // Elections of the usual length: the leader has to be back before anybody stands for one.
+    // Use the default election timeout, so that the leader can restart before an election begins.
     let mut cluster = Cluster::start(&[]).await;
     let load = Load::start(&cluster, Reach::All);
     for _ in 0..ROUNDS {
@@ -45,9 +45,10 @@ async fn a_leader_that_comes_back_at_once_does_not_lead_on_in_its_old_term() {
     say(format_args!("leader killed and back at once {ROUNDS} times: {counts:?}"));
 }
 
-/// The leader, a follower or all of them; back at once, or after the others went on without.
+/// Randomly kills the leader, a follower or all nodes. A killed node restarts either immediately or after it has fallen
+/// behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kills_at_random_lose_and_double_nothing() {
+async fn random_kills_neither_lose_nor_duplicate_writes() {
     let kills = number("MOKV_FAULTS_KILLS", 50);
     let seed = number("MOKV_FAULTS_SEED", 1);
     let mut random = SmallRng::seed_from_u64(seed);

@@ -1,4 +1,4 @@
-//! Clients that write and read all the time, and keep what they saw.
+//! A background workload of clients that read and write continuously and record every operation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,21 +12,21 @@ use crate::history::{Call, Found, History, Op, Outcome, Written};
 
 const CLIENTS: usize = 8;
 
-/// Keys that all clients write and read; every other key is written once.
+/// Number of shared keys that all clients read and write. All other keys are written only once.
 const REGISTERS: usize = 4;
 
-/// How long a call may take.
+/// Timeout for each request.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Between a call that failed and the next one.
+/// Delay after a failed request before the client sends the next one.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Whom a client asks.
+/// Determines which nodes each workload client connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// Any node. Every other client repeats writes whose outcome is unknown.
+    /// Clients can use any node. Half of the clients retry writes whose outcome is unknown.
     All,
-    /// One node, and nobody else if that one does not answer.
+    /// Each client is pinned to a single node and never fails over.
     One,
 }
 
@@ -68,7 +68,7 @@ impl Load {
         self.shared.acknowledged.load(Ordering::SeqCst)
     }
 
-    /// Waits until so many further writes were acknowledged.
+    /// Waits until the given number of additional writes has been acknowledged.
     pub(crate) async fn progress(&self, writes: u64) {
         let until = self.acknowledged() + writes;
         eventually("writes are acknowledged", async || {
@@ -78,7 +78,7 @@ impl Load {
         .await;
     }
 
-    /// Waits for the calls that are under way.
+    /// Stops the workload, waits for in-flight requests, and returns the recorded history.
     pub(crate) async fn stop(self) -> History {
         self.shared.stop.store(true, Ordering::SeqCst);
         let mut calls = Vec::new();
@@ -149,7 +149,7 @@ impl From<Pair> for Found {
     }
 }
 
-/// Takes the client at its word: what it does not call unknown had no effect.
+/// Classifies a client result. Any error other than `OutcomeUnknown` or `Unexpected` is assumed to have had no effect.
 fn outcome<T>(answer: Result<T, Error>) -> Outcome<T> {
     match answer {
         Ok(answer) => Outcome::Answered(answer),

@@ -1,26 +1,26 @@
-//! Real `mokv` processes, real disks, real faults: what was acknowledged is there afterwards, what was refused is not, and
-//! nobody read an old value.
+//! Fault injection tests with real `mokv` processes and disks. Acknowledged writes must survive, rejected writes must
+//! have no effect, and reads must never be stale.
 //!
-//! Every test drives a cluster with [`load`], breaks something meanwhile, and has [`history`] judge what the clients saw
-//! against what the nodes have in the end.
+//! Each test runs a workload ([`load`]), injects a fault, and then checks the recorded [`history`] against the
+//! cluster's final state.
 //!
-//! `cargo test -p mokv --test faults` runs what needs nothing but the binary. The other tests need root and tools of Linux
-//! (`tests/faults/install` has them) and are ignored unless asked for: `-- --include-ignored`. See [`tools`] for what
-//! happens where a tool is missing. The environment makes runs longer:
+//! `cargo test -p mokv --test faults` runs the tests that need only the binary. The others need root and the Linux
+//! tools installed by `tests/faults/install`. Add `-- --include-ignored` to run them, and see [`tools`] for how missing
+//! tools are handled. These environment variables control the tests:
 //!
-//! | variable | |
+//! | Variable | Meaning |
 //! |---|---|
-//! | `MOKV_FAULTS_KILLS` | kills of the test that kills at random |
-//! | `MOKV_FAULTS_SEED` | whom it kills, and when |
-//! | `MOKV_FAULTS_SYNCS` | at how many different syncs a node is killed |
-//! | `MOKV_FAULTS_POWER_LOSSES` | power losses of the whole cluster |
-//! | `MOKV_FAULTS_FLIPS` | flipped bits a file |
-//! | `MOKV_FAULTS_BACKUP_ROUNDS` | kills of the leader and of the S3 server of a backup |
-//! | `MOKV_FAULTS_PROXY_SECONDS` | load through nginx and HAProxy |
-//! | `CRASH_TEST_LINES` | a file whose lines are imported while the leader is killed |
+//! | `MOKV_FAULTS_KILLS` | Number of kills in the random kill test |
+//! | `MOKV_FAULTS_SEED` | Random seed for kills and bit flips |
+//! | `MOKV_FAULTS_SYNCS` | Number of different syncs at which a node is killed |
+//! | `MOKV_FAULTS_POWER_LOSSES` | Number of cluster-wide power losses |
+//! | `MOKV_FAULTS_FLIPS` | Number of bit flips per file |
+//! | `MOKV_FAULTS_BACKUP_ROUNDS` | Number of times the backup test kills the leader and the S3 server |
+//! | `MOKV_FAULTS_PROXY_SECONDS` | Duration of the nginx and HAProxy test |
+//! | `CRASH_TEST_LINES` | File whose lines are imported while the leader is killed |
 
 #![allow(missing_docs, clippy::print_stderr)]
-// Some helpers serve only the tests that need Linux.
+// Some helpers are used only by the Linux-specific tests.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod cluster;

@@ -1,5 +1,7 @@
-//! A network of its own for each test: a namespace for each node, all at a bridge in one more, where the clients are.
-//! Packets are dropped where they arrive, so a cut can be in one direction.
+//! An isolated network for partition tests.
+//!
+//! Each node runs in its own network namespace, connected to a bridge in the clients' namespace. Packets are dropped at
+//! the receiver, which allows one-way partitions.
 
 use std::fs::File;
 use std::future::Future;
@@ -13,7 +15,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::node::Place;
 use crate::tools::{Tool, run, runs};
 
-/// What tests with a network need.
+/// Tools required by tests that use network namespaces.
 pub(crate) const TOOLS: [Tool; 4] = [Tool::Root, Tool::Namespaces, Tool::Nft, Tool::UtilLinux];
 
 const RPC_PORT: u16 = 8400;
@@ -65,12 +67,12 @@ impl Network {
         nodes.map(place).collect()
     }
 
-    /// Nothing that `from` sends arrives at `to`.
+    /// Drops all packets sent from node `from` to node `to`.
     pub(crate) fn cut_one_way(&self, from: usize, to: usize) {
         nft(&self.nodes[to], &format!("add rule inet faults input ip saddr {} drop", address(from)));
     }
 
-    /// Nothing passes between the two.
+    /// Drops all packets between two nodes, in both directions.
     pub(crate) fn cut(&self, one: usize, other: usize) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
@@ -82,7 +84,8 @@ impl Network {
         }
     }
 
-    /// Runs a test where the clients are. Threads keep the network of the one that started them.
+    /// Runs `test` in the clients' network namespace. The runtime is created inside the namespace, so that its worker
+    /// threads inherit it.
     pub(crate) fn run<F: Future<Output = ()>>(&self, test: impl FnOnce() -> F + Send) {
         let namespace = File::open(format!("/run/netns/{}", self.hub)).expect("namespace");
         thread::scope(|scope| {
@@ -98,8 +101,10 @@ impl Network {
     }
 }
 
-/// What runs a command in a namespace. Not `ip netns exec`, which copies the table of mounts: a disk of another test that is
-/// unmounted after its power failed would stay mounted in the copy, and be mounted again as dead as it was.
+/// Returns the command prefix for running a program in a network namespace.
+///
+/// This uses `nsenter` because `ip netns exec` copies the mount table. The copy would keep other tests' disk images
+/// mounted, so a remount could not reset them after a simulated power loss.
 fn enter(namespace: &str) -> [String; 2] {
     ["nsenter".to_owned(), format!("--net=/run/netns/{namespace}")]
 }

@@ -1,4 +1,4 @@
-//! One `mokv` process that can be killed and started again: its directory and its addresses outlive its processes.
+//! A test node that can be killed and restarted with the same data directory and addresses.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -14,23 +14,23 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::eventually;
 
-/// A node that does not answer a question about itself in this time is passed over.
+/// Timeout for status and health checks. Kept short so that a hung node does not stall the test.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where and how a node runs.
+/// The data directory, addresses and process environment of a test node.
 #[derive(Clone)]
 pub(crate) struct Place {
     pub(crate) data_dir: PathBuf,
-    /// The address to listen on, and the ports for gRPC, gossip and metrics there.
+    /// IP address to listen on. `ports` holds the gRPC, gossip and metrics ports, in that order.
     pub(crate) host: String,
     pub(crate) ports: [u16; 3],
-    /// The command that runs the binary, if there is one.
+    /// Wrapper command for the binary, such as `nsenter`. If empty, the binary is run directly.
     pub(crate) prefix: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
 }
 
 impl Place {
-    /// On loopback, at ports that nobody uses.
+    /// Creates a configuration that listens on free localhost ports.
     pub(crate) fn local(data_dir: PathBuf) -> Self {
         let ports = [(); 3].map(|()| free_port());
         Self { data_dir, host: "127.0.0.1".into(), ports, prefix: Vec::new(), env: Vec::new() }
@@ -42,7 +42,7 @@ pub(crate) struct Node {
     pub(crate) place: Place,
     settings: Vec<String>,
     output: PathBuf,
-    /// Where in `output` the present process began.
+    /// Offset in the log file at which the current process's output starts.
     output_begin: u64,
     client: Client,
     probe: Client,
@@ -50,7 +50,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// A node that does not run yet. It writes what it says to a file in `dir`.
+    /// Creates a node without starting it. Its log is written to a file in `dir`.
     pub(crate) fn new(name: String, place: Place, settings: &[(&str, &str)], dir: &Path) -> Self {
         let client = Client::connect(&format!("{}:{}?routing=single", place.host, place.ports[0])).expect("address");
         Self {
@@ -84,12 +84,12 @@ impl Node {
             .arg(data_dir)
             .args(&self.settings)
             .args(bootstrap.then_some("--bootstrap"))
-            // Nobody is left behind should this process be killed.
+            // Make sure that the node exits if the test process is killed.
             .arg("--exit-with-stdin")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(output);
-        // They are settings, or mistaken for ones.
+        // Remove inherited `MOKV_*` variables, which the node would interpret as settings.
         for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MOKV_")) {
             command.env_remove(variable);
         }
@@ -110,26 +110,26 @@ impl Node {
         kill_process(pid, signal).expect("signal");
     }
 
-    /// SIGKILL, and the end of the process.
+    /// Sends SIGKILL to the node and waits for it to exit.
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.reap();
     }
 
-    /// Waits for the process, which was sent SIGKILL.
+    /// Waits for the process to exit and asserts that it was terminated by SIGKILL.
     pub(crate) fn reap(&mut self) {
         let status = self.child.take().expect("running").wait().expect("wait");
         assert_eq!(status.signal(), Some(Signal::KILL.as_raw()), "{} ended by itself: {status}", self.name);
     }
 
-    /// SIGKILL for a process that may have ended by itself.
+    /// Kills the process if it is still running, without checking its exit status.
     pub(crate) fn end(&mut self) {
         let mut child = self.child.take().expect("running");
         child.kill().expect("kill");
         child.wait().expect("wait");
     }
 
-    /// Waits until the process ends by itself.
+    /// Waits for the process to exit and returns its exit status.
     pub(crate) async fn exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("running");
         let ended = eventually("the process ends", async || child.try_wait().expect("wait").ok_or("it runs")).await;
@@ -137,24 +137,24 @@ impl Node {
         ended
     }
 
-    /// Waits until the process ends by itself with exit code 1, and returns its last words.
+    /// Waits for the process to exit, asserts that the exit code is 1, and returns its final error message.
     pub(crate) async fn failure(&mut self) -> String {
         let status = self.exit().await;
         let said = self.said();
         assert_eq!(status.code(), Some(1), "{}: {status}: {said}", self.name);
-        // Threads that end with it may have something to say after that.
+        // Search backwards for the error line, because other threads may log more lines during shutdown.
         let last = said.lines().rfind(|line| line.starts_with("error: "));
-        last.unwrap_or_else(|| panic!("{} did not say why it ended: {said}", self.name)).to_owned()
+        last.unwrap_or_else(|| panic!("{} exited without an error message: {said}", self.name)).to_owned()
     }
 
-    /// What the present or last process has said.
+    /// Returns the node's log output since it was last started.
     pub(crate) fn said(&self) -> String {
         let all = fs::read(&self.output).expect("output");
         let own = &all[usize::try_from(self.output_begin).expect("length")..];
         String::from_utf8_lossy(own).into_owned()
     }
 
-    /// Calls that go to this node alone.
+    /// Returns a client that connects only to this node.
     pub(crate) fn client(&self) -> &Client {
         &self.client
     }
@@ -163,12 +163,12 @@ impl Node {
         self.probe.status().await
     }
 
-    /// A linearizable read that is answered soon.
+    /// Checks that the node serves a linearizable read within `PROBE_TIMEOUT`.
     pub(crate) async fn reads(&self) -> Result<(), Error> {
         self.probe.get("none").await.map(drop)
     }
 
-    /// Everything that this node has.
+    /// Returns all key-value pairs in this node's local state.
     pub(crate) async fn pairs(&self) -> Result<Vec<Pair>, Error> {
         self.client.list(KeyRange::all()).local().await?.all().await
     }
@@ -184,12 +184,12 @@ impl Drop for Node {
             self.output_begin = 0;
             let said = self.said();
             let lines: Vec<&str> = said.lines().collect();
-            eprintln!("--- {} said last:\n{}", self.name, lines[lines.len().saturating_sub(40)..].join("\n"));
+            eprintln!("--- last log lines of {}:\n{}", self.name, lines[lines.len().saturating_sub(40)..].join("\n"));
         }
     }
 }
 
-/// A port that nobody uses, below those that the operating system gives to outgoing connections.
+/// Returns a free port below the ephemeral range, so that outgoing connections cannot take it.
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let base = 10_000 + u16::try_from(std::process::id() % 200).unwrap_or(0) * 100;

@@ -1,4 +1,5 @@
-//! Cuts in the network: the side with a majority serves within ten seconds, and nobody else answers.
+//! Network partition tests. The majority side must resume serving within ten seconds, and the minority must not return
+//! stale data.
 
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ use crate::load::{Load, Reach};
 use crate::network::{Network, TOOLS};
 use crate::tools::{has, say};
 
-/// A cut has to be survived for longer than this.
+/// Maximum allowed time without an acknowledged write during a partition. Each partition lasts at least this long.
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Of 150 ms to 1.2 s each: more terms than this in ten seconds are a storm.
+/// Maximum increase of the Raft term during one partition. A larger increase indicates an election storm.
 const TERMS_MAX: u64 = 4;
 
-/// What is cut, in words and in deed, given the leader and the two others.
+/// A partition's name and the function that creates it. The function receives the node indexes with the leader first.
 type Cut = (&'static str, fn(&Network, [usize; 3]));
 
-/// Cuts a part of the network, each time from a healthy cluster.
+/// Applies each partition in turn to a healthy cluster, and checks that the cluster stays available and consistent.
 fn survive(test: &str, cuts: &[Cut]) {
     if !has(test, &TOOLS) {
         return;
@@ -35,7 +36,8 @@ fn survive(test: &str, cuts: &[Cut]) {
             let (leader, term) = cluster.leader_and_term().await;
             let begin = load.now();
             cut(&network, [leader, (leader + 1) % 3, (leader + 2) % 3]);
-            // Something may have to be noticed first: look at all of the time, not at the beginning of it.
+            // Keep the partition in place for the full period, because problems may appear only after the nodes detect
+            // it.
             tokio::time::sleep(SERVED_WITHIN).await;
             load.progress(200).await;
             let end = load.now();
@@ -58,9 +60,9 @@ fn survive(test: &str, cuts: &[Cut]) {
 
 #[test]
 #[ignore = "needs root, network namespaces and nft"]
-fn an_isolated_node_is_done_without() {
+fn cluster_tolerates_isolated_node() {
     survive(
-        "an_isolated_node_is_done_without",
+        "cluster_tolerates_isolated_node",
         &[
             ("leader isolated", |network, [leader, a, b]| {
                 network.cut(leader, a);
@@ -100,12 +102,12 @@ fn one_way_cuts_are_survived() {
     );
 }
 
-/// Two that don't hear each other, and one that hears both.
+/// Tests a partial partition in which two nodes cannot reach each other, but both can reach the third.
 #[test]
 #[ignore = "needs root, network namespaces and nft"]
-fn a_bridge_keeps_the_cluster_together() {
+fn cluster_tolerates_partial_partition() {
     survive(
-        "a_bridge_keeps_the_cluster_together",
+        "cluster_tolerates_partial_partition",
         &[
             ("bridge without the leader in the middle", |network, [leader, a, _]| network.cut(leader, a)),
             ("bridge with the leader in the middle", |network, [_, a, b]| network.cut(a, b)),

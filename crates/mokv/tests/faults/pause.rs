@@ -1,4 +1,4 @@
-//! A leader that stands still while the others go on.
+//! Tests a leader that is suspended with SIGSTOP while the other nodes elect a new leader.
 
 use std::time::Duration;
 
@@ -9,14 +9,15 @@ use crate::history::{Op, Outcome};
 use crate::load::{Load, Reach};
 use crate::tools::say;
 
-/// Three times `election-timeout-max`.
+/// Duration for which the leader is suspended: three times `election-timeout-max`.
 const PAUSE: Duration = Duration::from_millis(3 * 1200);
 
-/// Requests wait in its sockets meanwhile. When it goes on it believes that it leads: its clients must not be told so.
+/// When a suspended leader resumes, it still considers itself the leader. It must not serve stale data to the requests
+/// that queued up during the pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_paused_answers_nothing_old() {
+async fn paused_leader_serves_no_stale_reads() {
     let cluster = Cluster::start(&[]).await;
-    // Clients of the paused node stay with it. Their history is judged for reads that are older than what others know.
+    // Pin each client to one node, so that any stale reads from the paused leader show up in the history.
     let load = Load::start(&cluster, Reach::One);
     load.progress(200).await;
     let (leader, term) = cluster.leader_and_term().await;
@@ -26,7 +27,7 @@ async fn a_leader_that_was_paused_answers_nothing_old() {
 
     cluster.nodes[leader].signal(Signal::STOP);
     let paused = load.now();
-    // What waits in the sockets of the node while it stands still.
+    // Send a read and a write that will queue up in the suspended leader's socket.
     let (read, write) = {
         let client = cluster.nodes[leader].client().clone();
         let writer = client.clone();
@@ -38,20 +39,20 @@ async fn a_leader_that_was_paused_answers_nothing_old() {
     tokio::time::sleep(PAUSE.saturating_sub(load.now() - paused)).await;
     cluster.nodes[leader].signal(Signal::CONT);
 
-    // Of before the new write or of after it: the read began before either was known. It must have been answered late.
+    // The queued read was processed after the new value was written, so it must either fail or return the new value.
     if let Ok(found) = read.await.expect("read") {
-        assert_eq!(&found.expect("there is one").value[..], b"new", "the paused leader answered what it had");
+        assert_eq!(&found.expect("the key should exist").value[..], b"new", "the paused leader returned a stale value");
     }
     let queued = write.await.expect("write");
-    // A read that begins now reflects the new value, or fails.
+    // Reads sent to the old leader after it resumes must either fail or return the new value.
     for _ in 0..100 {
         if let Ok(found) = cluster.nodes[leader].client().get(key).await {
-            assert_eq!(&found.expect("there is one").value[..], b"new");
+            assert_eq!(&found.expect("the key should exist").value[..], b"new");
         }
     }
     load.progress(200).await;
     let (_, now) = cluster.leader_and_term().await;
-    assert!(now > term, "nobody else led meanwhile");
+    assert!(now > term, "no new leader was elected during the pause");
     let mut history = load.stop().await;
     let unknown = |call: &&crate::history::Call| matches!(&call.op, Op::Set { outcome: Outcome::Unknown(_), .. });
     let lost = history.calls.iter().filter(unknown).count();
@@ -61,7 +62,7 @@ async fn a_leader_that_was_paused_answers_nothing_old() {
         match &queued {
             Err(mokv_client::Error::OutcomeUnknown(_)) if key == "queued" => {}
             Err(_) if key == "queued" => assert!(found.is_none(), "a refused write took effect"),
-            _ => assert_eq!(&found.expect("there is one").value[..], value.as_bytes()),
+            _ => assert_eq!(&found.expect("the key should exist").value[..], value.as_bytes()),
         }
     }
     for key in [key, "queued"] {

@@ -1,22 +1,22 @@
-//! The power fails for the whole cluster at once: only what was synced is left.
+//! Simulates a power loss on all nodes at once, so that only synced data survives.
 
 use crate::cluster::{Cluster, SMALL_AND_QUICK};
 use crate::image::{Image, TOOLS};
 use crate::load::{Load, Reach};
 use crate::tools::{has, number, say};
 
-/// Acknowledged writes before each.
+/// Number of acknowledged writes to wait for before each power loss.
 const WRITES: u64 = 300;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and loop devices"]
-async fn what_was_acknowledged_survives_a_power_loss_of_all_nodes() {
-    if !has("what_was_acknowledged_survives_a_power_loss_of_all_nodes", &TOOLS) {
+async fn acknowledged_writes_survive_power_loss_of_all_nodes() {
+    if !has("acknowledged_writes_survive_power_loss_of_all_nodes", &TOOLS) {
         return;
     }
     let losses = number("MOKV_FAULTS_POWER_LOSSES", 3);
     let disks = tempfile::TempDir::new().expect("directory");
-    // As large as a long run needs; only what is written takes room.
+    // The images are sized for long runs. They are sparse files, so unused space costs nothing.
     let images = Image::three(disks.path(), 512);
     let places = images.iter().map(Image::place).collect();
     let dir = tempfile::TempDir::new().expect("directory");
@@ -25,7 +25,7 @@ async fn what_was_acknowledged_survives_a_power_loss_of_all_nodes() {
     for _ in 0..losses {
         load.progress(WRITES).await;
         images.iter().for_each(Image::power_off);
-        // Those that noticed have ended by themselves.
+        // Kill any nodes that have not already exited with an I/O error.
         for node in &mut cluster.nodes {
             node.end();
         }

@@ -1,4 +1,4 @@
-//! The HTTP API behind nginx and HAProxy, set up as docs/http.md says, while nodes are restarted.
+//! Tests the HTTP API behind nginx and HAProxy during rolling restarts, using the configurations from docs/http.md.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,16 +21,16 @@ use crate::cluster::{Cluster, eventually};
 use crate::node::free_port;
 use crate::tools::{Tool, has, number, say};
 
-/// Through each proxy.
+/// Number of concurrent clients per proxy.
 const CALLERS: usize = 8;
 
-/// Between two calls of a caller.
+/// Delay between a client's consecutive requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Between two restarts.
+/// Interval between node restarts.
 const RESTART_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A program that passes requests on to the nodes. It ends with this value.
+/// A reverse proxy in front of the cluster. The process is killed on drop.
 struct Proxy {
     name: &'static str,
     addr: String,
@@ -61,7 +61,7 @@ impl Drop for Proxy {
 
 fn nginx(nodes: &[String], port: u16) -> String {
     let servers: String = nodes.iter().map(|addr| format!("server {addr} max_fails=0;")).collect();
-    // One process without workers, so that killing it ends everything.
+    // Run nginx as a single process, so that killing it leaves no workers behind.
     format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
         http {{
@@ -102,7 +102,7 @@ backend mokv
     )
 }
 
-/// How many calls were answered with each status.
+/// Number of responses per HTTP status code.
 type Statuses = BTreeMap<u16, u64>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,13 +150,14 @@ async fn no_bad_gateway_while_nodes_are_restarted() {
     say(format_args!("{restarts} restarts behind proxies: {answers:?}"));
     for (name, statuses) in answers {
         assert!(statuses[&200] > 100, "{name}: {statuses:?}");
-        // 503 means that nothing was written: nginx passes it on for POST.
+        // Allow 503, which guarantees that nothing was written. nginx returns it to the client because it does not
+        // retry POST requests.
         let errors = |status: &&u16| **status >= 500 && **status != 503;
         assert_eq!(statuses.keys().find(errors), None, "{name}: {statuses:?}");
     }
 }
 
-/// Reads and writes through a proxy, over connections that stay open as long as it lets them.
+/// Sends reads and writes through a proxy until `stop` is set, reusing the connection where possible.
 async fn call(proxy: String, name: String, stop: Arc<AtomicBool>) -> Statuses {
     let mut statuses = Statuses::new();
     let mut connection = None;
@@ -181,7 +182,8 @@ async fn call(proxy: String, name: String, stop: Arc<AtomicBool>) -> Statuses {
         let began = Instant::now();
         let answer = match connection.insert(open).send_request(request.expect("a request")).await {
             Ok(answer) => answer,
-            // HAProxy closes the connection instead of answering 502 if the node closed its own first.
+            // Count a closed connection as a 502. If the node disconnects first, HAProxy closes the client connection
+            // without a response.
             Err(error) => {
                 say(format_args!("{name}: {method}: {error} after {:?}", began.elapsed()));
                 *statuses.entry(502).or_default() += 1;
@@ -200,7 +202,7 @@ async fn call(proxy: String, name: String, stop: Arc<AtomicBool>) -> Statuses {
     statuses
 }
 
-/// The same connection, or another one if the proxy has closed it.
+/// Reuses the `last` connection if it is still open, or opens a new one.
 async fn open(proxy: &str, last: Option<SendRequest<Full<Bytes>>>) -> SendRequest<Full<Bytes>> {
     if let Some(mut connection) = last
         && connection.ready().await.is_ok()

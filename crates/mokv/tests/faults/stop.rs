@@ -1,4 +1,4 @@
-//! SIGTERM of the leader in the middle of writes.
+//! Tests graceful shutdown of the leader under write load.
 
 use std::time::Duration;
 
@@ -10,11 +10,12 @@ use crate::tools::say;
 
 const ROUNDS: usize = 3;
 
-/// Hand-over takes a round trip. An election would take twice as long as this.
+/// Maximum allowed pause in writes while the leader shuts down. A leadership transfer takes one round trip, whereas an
+/// election would exceed this limit.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_stopped_hands_over() {
+async fn leader_transfers_leadership_on_shutdown() {
     let mut cluster = Cluster::start(&[]).await;
     let load = Load::start(&cluster, Reach::All);
     let mut spans = Vec::new();

@@ -1,4 +1,4 @@
-//! Faults of system calls, injected into a running process by `strace`.
+//! Injects system call failures into a running process using `strace`.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -8,13 +8,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::cluster::eventually;
 use crate::node::Node;
 
-/// While it lives, the calls of a process fail as was asked for.
+/// An attached `strace` process that injects faults until it is dropped.
 pub(crate) struct Strace {
     child: Child,
 }
 
 impl Strace {
-    /// Injects a fault, in the words of `strace -e inject=`. A count (`when=N`) counts the calls of each thread from now on.
+    /// Attaches to `node` and injects `fault`, given in `strace -e inject=` syntax. `when=N` counts calls per thread,
+    /// starting from the time of attachment.
     pub(crate) async fn inject(node: &Node, fault: &str) -> Self {
         let (call, _) = fault.split_once(':').expect("call:fault");
         let pid = node.pid();
@@ -28,7 +29,7 @@ impl Strace {
             .expect("strace");
         let mut strace = Self { child };
         eventually("strace has all threads", async || {
-            // What is injected may have ended the process already.
+            // Stop waiting if strace has exited, because the injected fault may have already killed the node.
             if strace.child.try_wait().expect("wait").is_some() { Ok(()) } else { all_traced(pid) }
         })
         .await;
@@ -48,10 +49,10 @@ fn all_traced(pid: u32) -> Result<(), String> {
 }
 
 impl Drop for Strace {
-    /// SIGTERM: it lets the process go on.
+    /// Stops strace with SIGTERM, so that it detaches and the node keeps running.
     fn drop(&mut self) {
         if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
-            // It ends by itself with the process that it traces.
+            // Ignore errors, because strace has already exited if the traced process died.
             let _ = kill_process(pid, Signal::TERM);
         }
         drop(self.child.wait());

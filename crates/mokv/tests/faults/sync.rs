@@ -1,4 +1,4 @@
-//! Syncs and writes that fail, hang, or are the last thing that a process does.
+//! Injects errors, delays and crashes into disk writes and syncs.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::tools::{Tool, has, number, say};
 
 const TOOLS: [Tool; 1] = [Tool::Strace];
 
-/// Which node a fault is for.
+/// Each fault is injected once into the leader and once into a follower.
 const ROLES: [&str; 2] = ["leader", "follower"];
 
 async fn node_with(cluster: &Cluster, role: &str) -> usize {
@@ -20,8 +20,8 @@ async fn node_with(cluster: &Cluster, role: &str) -> usize {
     if role == "leader" { leader } else { (leader + 1) % 3 }
 }
 
-/// The sync is the boundary between what is promised and what is not: a crash there leaves records that were written, but
-/// nobody was told of.
+/// Kills a node during `fdatasync`. This leaves log records that were written but never acknowledged, which recovery
+/// must handle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs strace"]
 async fn a_crash_at_any_sync_loses_nothing() {
@@ -36,7 +36,7 @@ async fn a_crash_at_any_sync_loses_nothing() {
             load.progress(50).await;
             let node = node_with(&cluster, role).await;
             let strace = Strace::inject(&cluster.nodes[node], &format!("fdatasync:signal=KILL:when={sync}")).await;
-            // It dies by the injected signal.
+            // Wait for the injected SIGKILL to terminate the node.
             let died = cluster.nodes[node].exit().await;
             assert_eq!(died.code(), None, "{}", cluster.nodes[node].said());
             drop(strace);
@@ -48,7 +48,8 @@ async fn a_crash_at_any_sync_loses_nothing() {
     say(format_args!("killed at {} syncs: {counts:?}", 2 * syncs));
 }
 
-/// Nobody knows what a disk has after a failed write or sync: the process says so and ends, whatever it was.
+/// After a failed write or sync, the on-disk state is unknown. The node must report the error and exit, whether it is
+/// the leader or a follower.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs strace"]
 async fn a_failed_write_or_sync_of_the_log_ends_the_process() {
@@ -58,7 +59,7 @@ async fn a_failed_write_or_sync_of_the_log_ends_the_process() {
     let faults = [
         ("fdatasync:error=EIO:when=3", "could not sync", "Input/output error"),
         ("pwrite64:error=EIO:when=3", "could not write", "Input/output error"),
-        // The room was reserved, so a disk that has none now has broken its promise.
+        // ENOSPC is also fatal here, because the log's disk space was preallocated.
         ("pwrite64:error=ENOSPC:when=3", "could not write", "No space left on device"),
     ];
     let mut cluster = Cluster::start(&SMALL_AND_QUICK).await;
@@ -80,11 +81,12 @@ async fn a_failed_write_or_sync_of_the_log_ends_the_process() {
     say(format_args!("{} failed writes and syncs: {counts:?}", 2 * faults.len()));
 }
 
-/// No room for the next segment anywhere: writes are refused, reads go on, and so do writes as soon as there is room.
+/// If no node can allocate a new log segment, writes must be rejected while reads keep working. Writes must resume once
+/// space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs strace"]
-async fn no_room_for_the_next_segment_refuses_writes_only() {
-    if !has("no_room_for_the_next_segment_refuses_writes_only", &TOOLS) {
+async fn failed_segment_allocation_rejects_only_writes() {
+    if !has("failed_segment_allocation_rejects_only_writes", &TOOLS) {
         return;
     }
     let cluster = Cluster::start(&SMALL_FILES).await;
@@ -100,7 +102,8 @@ async fn no_room_for_the_next_segment_refuses_writes_only() {
             other => Err(format!("{other:?}")),
         })
         .await;
-        // One that was full before the others lacks what they wrote, and says so: then another one answers.
+        // Read through a client that can fail over, because a node whose disk filled up early lags behind and rejects
+        // reads.
         cluster.client(index).get("register-0").await.expect("reads go on");
     }
     drop(full);
@@ -126,7 +129,7 @@ pub(crate) fn refused_for_room(history: &History) -> usize {
     refused.count()
 }
 
-/// A disk that takes its time is no reason for an election: heartbeats don't wait for it.
+/// A slow disk on the leader must not cause repeated elections, because heartbeats do not wait for disk syncs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs strace"]
 async fn slow_syncs_of_the_leader_bring_no_election_storm() {

@@ -1,8 +1,8 @@
-//! Tools that faults are made with: which are there, and what happens where one is missing.
+//! Detects the external tools used for fault injection.
 //!
-//! A skipped test is not a passed one. It says so on standard error (past the test harness, which swallows what passing
-//! tests print), adds a line to the file that `MOKV_FAULTS_SKIPS` names, and fails instead under `MOKV_FAULTS_STRICT=1`,
-//! which belongs wherever `tests/faults/install` was run before.
+//! A test is skipped if a tool is missing. So that a skip is not mistaken for a pass, it is printed to standard error
+//! and appended to the file named by `MOKV_FAULTS_SKIPS`. With `MOKV_FAULTS_STRICT=1`, the test fails instead. Use
+//! strict mode wherever `tests/faults/install` has been run.
 
 use std::env;
 use std::ffi::OsStr;
@@ -13,24 +13,24 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::str::FromStr;
 
-/// What a test needs beside the binary.
+/// An external tool or privilege that a test requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tool {
-    /// Being root, with the rights that go with it.
+    /// Root privileges.
     Root,
     Strace,
-    /// `mkfs.ext4` and loop devices.
+    /// The `mkfs.ext4` command and loop device support.
     Ext4,
     Python,
-    /// `ip` with network namespaces.
+    /// The `ip` command with network namespace support.
     Namespaces,
     Nft,
     Faketime,
-    /// `fsfreeze`, `nsenter`, `prlimit`: of util-linux, which is everywhere, but not in every container.
+    /// `fsfreeze`, `nsenter` and `prlimit` from util-linux, which minimal containers may lack.
     UtilLinux,
-    /// nginx and HAProxy.
+    /// The nginx and HAProxy reverse proxies.
     Proxies,
-    /// MinIO.
+    /// MinIO, used as a local S3 server.
     S3,
 }
 
@@ -68,7 +68,8 @@ impl Tool {
     }
 }
 
-/// Whether `test` can run here. If not, it was noted as skipped, or fails: see the head of this file.
+/// Returns whether all `tools` are available. If one is missing, reports `test` as skipped, or panics if
+/// `MOKV_FAULTS_STRICT=1`.
 #[must_use]
 pub(crate) fn has(test: &str, tools: &[Tool]) -> bool {
     let Some(missing) = tools.iter().find(|tool| !tool.is_here()) else { return true };
@@ -78,38 +79,38 @@ pub(crate) fn has(test: &str, tools: &[Tool]) -> bool {
         let file = File::options().create(true).append(true).open(path);
         file.and_then(|mut file| writeln!(file, "{line}")).expect("MOKV_FAULTS_SKIPS");
     }
-    // Not every system has a package with an S3 server.
+    // MinIO is optional even in strict mode, because not every distribution packages it.
     let is_strict = env::var_os("MOKV_FAULTS_STRICT").is_some_and(|strict| strict == "1") && *missing != Tool::S3;
     assert!(!is_strict, "{line}");
     false
 }
 
-/// Tells people, whether the test passes or not.
+/// Prints a message to standard error, bypassing the test harness's output capture.
 pub(crate) fn say(what: impl Display) {
-    // Nobody to tell is no reason to fail.
+    // Ignore write errors, because a closed stderr should not fail the test.
     drop(writeln!(io::stderr(), "faults: {what}"));
 }
 
-/// A number that the environment may change.
+/// Reads a number from an environment variable, or returns `default` if the variable is unset.
 pub(crate) fn number<T: FromStr>(variable: &str, default: T) -> T {
     match env::var(variable) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")),
         Err(_) => default,
     }
 }
 
-/// Runs a command that has to succeed.
+/// Runs a command and panics if it fails.
 pub(crate) fn run<A: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = A>) {
     let output = Command::new(program).args(args).output().unwrap_or_else(|error| panic!("{program}: {error}"));
     assert!(output.status.success(), "{program}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
 }
 
-/// Whether a command succeeds.
+/// Runs a command and returns whether it succeeded.
 pub(crate) fn runs<A: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = A>) -> bool {
     Command::new(program).args(args).output().is_ok_and(|output| output.status.success())
 }
 
-/// The library that lies about the time, where Debian puts it.
+/// Returns the path of libfaketime if it is installed in Debian's standard location.
 pub(crate) fn faketime_library() -> Option<PathBuf> {
     let dirs = std::fs::read_dir("/usr/lib").ok()?;
     let candidates = dirs.flatten().map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"));

@@ -1,5 +1,5 @@
-//! A log whose end was torn off, byte by byte, by the rules of `raft/log/record.rs`: a record that is missing is put down to a
-//! crash only if nothing says that it was durable.
+//! Tests recovery from a log whose tail is cut off at various offsets. Missing records are tolerated only if they were
+//! never marked as durable (see `raft/log/record.rs`).
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::tools::say;
 const RECORDS_AT: usize = 512;
 const RECORD_HEADER_BYTES: usize = 48;
 
-/// A node alone: what it lost on purpose can harm nobody.
+/// Uses a single-node cluster, so that the deliberately lost entries cannot conflict with other nodes' logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_torn_tail_is_dropped_only_past_the_mark() {
     let dir = tempfile::TempDir::new().expect("directory");
@@ -24,7 +24,8 @@ async fn a_torn_tail_is_dropped_only_past_the_mark() {
     for count in 0..20 {
         write(&node, &format!("before-{count}")).await;
     }
-    // What the mark would be had the system not written it since: it is synced only where a segment ends.
+    // Save an early copy of the `mark` file, which stores the last durable log position. The file is synced only at
+    // segment boundaries, so it can be stale after a crash.
     let log = node.place.data_dir.join("log");
     let early_mark = fs::read(log.join("mark")).expect("mark");
     for count in 0..5 {
@@ -40,7 +41,7 @@ async fn a_torn_tail_is_dropped_only_past_the_mark() {
     let (mut started, mut refused) = (0, 0);
     for mark in [&early_mark, &late_mark] {
         let marked = last_record(mark);
-        // Each boundary of the last records, and bytes around them.
+        // Cut the log at and near the boundaries of the last ten records.
         let boundaries =
             records.iter().rev().take(10).flat_map(|record| [record.begin, record.begin + 1, record.end - 9]);
         for cut in boundaries.chain([end - 1, end]).filter(|cut| *cut <= end) {
@@ -77,7 +78,7 @@ struct Record {
     end: usize,
 }
 
-/// The records of a segment, as `raft/log/record.rs` has them.
+/// Parses the record positions in a log segment, using the layout from `raft/log/record.rs`.
 fn records(segment: &[u8]) -> Vec<Record> {
     let mut records = Vec::new();
     let mut begin = RECORDS_AT;
@@ -90,7 +91,7 @@ fn records(segment: &[u8]) -> Vec<Record> {
     records
 }
 
-/// The last durable record that a mark knows of: that of the slot with the higher generation.
+/// Returns the last durable record number from a `mark` file, using the slot with the higher generation.
 fn last_record(mark: &[u8]) -> u64 {
     let slots = [0, 4096].map(|slot| (number_at(mark, slot + 16), number_at(mark, slot + 32)));
     slots.into_iter().max().map_or(0, |(_, last)| last)
