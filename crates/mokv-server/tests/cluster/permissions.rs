@@ -97,9 +97,9 @@ async fn every_node_enforces_roles() {
     }
     assert_eq!(secure.node().get("other").await.expect("a read").expect("a value").value, "1");
     let stranger = secure.user("stranger").get("app/a").await;
-    assert_eq!(denied(stranger), "there is no user \"stranger\": mokv user add stranger");
+    assert_eq!(denied(stranger), "user \"stranger\" does not exist: create it with `mokv user add stranger`");
     let nobody = secure.with_password("app", "wrong").get("app/a").await.expect_err("refused");
-    assert!(matches!(&nobody, Error::Unauthenticated(reason) if reason.contains("another password")), "{nobody}");
+    assert!(matches!(&nobody, Error::Unauthenticated(reason) if reason.contains("wrong password")), "{nobody}");
     assert!(secure.with_password("app", "secret").get("app/a").await.expect("logged in").is_some());
 }
 
@@ -236,7 +236,7 @@ async fn users_cannot_use_peer_rpcs_or_foreign_sessions() {
     let write = || SetRequest { key: "app/a".into(), value: "1".into(), request_id, ..Default::default() };
     KvClient::new(app).set(write()).await.expect("its own session");
     let refused = KvClient::new(secure.channel_of("other")).set(write()).await.expect_err("another user's");
-    assert!(refused.message().contains("another user has opened it"), "{refused}");
+    assert!(refused.message().contains("belongs to another user"), "{refused}");
 
     // Idle connections that never start a handshake must not lock out other clients.
     let mut silent = Vec::new();
@@ -254,13 +254,13 @@ async fn enabling_permissions_requires_tls_on_all_nodes() {
     let deadline = Instant::now() + PATIENCE;
     let refused = loop {
         let refused = node.change_access(on.clone()).await.expect_err("refused").to_string();
-        if !refused.contains("knows no permissions") {
+        if !refused.contains("does not support permissions") {
             break refused;
         }
         assert!(Instant::now() < deadline, "{refused}");
         sleep(Duration::from_millis(50)).await;
     };
-    assert!(refused.contains("node-2 takes connections without TLS"), "{refused}");
+    assert!(refused.contains("node-2 accepts connections without TLS"), "{refused}");
     secure.user("app").set("anything", "1").await.expect("permissions are off");
 }
 
@@ -327,7 +327,7 @@ async fn rejects_credentials_over_plaintext() {
         AuthClient::new(secure.channel_of("other")).log_in(log_in.clone()).await.expect("a token").into_inner().token;
     let plain = endpoint.connect_lazy();
     let refused = AuthClient::new(plain.clone()).log_in(log_in).await.expect_err("no TLS");
-    assert!(refused.message().contains("takes only TLS connections"), "{refused}");
+    assert!(refused.message().contains("accepts only TLS connections"), "{refused}");
     let with_token = |channel: Channel| {
         let mut request = Request::new(GetRequest { key: "app/a".into(), ..Default::default() });
         request.metadata_mut().insert("authorization", format!("bearer {token}").parse().expect("text"));
@@ -348,7 +348,7 @@ async fn plaintext_node_cannot_join_with_permissions_on() {
     let index = secure.cluster.add_node().await;
     let refused = secure.node().add_member(&secure.cluster.nodes[index].addr.to_string(), false).await;
     let refused = refused.expect_err("refused").to_string();
-    assert!(refused.contains("node-3 takes connections without TLS"), "{refused}");
+    assert!(refused.contains("node-3 accepts connections without TLS"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -75,7 +75,7 @@ impl Secure {
     pub(crate) async fn change(&self, client: &Client, change: AccessChange) {
         let deadline = Instant::now() + PATIENCE;
         while let Err(error) = client.change_access(change.clone()).await {
-            let is_early = error.to_string().contains("knows no permissions");
+            let is_early = error.to_string().contains("does not support permissions");
             assert!(is_early && Instant::now() < deadline, "{change:?}: {error}");
             sleep(Duration::from_millis(50)).await;
         }

@@ -50,7 +50,7 @@ async fn change_when_ready(client: &Client, change: AccessChange) -> Result<(), 
     let deadline = Instant::now() + PATIENCE;
     loop {
         match client.change_access(change.clone()).await {
-            Err(error) if error.to_string().contains("knows no permissions") && Instant::now() < deadline => {
+            Err(error) if error.to_string().contains("does not support permissions") && Instant::now() < deadline => {
                 sleep(Duration::from_millis(20)).await;
             }
             changed => return changed,
@@ -66,7 +66,7 @@ async fn a_user_alone_does_not_open_a_new_cluster() {
     });
     let secure = secure.await;
     let refused = change_when_ready(&secure.node(), first_user()).await.expect_err("refused").to_string();
-    assert!(refused.contains("node-2 takes connections without TLS"), "{refused}");
+    assert!(refused.contains("node-2 accepts connections without TLS"), "{refused}");
     let stranger = secure.user("stranger").fail_fast();
     stranger.set("k", "v").await.expect_err("no permissions yet");
     // Even a node must not write yet. A cluster with data would no longer count as new, and would leave access control

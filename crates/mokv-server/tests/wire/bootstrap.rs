@@ -136,7 +136,7 @@ fn a_wiped_first_node_joins_the_cluster_that_it_sees() {
         sleep(QUIET).await;
         assert_eq!((world.status(0).cluster_id, world.status(1).cluster_id), (None, cluster_id));
         let readiness = format!("{:?}", world.status(0).readiness);
-        assert!(readiness.contains("to take this node in"), "{readiness}");
+        assert!(readiness.contains("to add this node"), "{readiness}");
     });
 }
 

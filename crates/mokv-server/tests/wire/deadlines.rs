@@ -141,7 +141,7 @@ fn server_responds_before_client_deadline() {
             let took = began.elapsed();
             assert!(answered.contains(&took), "took {took:?}");
             assert!(matches!(&written, Err(Error::OutcomeUnknown(why)) if why.contains("committed")), "{written:?}");
-            assert!(matches!(&read, Err(Error::Unavailable(why)) if !why.contains("no answer")), "{read:?}");
+            assert!(matches!(&read, Err(Error::Unavailable(why)) if !why.contains("no response before")), "{read:?}");
         }
     });
 }

@@ -73,7 +73,7 @@ fn s22_peers_reject_a_stale_data_directory() {
 
         // The rejection is persisted, so the node must refuse to start again without contacting its peers.
         let why = refused(&world, host, cluster.disk(host)).await?;
-        ensure(why.contains("was refused before"), format_args!("unexpected error message: {why}"))?;
+        ensure(why.contains("was marked unusable"), format_args!("unexpected error message: {why}"))?;
         serves(&world, (host + 1) % 3).await?;
         replace(&world, host).await?;
         load.stop().await;

@@ -127,13 +127,13 @@ fn empty_revocation_list_is_reported_and_previous_list_kept() {
     let server = start(&dir.path().join("data"), &node);
     // Truncate the revocation list, as a failed download would.
     fs::write(&crl, "").expect("written");
-    let reason = "crl.pem should have a revocation list, and has nothing";
+    let reason = "crl.pem: expected a revocation list, found an empty file";
     wait_until("the status warns", || warning(&server, &app).contains(reason));
     let refused = server.ask(&["get", "k", "--tls-dir", &gone]);
     assert!(refused.code == 5 && refused.err.contains("was revoked"), "{}", refused.err);
     let log = server.stop_and_say();
     let said = log.lines().find(|line| line.contains(reason)).expect("a line of the log");
-    assert!(said.contains("ERROR") && said.contains("The revocation lists from before stay in use"), "{said}");
+    assert!(said.contains("ERROR") && said.contains("The previous revocation lists stay in use"), "{said}");
 }
 
 #[test]
@@ -148,9 +148,9 @@ fn config_command_validates_certificates() {
     assert!(missing.code == 1 && missing.err.contains("/no/such/folder: No such file"), "{}", missing.err);
     assert!(missing.out.starts_with('['), "the settings are shown all the same: {}", missing.out);
     for (name, text, reason) in [
-        ("crl.pem", "", "crl.pem should have a revocation list, and has nothing"),
-        ("gossip.key", "", "gossip.key: this is no key"),
-        ("ca.crt", "-----BEGIN CERTIFICATE-----\n", "ca.crt is cut off"),
+        ("crl.pem", "", "crl.pem: expected a revocation list, found an empty file"),
+        ("gossip.key", "", "gossip.key: invalid encryption key"),
+        ("ca.crt", "-----BEGIN CERTIFICATE-----\n", "ca.crt is truncated"),
     ] {
         let file = Path::new(&node).join(name);
         let before = fs::read(&file).ok();
@@ -184,6 +184,6 @@ fn ca_mismatch_between_nodes_is_logged_once() {
     for log in nodes.map(Server::stop_and_say) {
         let lines: Vec<&str> = log.lines().filter(|line| line.contains("can't connect to the node at")).collect();
         assert_eq!(lines.len(), 1, "once a minute: {log}");
-        assert!(lines[0].contains("was signed by another authority with the name \"mokv\" than that in"), "{log}");
+        assert!(lines[0].contains("was issued by a CA named \"mokv\", but"), "{log}");
     }
 }

@@ -100,6 +100,6 @@ fn config_shows_value_and_source_of_each_setting() {
         assert!(ended.out.lines().any(|shown| shown == line), "{line}: {}", ended.out);
     }
     assert!(!ended.out.contains("AAEC") && !data_dir.exists());
-    assert!(ended.err.contains("MOKV_VERSION is not a setting"), "{}", ended.err);
+    assert!(ended.err.contains("MOKV_VERSION is not a mokv setting"), "{}", ended.err);
     assert_eq!(run(&["config", "--rpc-port", "none"]).code, 2);
 }

@@ -248,7 +248,7 @@ fn leases_control_key_lifetime() {
     shell.expect(&["set", "w", "1", "--lease", id], 3, "");
     for ttl in ["1ms", "9999h"] {
         let refused = shell.ask(&["lease", "grant", ttl]);
-        assert_eq!((refused.code, &refused.err[..]), (1, "error: a lease lives between 1 s and 365 days\n"));
+        assert_eq!((refused.code, &refused.err[..]), (1, "error: the lease TTL must be between 1 s and 365 days\n"));
     }
 
     shell.expect(&["lease", "grant", "5s", "--id", "5"], 0, "5\n");

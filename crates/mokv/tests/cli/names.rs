@@ -55,7 +55,7 @@ fn new_node_with_duplicate_name_waits_and_reports_conflict() {
     wait_until("the newcomer knows why it waits", || {
         let readiness = newcomer.probe("/readyz");
         assert!(readiness.starts_with("HTTP/1.1 503 "), "{readiness}");
-        readiness.contains(&format!("another node is called n, too: the one whose gossip is at {join}"))
+        readiness.contains(&format!("the name n is already used by the node with gossip address {join}"))
     });
     wait_until("the other one warns", || serving.probe("/readyz").contains("--node-name"));
     assert_eq!(serving.ask(&["get", "k"]).out, "v");

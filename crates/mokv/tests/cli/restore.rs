@@ -147,7 +147,7 @@ fn separately_restored_nodes_reject_clients_until_one_remains() {
 
     second.stop();
     let second = restored.start_empty(1);
-    wait_until("an empty node waits", || second.probe("/readyz").contains("to take this node in"));
+    wait_until("an empty node waits", || second.probe("/readyz").contains("to add this node"));
     assert!(refuses_as_copy(&first) && refuses_as_copy(&third), "two are still alone");
     third.stop();
     let third = restored.start_empty(2);

@@ -126,13 +126,13 @@ fn cluster_migrates_to_tls_under_load() {
     assert_eq!(ask(&["get", "count", "--tls-dir", &user]).out, counted.to_string());
     let refused = ask(&["get", "count"]);
     assert_eq!(refused.code, 5, "{}", refused.err);
-    assert!(refused.err.contains("takes only TLS connections"), "{}", refused.err);
+    assert!(refused.err.contains("accepts only TLS connections"), "{}", refused.err);
     assert!(nodes[0].as_ref().expect("a node").probe("/metrics").contains("\nmokv_tls_cert_expiry_timestamp_seconds "));
 
     let stranger = Certs::new(dir.path(), "other").make(&["create-client", "app"]);
     fs::copy(certs.0.join("ca.crt"), Path::new(&stranger).join("ca.crt")).expect("copied");
     let refused = ask(&["get", "count", "--tls-dir", &stranger]);
-    assert!(refused.err.contains("is not from an authority in the node's ca.crt (\"ca\")"), "{}", refused.err);
+    assert!(refused.err.contains("was not issued by any CA in the node's ca.crt (\"ca\")"), "{}", refused.err);
     nodes.into_iter().flatten().for_each(Server::stop);
 }
 
@@ -147,7 +147,11 @@ fn node_refuses_to_start_with_user_certificate() {
     let args = ["--bootstrap", "--bind-addr", &address, "--rpc-port", &rpc, "--metrics-port", &metrics];
     let ended = run(&[&args, &["--data-dir", data.to_str().expect("UTF-8"), "--tls-dir", &user][..]].concat());
     assert_eq!(ended.code, 1, "{}", ended.err);
-    assert!(ended.err.contains("is no node's: it lacks the name node.mokv.internal"), "{}", ended.err);
+    assert!(
+        ended.err.contains("is not a node certificate because it lacks the name node.mokv.internal"),
+        "{}",
+        ended.err
+    );
 }
 
 /// Fetches `/metrics` from the client port over TLS. Presents the client certificate only if `is_user` is set.
@@ -218,7 +222,7 @@ fn users_survive_restore_and_passwords_are_not_logged() {
         let args = [args, &["--tls-dir", &node_dir, "--endpoints", server.endpoint()]].concat();
         wait_until("it is done", || {
             let ended = run_with_stdin(&args, stdin);
-            assert!(ended.code == 0 || ended.err.contains("knows no permissions"), "{}", ended.err);
+            assert!(ended.code == 0 || ended.err.contains("does not support permissions"), "{}", ended.err);
             ended.code == 0
         });
     };

@@ -28,7 +28,7 @@ async fn a_disk_that_turns_read_only_ends_the_process() {
         let node = if role == "leader" { leader } else { (leader + 1) % 3 };
         images[node].abort();
         let said = cluster.nodes[node].failure().await;
-        assert!(said.contains("the log can't go on"), "{role}: {said}");
+        assert!(said.contains("the Raft log has failed"), "{role}: {said}");
         load.progress(200).await;
         // Restarting must fail with an error while the disk is still read-only.
         cluster.nodes[node].start(false);

@@ -50,7 +50,7 @@ async fn doctor_explains_an_election_and_a_lost_majority() {
     assert_eq!(silent.nodes, [cluster.nodes[first].name.as_str()]);
     found(&cluster.nodes[next], "no_redundancy", "writes stop").await;
     cluster.nodes[first].signal(Signal::CONT);
-    let why = format!("on {}, the process stood still", cluster.nodes[first].name);
+    let why = format!("on {}, the process stalled", cluster.nodes[first].name);
     found(&cluster.nodes[next], "election", &why).await;
 
     let last = others.into_iter().find(|index| *index != next).expect("three");
@@ -204,7 +204,7 @@ fn doctor_reports_broken_links() {
         let leader = cluster.leader().await;
         let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
         network.cut(one, other);
-        let words = format!("{} does not reach {}", cluster.nodes[one].name, cluster.nodes[other].name);
+        let words = format!("{} cannot reach {}", cluster.nodes[one].name, cluster.nodes[other].name);
         found(&cluster.nodes[leader], "unreachable", &words).await;
         network.heal();
         eventually("nothing is left to say", async || match cluster.nodes[leader].client().diagnose().await {

@@ -106,7 +106,7 @@ async fn snapshot_is_postponed_when_disk_is_full() {
     images.iter().for_each(fill);
     let load = Load::start(&cluster, Reach::All);
     eventually("a node has no room for a snapshot", async || {
-        let said = cluster.nodes.iter().any(|node| node.said().contains("no room for a snapshot"));
+        let said = cluster.nodes.iter().any(|node| node.said().contains("cannot write a snapshot"));
         said.then_some(()).ok_or(load.acknowledged())
     })
     .await;

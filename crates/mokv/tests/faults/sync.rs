@@ -124,8 +124,9 @@ async fn failed_segment_allocation_rejects_only_writes() {
 }
 
 pub(crate) fn refused_for_room(history: &History) -> usize {
-    let refused =
-        history.writes().filter(|(_, outcome)| matches!(outcome, Outcome::Failed(why) if why.contains("no room")));
+    let refused = history
+        .writes()
+        .filter(|(_, outcome)| matches!(outcome, Outcome::Failed(why) if why.contains("out of disk space")));
     refused.count()
 }
 

@@ -222,7 +222,7 @@ fn rejects_invalid_or_conflicting_settings() {
         (&[("max-voters", "0")], "--max-voters: \"0\" is not a valid number of nodes: expected 1 to 64"),
         (&[("encrypt-key", KEY), ("encrypt-key-file", "k")], "--encrypt-key-file: conflicts with encrypt-key"),
         (&[("node-name", "a b")], "--node-name: \"a b\" is not a valid node name"),
-        (&[("retry-join", "a:1,b")], "--retry-join: \"b\" is no address"),
+        (&[("retry-join", "a:1,b")], "--retry-join: \"b\" is not a valid address"),
     ];
     for (given, expected) in table {
         let message = complaint(with_flags(given));
@@ -247,7 +247,7 @@ fn gossip_key_is_parsed_and_redacted() {
     let config = with_flags(&[("encrypt-key-file", "/run/key")]).expect("config");
     assert_eq!(config.encrypt_key, Some(KeySource::File("/run/key".into())));
     let message = complaint(with_flags(&[("encrypt-key", "c2VjcmV0")]));
-    assert!(message.starts_with("--encrypt-key: this is no key") && !message.contains("c2Vj"), "{message}");
+    assert!(message.starts_with("--encrypt-key: invalid encryption key") && !message.contains("c2Vj"), "{message}");
 }
 
 #[test]
