@@ -702,7 +702,8 @@ async fn addresses_that_can_not_be_reached_do_no_harm() {
     let (fakes, addresses) = three().await;
     let nowhere = nobody().await;
     // Simulate a port-forward, where the client can't reach the addresses that the members advertise.
-    fakes[1].lists(&[&nowhere, "10.255.255.1:8400"]);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    fakes[1].lists(&[&nowhere, &silent.local_addr().unwrap().to_string()]);
     let client = connect(&[&addresses[1]]).with_timeout(Duration::from_secs(2));
     for _ in 0..50 {
         client.set("a", "1").await.unwrap();
