@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mokv_serf::agent::Transport;
 use mokv_tls::ServerTls;
 use tokio::sync::watch;
@@ -128,8 +129,17 @@ const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
 /// # Errors
 ///
 /// Returns a [`RunError`] if the server fails to start or has to stop unexpectedly.
-pub async fn run(mut config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<(), RunError> {
-    let mut shutdown = std::pin::pin!(shutdown);
+pub async fn run(config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<(), RunError> {
+    run_boxed(config, Box::pin(shutdown)).await
+}
+
+/// Boxes the server's future, so that it is compiled once in this crate instead of in every crate that awaits it.
+#[inline(never)]
+fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), RunError>> {
+    Box::pin(run_until(config, shutdown))
+}
+
+async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if config.lease_reads {
         tracing::warn!(
