@@ -10,6 +10,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use mokv_proto::internal;
 
+use super::key::common_prefix;
 use super::scan::KeyRange;
 
 /// Maximum number of key ranges in the deletion index. Above this limit, half of the ranges are merged with their
@@ -84,6 +85,9 @@ impl Deletions {
         let whole = Part { end: bound(last).end().cloned(), revision };
         self.insert(start.clone(), whole.clone());
         self.whole = Some((start, whole));
+        if self.parts.len() > PARTS_MAX {
+            self.join_neighbours();
+        }
     }
 
     /// Records that `key` was deleted at `revision`.
@@ -186,10 +190,6 @@ fn bound(key: &[u8]) -> KeyRange {
 fn join(a: &Part, b: &Part) -> Part {
     let end = a.end.as_ref().zip(b.end.as_ref()).map(|(a, b)| a.max(b).clone());
     Part { end, revision: a.revision.max(b.revision) }
-}
-
-fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]

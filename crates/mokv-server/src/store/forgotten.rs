@@ -72,7 +72,7 @@ impl Search {
             let found = state.pairs.scan(state.pairs.revision(), &keys, ChunkLimit::default(), Order::Ascending);
             drop(state);
             self.keys = found.next.map(|next| keys.starting_at(Bytes::copy_from_slice(next.as_slice())));
-            (found.pairs.iter().any(|(_, record)| missed.contains(&record.mod_revision())), false)
+            (found.pairs.iter().any(|record| missed.contains(&record.mod_revision())), false)
         } else {
             let found = self.shared.read().pairs.changes(self.changes, &self.range, ChunkLimit::default());
             let Ok(found) = found.map(Changes::from) else {

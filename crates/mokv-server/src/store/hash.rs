@@ -162,13 +162,8 @@ pub(super) fn start(node_id: u64, incarnation: u64, number: u64) -> u128 {
 }
 
 /// Splits a 128-bit value into two 64-bit words, low word first.
-pub(super) fn halves(hash: u128) -> [u64; 2] {
+fn halves(hash: u128) -> [u64; 2] {
     [hash as u64, (hash >> 64) as u64]
-}
-
-/// Joins two 64-bit words into a 128-bit value. This is the inverse of [`halves`].
-pub(super) fn whole([low, high]: [u64; 2]) -> u128 {
-    u128::from(high) << 64 | u128::from(low)
 }
 
 fn digest<const N: usize>(words: [u64; N]) -> u128 {
@@ -218,6 +213,5 @@ mod tests {
     fn hash_conversions_round_trip() {
         let hash = StateHash(xxh3_128(b"state"));
         assert_eq!(StateHash::from_bytes(hash.to_bytes()), hash);
-        assert_eq!(whole(halves(hash.0)), hash.0);
     }
 }

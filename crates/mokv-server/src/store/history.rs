@@ -17,10 +17,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::deletions::Deletions;
-use super::key::Key;
-use super::memory::vec_entry_bytes;
+use super::page::Page;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
+use super::segment::{Entry, Segment};
 
 /// Default size limit of the change history, in bytes. This holds a few hundred thousand small changes.
 pub const HISTORY_BYTES: u64 = 64 << 20;
@@ -110,54 +110,14 @@ pub struct HistoryStats {
     pub large: Option<u64>,
 }
 
-/// The internal representation of a change in the history.
-#[derive(Clone)]
-pub(super) struct Entry {
-    pub(super) key: Key,
-    revision: u64,
-    new: Option<Stored>,
-    pub(super) old: Option<Stored>,
-}
-
-impl Entry {
-    /// Returns the memory charged to this history entry, in bytes. The new record is excluded, because it is counted
-    /// either as live data or by the change that replaces it.
-    fn bytes(&self) -> usize {
-        vec_entry_bytes(size_of::<Self>()) + self.key.heap_bytes() + self.old.as_ref().map_or(0, Stored::heap_bytes)
-    }
-
-    /// Returns the combined size of the key and both values, which counts towards the chunk limit.
-    fn content_bytes(&self) -> usize {
-        let value = |record: &Option<Stored>| record.as_ref().map_or(0, |record| record.value().len());
-        self.key.as_slice().len() + value(&self.new) + value(&self.old)
-    }
-}
-
 impl From<Entry> for Change {
     fn from(entry: Entry) -> Self {
         Self {
-            key: Bytes::copy_from_slice(entry.key.as_slice()),
+            key: Bytes::copy_from_slice(entry.as_ref().key()),
             revision: entry.revision,
             new: entry.new.map(Record::from),
             old: entry.old.map(Record::from),
         }
-    }
-}
-
-/// A change as a `(key, new record, old record)` tuple.
-pub(super) type Changed = (Key, Option<Stored>, Option<Stored>);
-
-#[derive(Default)]
-struct Segment {
-    /// Sequence number of the first change in this segment.
-    first: u64,
-    entries: Vec<Entry>,
-    bytes: usize,
-}
-
-impl Segment {
-    fn last_revision(&self) -> Option<u64> {
-        self.entries.last().map(|entry| entry.revision)
     }
 }
 
@@ -169,24 +129,23 @@ pub(super) struct Forgotten {
 /// All changes made after a given revision. Full segments are shared with the history instead of being copied.
 pub(super) struct Past {
     segments: Vec<Arc<Segment>>,
-    rest: Vec<Entry>,
     after: u64,
 }
 
 impl Past {
     /// Iterates over the changes, oldest first.
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
-        let entries = self.segments.iter().flat_map(|segment| &segment.entries).chain(&self.rest);
+    pub(super) fn entries(&self) -> impl Iterator<Item = Entry<&Stored>> {
+        let entries = self.segments.iter().flat_map(|segment| segment.iter());
         entries.skip_while(|entry| entry.revision <= self.after)
     }
 
     /// Builds an index of the keys deleted by the first revision after `self.after`.
     pub(super) fn first_deletions(&self) -> Deletions {
         let mut deletions = Deletions::default();
-        let entries = self.entries().take_while(|entry| entry.revision == self.after + 1);
-        entries
-            .filter(|entry| entry.new.is_none())
-            .for_each(|entry| deletions.note(entry.key.as_slice(), entry.revision));
+        let first = self.after + 1;
+        for segment in self.segments.iter().take_while(|segment| segment.first_revision() <= Some(first)) {
+            segment.note_deletions(&mut deletions, |revision| revision == first);
+        }
         deletions
     }
 }
@@ -249,25 +208,22 @@ impl History {
 
     /// Returns the changes made by `revision`, which must be the newest revision. Returns `None` if they were evicted
     /// or exceed `bytes_max`.
-    pub(super) fn of_revision(&self, revision: u64, bytes_max: usize) -> Option<Vec<Changed>> {
+    pub(super) fn of_revision(&self, revision: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         if revision <= self.oldest || (self.newest.0 == revision && self.newest.1 > bytes_max) {
             return None;
         }
         let segments = self.full.iter().rev().map(|segment| &**segment);
-        let entries = [&self.open].into_iter().chain(segments).flat_map(|segment| segment.entries.iter().rev());
+        let entries = [&self.open].into_iter().chain(segments).flat_map(|segment| segment.iter().rev());
         let entries = entries.take_while(|entry| entry.revision == revision);
-        let mut changes: Vec<_> =
-            entries.map(|entry| (entry.key.clone(), entry.new.clone(), entry.old.clone())).collect();
+        let mut changes: Vec<_> = entries.map(Entry::cloned).collect();
         changes.reverse();
         Some(changes)
     }
 
     /// Seeds an empty history with the changes made by its first revision.
-    pub(super) fn begin_with(&mut self, revision: u64, changes: Vec<Changed>) {
+    pub(super) fn begin_with(&mut self, revision: u64, changes: Vec<Entry>) {
         (self.oldest, self.newest) = (revision - 1, (revision - 1, 0));
-        for (key, new, old) in changes {
-            self.record(revision, &key, new.as_ref(), old.as_ref());
-        }
+        changes.into_iter().for_each(|entry| self.record(entry));
     }
 
     /// Returns the index of all key deletions.
@@ -282,8 +238,8 @@ impl History {
 
     /// Adds the whole range from `first` to `last` to the deletion index. The caller must still [record](Self::record)
     /// each deleted key.
-    pub(super) fn note_deletions(&mut self, revision: u64, first: &Key, last: &Key) {
-        self.deletions.note_all(first.as_slice(), last.as_slice(), revision);
+    pub(super) fn note_deletions(&mut self, revision: u64, first: &[u8], last: &[u8]) {
+        self.deletions.note_all(first, last, revision);
     }
 
     pub(super) fn hold_large(&mut self) {
@@ -312,26 +268,41 @@ impl History {
     }
 
     /// Appends a change to the history. The records are reference-counted, so no values are copied.
-    pub(super) fn record(&mut self, revision: u64, key: &Key, new: Option<&Stored>, old: Option<&Stored>) {
-        if new.is_none() {
-            self.deletions.note(key.as_slice(), revision);
+    pub(super) fn record(&mut self, entry: Entry) {
+        let revision = entry.revision;
+        if entry.new.is_none() {
+            self.deletions.note(entry.as_ref().key(), revision);
         }
         if revision <= self.oldest {
             // This revision exceeded the size limit and was evicted while still being written. Track only its
             // deletions.
-            if new.is_none() {
-                self.forgotten_deletions.note(key.as_slice(), revision);
+            if entry.new.is_none() {
+                self.forgotten_deletions.note(entry.as_ref().key(), revision);
             }
             return;
         }
-        let entry = Entry { key: key.clone(), revision, new: new.cloned(), old: old.cloned() };
         debug_assert!(self.open.last_revision().is_none_or(|last| last <= revision));
         let bytes = entry.bytes();
         self.open.entries.push(entry);
+        self.grow(revision, bytes);
+    }
+
+    /// Records the deletion of every key in `page`, without reading the records. The caller must first pass the deleted
+    /// range to [`History::note_deletions`].
+    pub(super) fn record_deleted(&mut self, revision: u64, page: &Arc<Page>) {
+        if revision <= self.oldest {
+            return self.forgotten_deletions.note_all(page.first_key(), page.last_key(), revision);
+        }
+        self.open.deleted = Some((revision, page.clone()));
+        self.grow(revision, page.totals().bytes);
+    }
+
+    /// Accounts for `bytes` that were added to the open segment, and evicts old segments if necessary.
+    fn grow(&mut self, revision: u64, bytes: usize) {
         self.open.bytes += bytes;
         self.bytes += bytes;
         let is_full = self.open.bytes >= self.bytes_max / SEGMENT_PART;
-        if is_full || self.open.entries.len() >= SEGMENT_CHANGES_MAX {
+        if is_full || self.open.deleted.is_some() || self.open.entries.len() >= SEGMENT_CHANGES_MAX {
             self.seal();
         }
         self.newest = (revision, if self.newest.0 == revision { self.newest.1 + bytes } else { bytes });
@@ -356,7 +327,7 @@ impl History {
     }
 
     fn seal(&mut self) {
-        let next = self.open.first + self.open.entries.len() as u64;
+        let next = self.open.first + self.open.len() as u64;
         let full = mem::replace(&mut self.open, Segment { first: next, ..Segment::default() });
         self.full.push_back(Arc::new(full));
     }
@@ -373,10 +344,10 @@ impl History {
         self.oldest = segment.last_revision().unwrap_or(before).max(before);
         if self.oldest > before {
             let rest = [&*segment].into_iter().chain(self.full.iter().map(|segment| &**segment)).chain([&self.open]);
-            let rest = rest.flat_map(|segment| &segment.entries).skip_while(|entry| entry.revision <= before);
-            let rest = rest.take_while(|entry| entry.revision <= self.oldest);
-            for entry in rest.filter(|entry| entry.new.is_none() && self.released != Some(entry.revision)) {
-                self.forgotten_deletions.note(entry.key.as_slice(), entry.revision);
+            let is_evicted =
+                |revision| (before + 1..=self.oldest).contains(&revision) && self.released != Some(revision);
+            for segment in rest.take_while(|segment| segment.first_revision() <= Some(self.oldest)) {
+                segment.note_deletions(&mut self.forgotten_deletions, is_evicted);
             }
         }
         self.count_large_after(self.oldest);
@@ -400,7 +371,7 @@ impl History {
                 // A new revision starts here. Save the position, so that the chunk can be cut at a revision boundary.
                 whole = found.entries.len();
             }
-            let is_wanted = range.contains(entry.key.as_slice());
+            let is_wanted = range.contains(entry.key());
             let more = if is_wanted { entry.content_bytes() } else { 0 };
             if looked_at >= limit.entries_max.max(1) || !limit.has_room(bytes, more) {
                 let splits = last == Some(revision) && first == last;
@@ -413,7 +384,7 @@ impl History {
             }
             if is_wanted {
                 bytes += more;
-                found.entries.push(entry.clone());
+                found.entries.push(entry.cloned());
             }
             first = first.or(Some(revision));
             last = Some(revision);
@@ -425,8 +396,8 @@ impl History {
     pub(super) fn past(&self, revision: u64) -> Result<Past, Compacted> {
         self.check(revision)?;
         let begin = self.full.partition_point(|segment| segment.last_revision() <= Some(revision));
-        let segments = self.full.range(begin..).cloned().collect();
-        Ok(Past { segments, rest: self.open.entries.clone(), after: revision })
+        let segments = self.full.range(begin..).cloned().chain([Arc::new(self.open.clone())]).collect();
+        Ok(Past { segments, after: revision })
     }
 
     pub(super) fn check(&self, after: u64) -> Result<(), Compacted> {
@@ -442,22 +413,22 @@ impl History {
     }
 
     /// Iterates over the changes after `cursor`, together with their sequence numbers.
-    fn unseen(&self, cursor: Cursor) -> impl Iterator<Item = (u64, &Entry)> {
-        let seen = move |number: u64, entry: &Entry| match cursor.within {
+    fn unseen(&self, cursor: Cursor) -> impl Iterator<Item = (u64, Entry<&Stored>)> {
+        let seen = move |number: u64, entry: Entry<&Stored>| match cursor.within {
             Some(next) => number < next,
             None => entry.revision <= cursor.after,
         };
         let is_seen = |segment: &Segment| {
-            let last = segment.entries.last();
-            last.is_none_or(|last| seen(segment.first + segment.entries.len() as u64 - 1, last))
+            let last = segment.iter().next_back();
+            last.is_none_or(|last| seen(segment.first + segment.len() as u64 - 1, last))
         };
         let begin = self.full.partition_point(|segment| is_seen(segment));
         let segments = self.full.range(begin..).map(|segment| &**segment).chain([&self.open]);
         segments.flat_map(move |segment| {
             let number = |place: usize| segment.first + place as u64;
             // Skip changes that were already read. Only the first segment can contain any.
-            let begin = partition_point(&segment.entries, |place, entry| seen(number(place), entry));
-            (begin..).map(number).zip(&segment.entries[begin..])
+            let begin = partition_point(segment.len(), |place| seen(number(place), segment.get(place)));
+            (begin..segment.len()).map(move |place| (number(place), segment.get(place)))
         })
     }
 
@@ -466,13 +437,14 @@ impl History {
     pub(super) fn recount(&self) -> HistoryStats {
         let segments: Vec<&Segment> = self.full.iter().map(|segment| &**segment).chain([&self.open]).collect();
         for pair in segments.windows(2) {
-            assert!(!pair[0].entries.is_empty());
-            assert_eq!(pair[0].first + pair[0].entries.len() as u64, pair[1].first);
-            assert!(pair[1].entries.first().is_none_or(|next| pair[0].last_revision() <= Some(next.revision)));
+            assert!(pair[0].len() > 0);
+            assert_eq!(pair[0].first + pair[0].len() as u64, pair[1].first);
+            assert!(pair[1].iter().next().is_none_or(|next| pair[0].last_revision() <= Some(next.revision)));
         }
         assert!(self.bytes - self.large_bytes <= self.bytes_max);
         assert_eq!(self.large_bytes, self.large.iter().map(|(_, bytes)| bytes).sum::<usize>());
-        let bytes = segments.iter().flat_map(|segment| &segment.entries).map(Entry::bytes).sum::<usize>();
+        let pages = segments.iter().flat_map(|segment| &segment.deleted).map(|(_, page)| page.totals().bytes);
+        let bytes = segments.iter().flat_map(|segment| &segment.entries).map(Entry::bytes).chain(pages).sum::<usize>();
         HistoryStats { bytes: bytes as u64, ..self.stats() }
     }
 }
@@ -483,12 +455,12 @@ impl Default for History {
     }
 }
 
-/// Like [`slice::partition_point`], but also passes each item's index to the predicate.
-fn partition_point<T>(items: &[T], before: impl Fn(usize, &T) -> bool) -> usize {
-    let (mut low, mut high) = (0, items.len());
+/// Like [`slice::partition_point`], but searches the indexes `0..len`.
+fn partition_point(len: usize, before: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut high) = (0, len);
     while low < high {
         let middle = low.midpoint(high);
-        if before(middle, &items[middle]) { low = middle + 1 } else { high = middle }
+        if before(middle) { low = middle + 1 } else { high = middle }
     }
     low
 }

@@ -65,6 +65,11 @@ fn words(padded: &[u8; INLINE_SIZE]) -> [u64; 3] {
     [word(0), word(8), word(INLINE_SIZE - 8)]
 }
 
+/// Returns the length of the longest common prefix of `a` and `b`.
+pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
 impl Ord for Key {
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {

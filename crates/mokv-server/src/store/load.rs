@@ -12,11 +12,11 @@ use super::cluster_time::ClusterTime;
 use super::deletions::Deletions;
 use super::features::FEATURE_LEVEL;
 use super::hash::StateHash;
-use super::key::Key;
 use super::leases::Leases;
 use super::meta::{Ends, Meta};
 use super::pairs::Pairs;
 use super::record::Stored;
+use super::record_map::RecordMapBuilder;
 use super::sessions::Sessions;
 use super::settled::Settled;
 use super::starts::MemberStarts;
@@ -95,7 +95,7 @@ pub struct Loader {
     deletions: Deletions,
     compacted: u64,
     last_changes: Option<internal::LastChanges>,
-    pairs: Vec<(Key, Stored)>,
+    pairs: RecordMapBuilder,
 }
 
 /// A verified snapshot, ready to be installed with [`Store::replace`](super::Store::replace).
@@ -138,7 +138,7 @@ impl Loader {
             deletions: Deletions::load(head.deletions.as_ref(), head.revision),
             compacted: head.compacted_revision,
             last_changes: head.last_changes,
-            pairs: Vec::new(),
+            pairs: RecordMapBuilder::default(),
         })
     }
 
@@ -158,14 +158,13 @@ impl Loader {
     ///
     /// Returns [`LoadError::KeyOrder`] if the key is not greater than the previous key.
     pub fn push_pair(&mut self, pair: internal::Pair) -> Result<(), LoadError> {
-        let key = Key::new(&pair.key);
-        if self.pairs.last().is_some_and(|(last, _)| *last >= key) {
+        if self.pairs.last_key().is_some_and(|last| *last >= pair.key[..]) {
             return Err(LoadError::KeyOrder { number: self.pairs.len() });
         }
         let ends = Ends { lease_id: pair.lease_id, deadline_ms: pair.deadline_ms };
         let internal::Pair { create_revision, mod_revision, version, .. } = pair;
         let record = Stored::new(&pair.key, &pair.value, Meta { create_revision, mod_revision, version, ends });
-        self.pairs.push((key, record));
+        self.pairs.push(record);
         Ok(())
     }
 
@@ -179,7 +178,7 @@ impl Loader {
         if found != self.keys {
             return Err(LoadError::KeyCount { expected: self.keys, found });
         }
-        let mut pairs = Pairs::from_sorted(self.pairs, self.revision, self.leases, self.deletions)
+        let mut pairs = Pairs::from_records(self.pairs.finish(), self.revision, self.leases, self.deletions)
             .map_err(|lease_id| LoadError::UnknownLease { lease_id })?;
         pairs.load_past(self.compacted, self.last_changes.as_ref());
         let Self { applied, membership, sessions, starts, access, cluster_time, feature_level, .. } = self;

@@ -32,11 +32,14 @@ mod leases;
 mod load;
 mod memory;
 mod meta;
+mod page;
 mod pairs;
 mod pin;
-
 mod record;
+mod record_map;
+mod removed_pages;
 mod scan;
+mod segment;
 mod sessions;
 mod settled;
 mod starts;
@@ -76,8 +79,8 @@ use crate::store::command::{Command, Op, Outcome, Rejection};
 use crate::types::NodeId;
 use crate::types::Start;
 use access::Access;
-use record::Stored;
 use state::State;
+use superseded::Collected;
 
 /// Maximum number of commands applied per acquisition of the write lock. Applying them takes about 0.1 ms.
 const LOCKED_COMMANDS_MAX: usize = 64;
@@ -513,7 +516,7 @@ impl Shared {
     }
 
     /// Removes a batch of old records that no read view needs any more. See [`superseded::Superseded::collect`].
-    fn collect(&self, handles_max: usize) -> Option<Vec<Stored>> {
+    fn collect(&self, handles_max: usize) -> Option<Collected> {
         self.write().pairs.collect(handles_max)
     }
 

@@ -4,13 +4,13 @@
 //! records are passed to [`Superseded`], which keeps them only if a read view needs them. When no view is open, a write
 //! updates just one map entry.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter::{self, Peekable};
+use std::collections::BTreeSet;
 use std::mem;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use mokv_proto::internal::{self, CompactOutcome};
 
 use super::cluster_time::ClusterTime;
@@ -20,9 +20,12 @@ use super::key::Key;
 use super::leases::Leases;
 use super::memory::map_entry_bytes;
 use super::meta::{Ends, Meta};
+use super::page::Page;
 use super::record::Stored;
+use super::record_map::RecordMap;
 use super::scan::{ChunkLimit, Found, KeyRange, Order};
-use super::superseded::{Superseded, Version};
+use super::segment::Entry;
+use super::superseded::{Collected, Superseded, Version};
 use crate::environment::mutants::mutant;
 
 /// Maximum number of keys from one range delete that are added to the deletion index individually. Larger deletes are
@@ -32,8 +35,13 @@ const NOTED_ONE_BY_ONE_MAX: usize = 256;
 /// Size limit for including the latest revision's changes in a snapshot, in bytes. Larger change sets are omitted.
 const LAST_CHANGES_BYTES_MAX: usize = 1 << 20;
 
-const ENTRY_BYTES: usize = map_entry_bytes(size_of::<Key>() + size_of::<Stored>());
+/// Minimum number of pages for which a range delete is processed page by page instead of key by key.
+const BULK_PAGES_MIN: usize = if cfg!(test) { 3 } else { 32 };
+
 const DEADLINE_BYTES: usize = map_entry_bytes(size_of::<(u64, Key)>());
+
+/// A key and the record that it had at some revision.
+type KeyAtRevision<'a> = (&'a [u8], Option<&'a Stored>);
 
 /// The key-value data, together with its leases, deadlines, history and current revision.
 ///
@@ -44,7 +52,7 @@ const DEADLINE_BYTES: usize = map_entry_bytes(size_of::<(u64, Key)>());
 /// - Every lease that a record refers to exists.
 #[derive(Default)]
 pub(super) struct Pairs {
-    live: BTreeMap<Key, Stored>,
+    live: RecordMap,
     deadlines: BTreeSet<(u64, Key)>,
     pub(super) leases: Leases,
     superseded: Superseded,
@@ -54,35 +62,29 @@ pub(super) struct Pairs {
     compacted: u64,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
-    /// Sum of the hashes of all live records.
-    hash: u128,
-    /// Estimated memory used by the live pairs and their entries in `deadlines`, in bytes.
-    memory_bytes: usize,
+    /// Estimated memory used by `deadlines`, in bytes.
+    deadline_bytes: usize,
 }
 
 impl Pairs {
-    /// Builds the map from a snapshot taken at `revision`. `pairs` must be in strictly ascending key order.
-    ///
-    /// If a key refers to a missing lease, returns that lease's ID as the error.
-    pub(super) fn from_sorted(
-        pairs: Vec<(Key, Stored)>,
+    /// Builds the pairs from the records of a snapshot taken at `revision`. If a record refers to an unknown lease,
+    /// returns that lease's ID as the error.
+    pub(super) fn from_records(
+        live: RecordMap,
         revision: u64,
         leases: Leases,
         deletions: Deletions,
     ) -> Result<Self, u64> {
         let history = History::default().anew(revision, deletions);
         let mut loaded = Self { leases, history, revision, ..Self::default() };
-        for (key, record) in &pairs {
-            loaded.hash = loaded.hash.wrapping_add(record.hash());
-            loaded.memory_bytes += pair_bytes(key, record);
+        for record in live.pages().flat_map(expiring) {
             let ends = record.ends();
             if ends.lease_id != 0 && !loaded.leases.contains(ends.lease_id) {
                 return Err(ends.lease_id);
             }
-            loaded.bind(key, ends);
+            loaded.bind(&Key::new(record.key()), ends);
         }
-        loaded.live = pairs.into_iter().collect();
-        Ok(loaded)
+        Ok(Self { live, ..loaded })
     }
 
     /// Restores the compacted revision and the latest revision's changes from a snapshot.
@@ -96,18 +98,19 @@ impl Pairs {
         };
         let changes = last.changes.iter().map(|change| {
             let new = self.get(&change.key).filter(|new| new.mod_revision() == self.revision).cloned();
-            (Key::new(&change.key), new, change.previous.as_ref().map(stored))
+            Entry { revision: self.revision, new, old: change.previous.as_ref().map(stored) }
         });
-        let changes = changes.collect();
+        // Skip the creation of a key that the same transaction deleted again, because that change has no record.
+        let changes = changes.filter(|entry| entry.new.is_some() || entry.old.is_some()).collect();
         self.history.begin_with(self.revision, changes);
     }
 
     /// Returns the changes made by the latest revision, or `None` if they were evicted or are too large for a snapshot.
     pub(super) fn last_changes(&self) -> Option<internal::LastChanges> {
         let changes = self.history.of_revision(self.revision, LAST_CHANGES_BYTES_MAX)?;
-        let changes = changes.into_iter().map(|(key, _, old)| internal::LastChange {
-            key: Bytes::copy_from_slice(key.as_slice()),
-            previous: old.map(|old| old.export(key.as_slice(), true)),
+        let changes = changes.into_iter().map(|entry| internal::LastChange {
+            key: Bytes::copy_from_slice(entry.as_ref().key()),
+            previous: entry.old.map(|old| old.export(true)),
         });
         Some(internal::LastChanges { changes: changes.collect() })
     }
@@ -143,55 +146,55 @@ impl Pairs {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
-        match Key::inline(key) {
-            Some(key) => self.live.get(&key),
-            None => self.live.get(key),
-        }
+        self.live.get(key)
     }
 
     /// Inserts or overwrites a key. The change becomes part of the revision created by the next `commit`.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], ends: Ends) -> Meta {
         let mod_revision = self.revision + 1;
-        let place = Key::new(key);
-        let (new, old) = match self.live.entry(place.clone()) {
-            Entry::Vacant(vacant) => {
-                let version = if mutant!(VersionLivesOn) { 2 } else { 1 };
-                let meta = Meta { create_revision: mod_revision, mod_revision, version, ends };
-                (vacant.insert(Stored::new(key, value, meta)).clone(), None)
-            }
-            Entry::Occupied(mut occupied) => {
-                let (create_revision, version) = (occupied.get().create_revision(), occupied.get().version() + 1);
-                let new = Stored::new(key, value, Meta { create_revision, mod_revision, version, ends });
-                let old = occupied.insert(new.clone());
-                (new, Some(old))
-            }
-        };
-        self.changed(&place, Some(&new), old);
-        new.meta()
+        let (new, old) = self.live.put(key, |old| {
+            let (create_revision, version) = match old {
+                Some(old) => (old.create_revision(), old.version() + 1),
+                None => (mod_revision, if mutant!(VersionLivesOn) { 2 } else { 1 }),
+            };
+            Stored::new(key, value, Meta { create_revision, mod_revision, version, ends })
+        });
+        let meta = new.meta();
+        self.changed(Some(new), old);
+        meta
     }
 
     /// Removes a key as part of the revision created by the next `commit`. Returns `false` if the key does not exist.
     pub(super) fn remove(&mut self, key: &[u8]) -> bool {
-        let removed = match Key::inline(key) {
-            Some(key) => self.live.remove_entry(&key),
-            None => self.live.remove_entry(key),
-        };
-        let Some((key, old)) = removed else { return false };
-        self.changed(&key, None, Some(old));
+        let Some(old) = self.live.remove(key) else { return false };
+        self.changed(None, Some(old));
         true
     }
 
-    /// Removes `keys` as part of the current write. They must be sorted and include every live key between the first
-    /// and the last.
-    pub(super) fn remove_all(&mut self, keys: &[Key]) {
-        if let [first, _, .., last] = keys
-            && keys.len() > NOTED_ONE_BY_ONE_MAX
-        {
-            self.history.note_deletions(self.revision + 1, first, last);
+    /// Removes all keys in `range` as part of the write in progress. Returns the number of removed keys.
+    pub(super) fn remove_range(&mut self, range: &KeyRange) -> usize {
+        let (revision, pages) = (self.revision + 1, self.live.remove_range(range));
+        let count = pages.iter().map(|page| page.records().len()).sum();
+        let is_bulk = pages.len() >= BULK_PAGES_MIN;
+        if is_bulk || count > NOTED_ONE_BY_ONE_MAX {
+            self.history.note_deletions(revision, pages[0].first_key(), pages[pages.len() - 1].last_key());
         }
-        for key in keys {
-            self.remove(key.as_slice());
+        if is_bulk {
+            self.pages_removed(pages.into_iter().map(Arc::new).collect());
+        } else {
+            pages.iter().flat_map(Page::records).for_each(|old| self.changed(None, Some(old.clone())));
         }
+        count
+    }
+
+    /// Does the bookkeeping of [`Pairs::changed`] for whole pages of deleted keys.
+    fn pages_removed(&mut self, pages: Vec<Arc<Page>>) {
+        self.is_changed = true;
+        for page in &pages {
+            self.history.record_deleted(self.revision + 1, page);
+            expiring(page).for_each(|old| self.unbind(&Key::new(old.key()), old.ends(), Ends::default()));
+        }
+        self.superseded.keep_pages(pages, self.revision + 1);
     }
 
     /// Finishes the current write and returns the resulting revision. The revision is incremented only if a key
@@ -203,21 +206,21 @@ impl Pairs {
         self.revision
     }
 
-    /// Updates the history, state hash, memory usage and expiry indexes after a key changes. Called for every change.
-    fn changed(&mut self, key: &Key, new: Option<&Stored>, old: Option<Stored>) {
+    /// Updates the leases, deadlines, read views and history after a key was written or deleted.
+    fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
         self.is_changed = true;
-        self.history.record(self.revision + 1, key, new, old.as_ref());
-        if let Some(new) = new {
-            self.hash = self.hash.wrapping_add(new.hash());
-            self.memory_bytes += pair_bytes(key, new);
-            self.bind(key, new.ends());
+        let entry = Entry { revision: self.revision + 1, new, old };
+        let [ends, old_ends] =
+            [&entry.new, &entry.old].map(|record| record.as_ref().map(Stored::ends).unwrap_or_default());
+        if ends != old_ends {
+            let key = Key::new(entry.as_ref().key());
+            self.bind(&key, ends);
+            self.unbind(&key, old_ends, ends);
         }
-        if let Some(old) = old {
-            self.hash = self.hash.wrapping_sub(old.hash());
-            self.memory_bytes -= pair_bytes(key, &old);
-            self.unbind(key, old.ends(), new.map(Stored::ends).unwrap_or_default());
-            self.superseded.keep(key, old, self.revision + 1);
+        if let Some(old) = &entry.old {
+            self.superseded.keep(old.clone(), entry.revision);
         }
+        self.history.record(entry);
     }
 
     /// Attaches `key` to its lease and adds it to the deadline index, as specified by `ends`.
@@ -226,7 +229,7 @@ impl Pairs {
             self.leases.attach(ends.lease_id, key);
         }
         if ends.deadline_ms != 0 && self.deadlines.insert((ends.deadline_ms, key.clone())) {
-            self.memory_bytes += DEADLINE_BYTES + key.heap_bytes();
+            self.deadline_bytes += DEADLINE_BYTES + key.heap_bytes();
         }
     }
 
@@ -240,7 +243,7 @@ impl Pairs {
             && ends.deadline_ms != now.deadline_ms
             && self.deadlines.remove(&(ends.deadline_ms, key.clone()))
         {
-            self.memory_bytes -= DEADLINE_BYTES + key.heap_bytes();
+            self.deadline_bytes -= DEADLINE_BYTES + key.heap_bytes();
         }
     }
 
@@ -256,16 +259,14 @@ impl Pairs {
     }
 
     /// Iterates over the live pairs in `range`, in key order.
-    pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Key, &Stored)> {
-        let bounds = bounds(range);
-        // Skip empty ranges, because `BTreeMap::range` panics if the start is greater than the end.
-        let present = (!range.is_empty()).then(|| self.live.range::<[u8], _>(bounds));
-        present.into_iter().flatten()
+    pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Stored> {
+        self.live.range(range)
     }
 
     /// Returns the record for `key` as of `revision`, which must be pinned.
     pub(super) fn get_at(&self, revision: u64, key: &[u8]) -> Option<&Stored> {
-        let present = self.get(key).filter(|record| record.mod_revision() <= revision);
+        let removed = self.superseded.removed_after(revision).filter_map(|removed| removed.get(key));
+        let present = self.get(key).into_iter().chain(removed).find(|record| record.mod_revision() <= revision);
         present.or_else(|| Version::at(self.superseded.of(key), revision))
     }
 
@@ -275,56 +276,57 @@ impl Pairs {
         if range.is_empty() {
             return found;
         }
-        let (mut bytes, mut last) = (0, None::<&Key>);
-        for (looked_at, (key, live, versions)) in self.merged(range, order).enumerate() {
-            let present = live.filter(|record| record.mod_revision() <= revision || mutant!(ListOfAnotherRevision));
-            let record = present.or_else(|| Version::at(versions, revision));
-            let more = record.map_or(0, |record| key.as_slice().len() + record.value().len());
+        let (mut bytes, mut last) = (0, None);
+        for (looked_at, (key, record)) in self.merged(revision, range, order).enumerate() {
+            let record = if mutant!(ListOfAnotherRevision) { self.get(key).or(record) } else { record };
+            let more = record.map_or(0, |record| key.len() + record.value().len());
             if looked_at >= limit.entries_max.max(1) || !limit.has_room(bytes, more) {
                 found.next = match order {
-                    Order::Ascending => Some(key.clone()),
-                    Order::Descending => last.cloned(),
+                    Order::Ascending => Some(Key::new(key)),
+                    Order::Descending => last.map(Key::new),
                 };
                 break;
             }
             last = Some(key);
             bytes += more;
-            found.pairs.extend(record.map(|record| (key.clone(), record.clone())));
+            found.pairs.extend(record.cloned());
         }
         found
     }
 
     /// Counts the keys in `range` as of the pinned `revision`, visiting at most `keys_max` keys. Returns the count and
     /// the key to resume from.
-    pub(super) fn count(&self, revision: u64, range: &KeyRange, keys_max: usize) -> (u64, Option<&Key>) {
+    pub(super) fn count(&self, revision: u64, range: &KeyRange, keys_max: usize) -> (u64, Option<Key>) {
         let mut count = 0;
         if range.is_empty() {
             return (count, None);
         }
-        for (looked_at, (key, live, versions)) in self.merged(range, Order::Ascending).enumerate() {
+        for (looked_at, (key, record)) in self.merged(revision, range, Order::Ascending).enumerate() {
             if looked_at >= keys_max.max(1) {
-                return (count, Some(key));
+                return (count, Some(Key::new(key)));
             }
-            let is_present = live.is_some_and(|record| record.mod_revision() <= revision);
-            count += u64::from(is_present || Version::at(versions, revision).is_some());
+            count += u64::from(record.is_some());
         }
         (count, None)
     }
 
-    /// Iterates over the keys in `range`, yielding each key's live record and its older versions. `range` must not be
-    /// empty.
-    fn merged(&self, range: &KeyRange, order: Order) -> impl Iterator<Item = (&Key, Option<&Stored>, &[Version])> {
-        let bounds = bounds(range);
-        let mut live = order.apply(self.live.range::<[u8], _>(bounds)).peekable();
-        let mut past = order.apply(self.superseded.range(bounds)).peekable();
-        iter::from_fn(move || {
-            let key = match (live.peek(), past.peek()) {
-                (Some((present, _)), Some((superseded, _))) => order.first(*present, *superseded),
-                (present, superseded) => present.map(|(key, _)| *key).or(superseded.map(|(key, _)| *key))?,
-            };
-            let versions = take(&mut past, key).map_or(&[][..], Vec::as_slice);
-            Some((key, take(&mut live, key), versions))
-        })
+    /// Iterates over the live and the superseded keys in a non-empty range. Each key comes with the record that it had
+    /// at `revision`, or with `None` if it did not exist then.
+    fn merged<'a>(
+        &'a self,
+        revision: u64,
+        range: &'a KeyRange,
+        order: Order,
+    ) -> impl Iterator<Item = KeyAtRevision<'a>> {
+        let visible = move |record: &'a Stored| (record.key(), (record.mod_revision() <= revision).then_some(record));
+        let is_before = move |a: &KeyAtRevision<'a>, b: &KeyAtRevision<'a>| order.is_before(a.0, b.0);
+        let versions = order.apply(self.superseded.range(bounds(range)));
+        let versions = versions.map(move |(key, versions)| (key.as_slice(), Version::at(versions, revision)));
+        let removed =
+            self.superseded.removed_after(revision).map(move |pages| order.apply(pages.range(range)).map(visible));
+        let past = versions.merge_by(removed.kmerge_by(is_before), is_before);
+        let all = order.apply(self.live.range(range)).map(visible).merge_by(past, is_before);
+        all.coalesce(|a, b| if a.0 == b.0 { Ok((a.0, a.1.or(b.1))) } else { Err((a, b)) })
     }
 
     /// Returns the next chunk of changes in `range`. See [`History::changes`].
@@ -391,7 +393,7 @@ impl Pairs {
     }
 
     /// Removes a batch of old records that no read view needs any more. See [`Superseded::collect`].
-    pub(super) fn collect(&mut self, handles_max: usize) -> Option<Vec<Stored>> {
+    pub(super) fn collect(&mut self, handles_max: usize) -> Option<Collected> {
         self.superseded.collect(handles_max)
     }
 
@@ -400,7 +402,7 @@ impl Pairs {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.live.len()
+        self.live.totals().records
     }
 
     pub(super) fn revision(&self) -> u64 {
@@ -408,7 +410,7 @@ impl Pairs {
     }
 
     pub(super) fn hash(&self) -> u128 {
-        self.hash
+        self.live.totals().hash
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -417,22 +419,23 @@ impl Pairs {
 
     /// Returns the memory used by live pairs and leases, excluding old records kept for read views.
     pub(super) fn data_bytes(&self) -> usize {
-        self.memory_bytes + self.leases.memory_bytes()
+        self.live.totals().bytes + self.deadline_bytes + self.leases.memory_bytes()
     }
 
     /// Recomputes [`Pairs::hash`] and [`Pairs::memory_bytes`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
         let leases = Leases::load(self.leases.next_id(), &self.leases.export()).expect("leases");
-        let copies = self.live.iter().map(|(key, r)| (key.clone(), Stored::new(key.as_slice(), r.value(), r.meta())));
-        let anew = Self::from_sorted(copies.collect(), self.revision, leases, self.deletions().clone());
+        let mut copy = super::record_map::RecordMapBuilder::default();
+        self.range(&KeyRange::all()).for_each(|record| copy.push(record.clone()));
+        let anew = Self::from_records(copy.finish(), self.revision, leases, self.deletions().clone());
         let anew = anew.expect("every referenced lease should exist");
         assert_eq!(self.leases.recount(), (self.leases.hash(), self.leases.memory_bytes()));
         assert_eq!(anew.deadlines, self.deadlines);
         assert!(anew.leases.iter().eq(self.leases.iter()));
         assert!(anew.leases.iter().all(|lease| anew.leases.keys(lease.id) == self.leases.keys(lease.id)));
         assert_eq!(self.history.recount(), self.history.stats());
-        (anew.hash, anew.memory_bytes() + self.superseded.recount())
+        (anew.hash(), anew.memory_bytes() + self.superseded.recount())
     }
 }
 
@@ -441,11 +444,7 @@ fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Included(range.start().as_ref()), end)
 }
 
-/// Consumes the next item and returns its value if the item's key equals `key`.
-fn take<'a, V>(items: &mut Peekable<impl Iterator<Item = (&'a Key, &'a V)>>, key: &Key) -> Option<&'a V> {
-    items.next_if(|(next, _)| *next == key).map(|(_, item)| item)
-}
-
-fn pair_bytes(key: &Key, record: &Stored) -> usize {
-    ENTRY_BYTES + key.heap_bytes() + record.heap_bytes()
+/// Iterates over the records in `page` that have a lease or a deadline.
+fn expiring(page: &Page) -> impl Iterator<Item = &Stored> {
+    page.records().iter().filter(|record| record.has_ends()).take(page.totals().expiring)
 }

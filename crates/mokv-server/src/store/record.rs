@@ -1,4 +1,4 @@
-//! Records, which store a value and its metadata in a single allocation.
+//! Records, which store a key, its value and its metadata in a single allocation.
 
 use bytes::Bytes;
 use mokv_proto::internal;
@@ -28,6 +28,8 @@ pub struct Record {
 
 /// A reference-counted record in the store. Cloning copies only the pointer.
 ///
+/// The slice holds the key, followed by the value.
+///
 /// Most keys never expire. To save memory, the lease ID and deadline are appended to the value only if one of them is
 /// set.
 #[derive(Clone)]
@@ -36,35 +38,32 @@ pub(super) struct Stored(ThinArc<Head, u8>);
 struct Head {
     create_revision: u64,
     mod_revision: u64,
-    /// The key's version. The highest bit is set if expiry settings ([`Ends`]) are stored after the value.
     version: u64,
-    /// The record's contribution to the state hash, cached so that an overwrite need not rehash the old value. Stored
-    /// as two `u64`s, because a `u128` would force 16-byte alignment.
-    hash: [u64; 2],
+    key_bytes: u32,
+    /// Whether expiry settings ([`Ends`]) are stored after the value.
+    has_ends: bool,
 }
-
-/// Flag bit in the version field that marks a record with a lease or deadline. Real versions never reach this bit.
-const HAS_ENDS: u64 = 1 << 63;
 
 /// Size in bytes of the lease ID and deadline stored after a value.
 const ENDS_BYTES: usize = 16;
 
 impl Stored {
-    /// Creates a record that holds a copy of `value`.
+    /// Creates a record that holds a copy of `key` and `value`.
     pub(super) fn new(key: &[u8], value: &[u8], meta: Meta) -> Self {
-        let hash = hash::halves(hash::pair(key, value, &meta));
         let Meta { create_revision, mod_revision, version, ends } = meta;
-        if ends == Ends::default() {
-            let head = Head { create_revision, mod_revision, version, hash };
-            return Self(ThinArc::from_header_and_slice(head, value));
-        }
-        let [lease_id, deadline] = [ends.lease_id, ends.deadline_ms].map(u64::to_le_bytes);
-        let head = Head { create_revision, mod_revision, version: version | HAS_ENDS, hash };
-        Self(ThinArc::from_header_and_slice(head, &[value, &lease_id, &deadline].concat()))
+        let key_bytes = u32::try_from(key.len()).expect("a key is smaller than the largest message");
+        let head = Head { create_revision, mod_revision, version, key_bytes, has_ends: ends != Ends::default() };
+        let ends = [ends.lease_id, ends.deadline_ms].map(u64::to_le_bytes);
+        let ends = if head.has_ends { ends.as_flattened() } else { &[] };
+        Self(ThinArc::from_header_and_slice(head, &[key, value, ends].concat()))
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        &self.0.slice[..self.head().key_bytes as usize]
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        let slice = &self.0.slice;
+        let slice = &self.0.slice[self.head().key_bytes as usize..];
         if self.has_ends() { &slice[..slice.len() - ENDS_BYTES] } else { slice }
     }
 
@@ -82,28 +81,29 @@ impl Stored {
     }
 
     pub(super) fn version(&self) -> u64 {
-        self.head().version & !HAS_ENDS
+        self.head().version
     }
 
     pub(super) fn ends(&self) -> Ends {
         if !self.has_ends() {
             return Ends::default();
         }
-        let (words, _) = self.0.slice[self.value().len()..].as_chunks();
+        let (words, _) = self.0.slice[self.0.slice.len() - ENDS_BYTES..].as_chunks();
         let [lease_id, deadline_ms] = [words[0], words[1]].map(u64::from_le_bytes);
         Ends { lease_id, deadline_ms }
     }
 
+    /// Computes the record's contribution to the state hash. It is not cached, which saves 16 bytes per record.
     pub(super) fn hash(&self) -> u128 {
-        hash::whole(self.head().hash)
+        hash::pair(self.key(), self.value(), &self.meta())
     }
 
     fn head(&self) -> &Head {
         &self.0.header.header
     }
 
-    fn has_ends(&self) -> bool {
-        self.head().version & HAS_ENDS != 0
+    pub(super) fn has_ends(&self) -> bool {
+        self.head().has_ends
     }
 
     /// Returns the size of the record's allocation, including the reference count and the length field.
@@ -113,10 +113,10 @@ impl Stored {
 
     /// Converts the record to a protobuf pair without copying the value. The value is left empty unless `with_value` is
     /// set.
-    pub(super) fn export(&self, key: &[u8], with_value: bool) -> internal::Pair {
+    pub(super) fn export(&self, with_value: bool) -> internal::Pair {
         let Meta { create_revision, mod_revision, version, ends } = self.meta();
         internal::Pair {
-            key: Bytes::copy_from_slice(key),
+            key: Bytes::copy_from_slice(self.key()),
             value: if with_value { Bytes::from_owner(self.clone()) } else { Bytes::new() },
             create_revision,
             mod_revision,

@@ -138,11 +138,11 @@ impl Order {
         })
     }
 
-    /// Returns whichever of `a` and `b` comes first in this scan direction.
-    pub(super) fn first<T: Ord>(self, a: T, b: T) -> T {
+    /// Returns whether key `a` comes before key `b` in this order.
+    pub(super) fn is_before(self, a: &[u8], b: &[u8]) -> bool {
         match self {
-            Self::Ascending => a.min(b),
-            Self::Descending => a.max(b),
+            Self::Ascending => a < b,
+            Self::Descending => a > b,
         }
     }
 }
@@ -207,7 +207,7 @@ pub struct Chunk {
 
 /// Scan results collected while holding the store lock. They are converted to a [`Chunk`] after the lock is released.
 pub(super) struct Found {
-    pub(super) pairs: Vec<(Key, Stored)>,
+    pub(super) pairs: Vec<Stored>,
     /// The key to resume from, or `None` if the scan is complete. See [`Chunk::next`].
     pub(super) next: Option<Key>,
 }
@@ -215,9 +215,9 @@ pub(super) struct Found {
 impl From<Found> for Chunk {
     fn from(found: Found) -> Self {
         // Copy all keys into one shared buffer to avoid an allocation per key.
-        let mut keys = BytesMut::with_capacity(found.pairs.iter().map(|(key, _)| key.as_slice().len()).sum());
-        let pairs = found.pairs.into_iter().map(|(key, stored)| {
-            keys.extend_from_slice(key.as_slice());
+        let mut keys = BytesMut::with_capacity(found.pairs.iter().map(|stored| stored.key().len()).sum());
+        let pairs = found.pairs.into_iter().map(|stored| {
+            keys.extend_from_slice(stored.key());
             Pair { key: keys.split().freeze(), record: stored.into() }
         });
         Self { pairs: pairs.collect(), next: found.next.map(|key| Bytes::copy_from_slice(key.as_slice())) }

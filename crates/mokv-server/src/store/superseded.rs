@@ -4,12 +4,18 @@
 //! to the newest pin in that interval. When the pin is released, its records are either reassigned to an older pin or
 //! freed. Releasing a pin therefore visits only that pin's records, and a record moves at most once per pin.
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use super::key::Key;
 use super::memory::{map_entry_bytes, vec_entry_bytes};
+use super::page::Page;
 use super::record::Stored;
+use super::removed_pages::RemovedPages;
+
+/// Data that no read view needs any more. The caller frees it after releasing the store lock.
+pub(super) type Collected = (Vec<Stored>, Option<RemovedPages>);
 
 /// An old record and the revision that overwrote or deleted it.
 pub(super) struct Version {
@@ -55,6 +61,8 @@ pub(super) struct Superseded {
     pinned: BTreeMap<u64, PinnedRevision>,
     /// Handles from released pins, waiting to be processed by [`Superseded::collect`].
     released: Vec<Vec<Handle>>,
+    /// Pages removed by large range deletes, oldest delete first.
+    removed: VecDeque<RemovedPages>,
     memory_bytes: usize,
 }
 
@@ -78,26 +86,48 @@ impl Superseded {
     }
 
     /// Keeps a record that was overwritten or deleted at `revision`, if a pinned revision still needs it.
-    pub(super) fn keep(&mut self, key: &Key, record: Stored, revision: u64) {
+    pub(super) fn keep(&mut self, record: Stored, revision: u64) {
         let Some(mut newest) = self.pinned.last_entry() else { return };
         if *newest.key() < record.mod_revision() {
             return;
         }
+        let key = Key::new(record.key());
         newest.get_mut().kept.push(Handle { key: key.clone(), superseded_at: revision });
-        self.memory_bytes += version_bytes(key, &record);
-        self.versions.entry(key.clone()).or_default().push(Version { superseded_at: revision, record });
+        self.memory_bytes += version_bytes(&key, &record);
+        self.versions.entry(key).or_default().push(Version { superseded_at: revision, record });
+    }
+
+    /// Keeps the pages that a range delete removed at `revision`, if a read view may need them.
+    pub(super) fn keep_pages(&mut self, mut pages: Vec<Arc<Page>>, revision: u64) {
+        let Some((newest, _)) = self.pinned.last_key_value() else { return };
+        pages.retain(|page| page.revision_min() <= *newest);
+        if !pages.is_empty() {
+            let removed = RemovedPages { removed_at: revision, pages };
+            self.memory_bytes += removed.memory_bytes();
+            self.removed.push_back(removed);
+        }
+    }
+
+    /// Iterates over the pages that were removed after `revision`.
+    pub(super) fn removed_after(&self, revision: u64) -> impl Iterator<Item = &RemovedPages> {
+        self.removed.iter().filter(move |removed| removed.removed_at > revision)
     }
 
     /// Processes up to `handles_max` old versions from released pins, or returns `None` if there are none left.
     ///
     /// Returns the records that no pin needs any more. The caller should drop them outside the lock.
-    pub(super) fn collect(&mut self, handles_max: usize) -> Option<Vec<Stored>> {
+    pub(super) fn collect(&mut self, handles_max: usize) -> Option<Collected> {
+        if self.removed.front().is_some_and(|oldest| self.pinned.range(..oldest.removed_at).next().is_none()) {
+            let removed = self.removed.pop_front()?;
+            self.memory_bytes -= removed.memory_bytes();
+            return Some((Vec::new(), Some(removed)));
+        }
         let list = self.released.last_mut()?;
         let handles = list.split_off(list.len().saturating_sub(handles_max));
         if list.is_empty() {
             self.released.pop();
         }
-        Some(handles.into_iter().filter_map(|handle| self.settle(handle)).collect())
+        Some((handles.into_iter().filter_map(|handle| self.settle(handle)).collect(), None))
     }
 
     /// Reassigns an old version to the newest pin that needs it. If there is no such pin, removes the version and
@@ -153,7 +183,10 @@ impl Superseded {
         let versions = self.versions.iter().flat_map(|(key, versions)| versions.iter().map(move |v| (key, v)));
         assert!(versions.clone().map(|(key, v)| (key.clone(), v.superseded_at)).eq(names), "one handle per version");
         assert!(self.versions.values().all(|versions| !versions.is_empty()));
-        versions.map(|(key, version)| version_bytes(key, &version.record)).sum()
+        versions
+            .map(|(key, version)| version_bytes(key, &version.record))
+            .chain(self.removed.iter().map(RemovedPages::memory_bytes))
+            .sum()
     }
 }
 

@@ -52,9 +52,9 @@ impl Budget {
 
     /// Converts a record to a result pair and charges its size to the budget. Omits the value if the budget is
     /// exhausted.
-    pub(super) fn pair(&mut self, key: &[u8], stored: &Stored, wants_value: bool) -> internal::Pair {
+    pub(super) fn pair(&mut self, stored: &Stored, wants_value: bool) -> internal::Pair {
         let with_value = wants_value && self.has_room();
-        let mut pair = stored.export(key, with_value);
+        let mut pair = stored.export(with_value);
         pair.value_omitted = wants_value && !with_value && self.marks_omitted;
         self.bytes_left = self.bytes_left.saturating_sub(outcome_pair_bytes(&pair.key, &pair.value));
         pair
@@ -147,7 +147,7 @@ impl Pairs {
         let mut pairs = self.range(&range).peekable();
         match pairs.peek() {
             None if rules == Rules::Etcd => compares(compare, None),
-            _ => pairs.all(|(_, stored)| compares(compare, Some(stored))),
+            _ => pairs.all(|stored| compares(compare, Some(stored))),
         }
     }
 
@@ -179,8 +179,8 @@ impl Pairs {
             let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
             let pairs = self.range(range).take(limit);
             let mut bytes = 0;
-            for (key, stored) in pairs {
-                bytes += key.as_slice().len() + if with_values { stored.value().len() } else { 0 };
+            for stored in pairs {
+                bytes += stored.key().len() + if with_values { stored.value().len() } else { 0 };
                 if bytes > PLANNED_RESULT_BYTES_MAX {
                     break;
                 }
@@ -241,7 +241,7 @@ impl Pairs {
     }
 
     fn get_in_txn(&self, get: &internal::Get, budget: &mut Budget) -> txn_result::Result {
-        let pair = self.get(&get.key).map(|stored| budget.pair(&get.key, stored, true));
+        let pair = self.get(&get.key).map(|stored| budget.pair(stored, true));
         txn_result::Result::Get(GetOutcome { pair })
     }
 
@@ -250,10 +250,10 @@ impl Pairs {
         let limit = if scan.limit == 0 { u64::MAX } else { scan.limit };
         let count = if scan.count { self.range(&range).count() as u64 } else { 0 };
         let mut found = ScanOutcome { count, ..ScanOutcome::default() };
-        let mut add = |(key, stored): (&super::key::Key, &Stored)| {
+        let mut add = |stored: &Stored| {
             found.more = found.pairs.len() as u64 >= limit || !budget.has_room();
             if !found.more {
-                found.pairs.push(budget.pair(key.as_slice(), stored, !scan.keys_only));
+                found.pairs.push(budget.pair(stored, !scan.keys_only));
             }
             !found.more
         };

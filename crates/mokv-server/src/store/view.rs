@@ -64,9 +64,9 @@ impl View {
 
     /// Returns the record for `key` as of the view's revision.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
-        let changed = self.past.as_ref().and_then(|past| past.entries().find(|entry| entry.key.as_slice() == key));
+        let changed = self.past.as_ref().and_then(|past| past.entries().find(|entry| entry.key() == key));
         match changed {
-            Some(entry) => entry.old.clone().map(Record::from),
+            Some(entry) => entry.old.cloned().map(Record::from),
             None => self.pin.get(key),
         }
     }
@@ -100,18 +100,19 @@ impl View {
         }
         let mut undone: BTreeMap<Key, Option<Stored>> = BTreeMap::new();
         for entry in past.entries() {
-            if !part.range.contains(entry.key.as_slice()) {
+            if !part.range.contains(entry.key()) {
                 continue;
             }
             // Use only the earliest change to each key, because its old record is the value at the view's revision.
-            if let Entry::Vacant(place) = undone.entry(entry.key.clone()) {
-                place.insert(entry.old.clone());
+            if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
+                place.insert(entry.old.cloned());
                 if undone.len() > limit.entries_max.max(1) {
                     part.leave_last(&mut undone);
                 }
             }
         }
-        let mut pairs: BTreeMap<Key, Stored> = present.pairs.into_iter().collect();
+        let mut pairs: BTreeMap<Key, Stored> =
+            present.pairs.into_iter().map(|record| (Key::new(record.key()), record)).collect();
         pairs.retain(|key, _| part.range.contains(key.as_slice()));
         for (key, old) in undone {
             match old {
@@ -169,7 +170,7 @@ impl Part {
     /// Builds a chunk from as many of `pairs` as `limit` allows.
     fn fill(mut self, pairs: BTreeMap<Key, Stored>, limit: ChunkLimit) -> Found {
         let order = self.order;
-        let mut chunk: Vec<(Key, Stored)> = Vec::with_capacity(pairs.len().min(limit.entries_max.max(1)));
+        let mut chunk = Vec::with_capacity(pairs.len().min(limit.entries_max.max(1)));
         let mut bytes = 0;
         for (key, record) in order.apply(pairs.into_iter()) {
             let more = key.as_slice().len() + record.value().len();
@@ -178,7 +179,7 @@ impl Part {
                 break;
             }
             bytes += more;
-            chunk.push((key, record));
+            chunk.push(record);
         }
         Found { pairs: chunk, next: self.next }
     }

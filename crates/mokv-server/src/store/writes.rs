@@ -37,7 +37,7 @@ impl Pairs {
         // Look up the current record only if an option needs it. Most sets can skip the lookup.
         let cares = set.condition.is_some() || set.return_previous || set.keep_ttl || set.keep_value;
         let current = if cares { self.get(key).cloned() } else { None };
-        let previous = current.as_ref().filter(|_| set.return_previous).map(|current| budget.pair(key, current, true));
+        let previous = current.as_ref().filter(|_| set.return_previous).map(|current| budget.pair(current, true));
         if !holds(set.condition.as_ref(), current.as_ref()) || (set.keep_value && current.is_none()) {
             let meta = current.as_ref().map(|current| current.meta()).unwrap_or_default();
             let (create_revision, version, mod_revision) = (meta.create_revision, meta.version, meta.mod_revision);
@@ -67,8 +67,7 @@ impl Pairs {
             return DeleteOutcome { existed: self.remove(key), ..DeleteOutcome::default() };
         }
         let current = self.get(key).cloned();
-        let previous =
-            current.as_ref().filter(|_| delete.return_previous).map(|current| budget.pair(key, current, true));
+        let previous = current.as_ref().filter(|_| delete.return_previous).map(|current| budget.pair(current, true));
         let existed = current.is_some();
         if !holds(delete.condition.as_ref(), current.as_ref()) {
             let mod_revision = current.as_ref().map_or(0, Stored::mod_revision);
@@ -85,12 +84,10 @@ impl Pairs {
 
     /// Deletes a key range without committing. The caller must commit and fill in the outcome's revision.
     pub(super) fn delete_range_uncommitted(&mut self, range: &internal::DeleteRange) -> DeleteRangeOutcome {
-        let (keys, wants_previous) = (KeyRange::of_bounds(&range.start, &range.end), range.return_previous);
-        let previous = self.range(&keys).filter(|_| wants_previous);
-        let previous = previous.map(|(key, stored)| stored.export(key.as_slice(), true)).collect();
-        let keys: Vec<_> = self.range(&keys).map(|(key, _)| key.clone()).collect();
-        self.remove_all(&keys);
-        DeleteRangeOutcome { deleted: keys.len() as u64, revision: 0, previous }
+        let keys = KeyRange::of_bounds(&range.start, &range.end);
+        let previous = self.range(&keys).take_while(|_| range.return_previous);
+        let previous = previous.map(|stored| stored.export(true)).collect();
+        DeleteRangeOutcome { deleted: self.remove_range(&keys) as u64, revision: 0, previous }
     }
 
     pub(super) fn increment(

@@ -8,8 +8,9 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::store::history::History;
-use crate::store::key::Key;
 use crate::store::meta::Meta;
+use crate::store::record::Stored;
+use crate::store::segment::Entry;
 
 type Map = BTreeMap<Bytes, Record>;
 
@@ -314,7 +315,7 @@ proptest! {
         for (revision, keys) in (1..).zip(&revisions) {
             for key in keys {
                 let old = Stored::new(key, b"value", Meta { create_revision: 1, mod_revision: 1, version: 1, ..Meta::default() });
-                history.record(revision, &Key::new(key), None, Some(&old));
+                history.record(Entry { revision, new: None, old: Some(old) });
                 list.push((revision, key.clone()));
             }
             prop_assert_eq!(history.recount(), history.stats());
@@ -342,7 +343,7 @@ proptest! {
         let begin = list.partition_point(|(revision, _)| *revision <= after);
         prop_assert_eq!(&came[..], &list[begin..]);
         let past = history.past(after).expect("the revision should be in the history");
-        let shared = past.entries().map(|entry| Bytes::copy_from_slice(entry.key.as_slice()));
+        let shared = past.entries().map(|entry| Bytes::copy_from_slice(entry.key()));
         prop_assert!(shared.eq(list[begin..].iter().map(|(_, key)| key.clone())));
     }
 }

@@ -1,0 +1,203 @@
+//! A page: a short, sorted run of records. Pages are the leaves of the [`RecordMap`](super::record_map::RecordMap).
+//!
+//! Keys are stored inside the records, so comparing a key usually causes a cache miss. To avoid that, a page stores the
+//! common prefix of its keys, and for each key a hint: the four bytes after the prefix. A search compares hints first,
+//! and reads a record only if the hints are equal.
+
+use std::ops::Range;
+
+use super::key::{Key, common_prefix};
+use super::record::Stored;
+use super::scan::KeyRange;
+
+/// Maximum number of records in a page. Unit tests use tiny pages, so that a few keys already cause splits and merges.
+const RECORDS_MAX: usize = if cfg!(test) { 4 } else { 128 };
+
+/// Size in bytes at which a page is split. A split hashes half of the records, so this bounds its duration.
+const BYTES_MAX: usize = 1 << 20;
+
+/// Average memory that a page uses per record, in bytes: a hint, a pointer, spare capacity and the page's own fields.
+const SLOT_BYTES: usize = 20;
+
+/// Sums over a set of records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub(super) records: usize,
+    /// Number of records that have a lease or a deadline.
+    pub(super) expiring: usize,
+    /// Estimated memory use, in bytes.
+    pub(super) bytes: usize,
+    pub(super) hash: u128,
+}
+
+impl Totals {
+    pub(super) fn of(record: &Stored) -> Self {
+        let bytes = SLOT_BYTES + record.heap_bytes();
+        Self { records: 1, expiring: record.has_ends().into(), bytes, hash: record.hash() }
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.records += other.records;
+        self.expiring += other.expiring;
+        self.bytes += other.bytes;
+        self.hash = self.hash.wrapping_add(other.hash);
+    }
+
+    pub(super) fn subtract(&mut self, other: Self) {
+        self.records -= other.records;
+        self.expiring -= other.expiring;
+        self.bytes -= other.bytes;
+        self.hash = self.hash.wrapping_sub(other.hash);
+    }
+}
+
+/// Records in ascending key order.
+///
+/// Invariants: every key starts with `prefix`, and `hints[i]` belongs to `records[i]`.
+pub(super) struct Page {
+    prefix: Key,
+    hints: Vec<u32>,
+    records: Vec<Stored>,
+    totals: Totals,
+    /// A lower bound for the `mod_revision` of all records in the page.
+    revision_min: u64,
+}
+
+impl Page {
+    /// Creates a page from records in strictly ascending key order.
+    pub(super) fn new(records: Vec<Stored>) -> Self {
+        let mut totals = Totals::default();
+        records.iter().for_each(|record| totals.add(Totals::of(record)));
+        let mut page = Self { prefix: Key::new(&[]), hints: Vec::new(), records, totals, revision_min: 0 };
+        page.reindex();
+        page
+    }
+
+    /// Returns whether a page with this number of records and bytes is full.
+    pub(super) fn is_full_at(records: usize, bytes: usize) -> bool {
+        records >= RECORDS_MAX || (records > 1 && bytes >= BYTES_MAX)
+    }
+
+    pub(super) fn records(&self) -> &[Stored] {
+        &self.records
+    }
+
+    pub(super) fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    pub(super) fn revision_min(&self) -> u64 {
+        self.revision_min
+    }
+
+    /// Returns the smallest key. Panics if the page is empty.
+    pub(super) fn first_key(&self) -> &[u8] {
+        self.records[0].key()
+    }
+
+    /// Returns the largest key. Panics if the page is empty.
+    pub(super) fn last_key(&self) -> &[u8] {
+        self.records[self.records.len() - 1].key()
+    }
+
+    /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
+    pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        let prefix = self.prefix.as_slice();
+        let Some(rest) = key.strip_prefix(prefix) else {
+            return Err(if key < prefix { 0 } else { self.records.len() });
+        };
+        let wanted = hint(rest);
+        // Scan linearly, because the CPU then loads all cache lines in parallel, unlike in a binary search.
+        let start = self.hints.iter().map(|hint| u32::from(*hint < wanted)).sum::<u32>() as usize;
+        let ties = self.hints[start..].iter().take_while(|hint| **hint == wanted).count();
+        let found = self.records[start..start + ties].binary_search_by(|record| record.key().cmp(key));
+        found.map(|index| start + index).map_err(|index| start + index)
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
+        self.search(key).ok().map(|index| &self.records[index])
+    }
+
+    /// Returns the indexes of the records whose keys are in `range`.
+    pub(super) fn indexes(&self, range: &KeyRange) -> Range<usize> {
+        let index = |key: &[u8]| self.search(key).unwrap_or_else(|index| index);
+        let start = index(range.start());
+        start..range.end().map_or(self.records.len(), |end| index(end).max(start))
+    }
+
+    /// Returns the records whose keys are in `range`.
+    pub(super) fn range(&self, range: &KeyRange) -> &[Stored] {
+        &self.records[self.indexes(range)]
+    }
+
+    /// Stores a record at the position that [`Page::search`] returned. Returns the record it replaces.
+    pub(super) fn put(&mut self, position: Result<usize, usize>, record: Stored) -> Option<Stored> {
+        self.totals.add(Totals::of(&record));
+        self.revision_min = self.revision_min.min(record.mod_revision());
+        match position {
+            Ok(index) => {
+                self.totals.subtract(Totals::of(&self.records[index]));
+                return Some(std::mem::replace(&mut self.records[index], record));
+            }
+            Err(index) => {
+                let hint = record.key().strip_prefix(self.prefix.as_slice()).map(hint);
+                self.records.insert(index, record);
+                match hint {
+                    Some(hint) => self.hints.insert(index, hint),
+                    None => self.reindex(),
+                }
+            }
+        }
+        None
+    }
+
+    pub(super) fn remove(&mut self, index: usize) -> Stored {
+        self.totals.subtract(Totals::of(&self.records[index]));
+        self.hints.remove(index);
+        self.records.remove(index)
+    }
+
+    /// Moves some records to a new page.
+    pub(super) fn drain(&mut self, indexes: Range<usize>) -> Self {
+        self.hints.drain(indexes.clone());
+        let drained = Self::new(self.records.drain(indexes).collect());
+        self.totals.subtract(drained.totals);
+        drained
+    }
+
+    /// Returns whether the page is at most a quarter full.
+    pub(super) fn is_sparse(&self) -> bool {
+        self.records.len() <= RECORDS_MAX / 4 && self.totals.bytes <= BYTES_MAX / 4
+    }
+
+    /// If the page is full, moves the upper half of its records to a new page.
+    pub(super) fn split_if_full(&mut self) -> Option<Self> {
+        Self::is_full_at(self.records.len(), self.totals.bytes).then(|| {
+            let upper = self.drain(self.records.len() / 2..self.records.len());
+            self.reindex();
+            upper
+        })
+    }
+
+    /// Appends a page whose keys are all larger than the keys in this page.
+    pub(super) fn append(&mut self, mut next: Self) {
+        self.records.append(&mut next.records);
+        self.totals.add(next.totals);
+        self.reindex();
+    }
+
+    /// Recomputes the prefix, the hints and `revision_min`, and frees spare capacity.
+    fn reindex(&mut self) {
+        self.records.shrink_to_fit();
+        let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else { return };
+        let shared = common_prefix(first.key(), last.key());
+        self.prefix = Key::new(&first.key()[..shared]);
+        self.hints = self.records.iter().map(|record| hint(&record.key()[shared..])).collect();
+        self.revision_min = self.records.iter().map(Stored::mod_revision).min().unwrap_or(0);
+    }
+}
+
+/// Returns the first four bytes, padded with zeros, as a number that sorts like the bytes.
+fn hint(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes(std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0)))
+}

@@ -1,0 +1,93 @@
+//! Segments, the units in which the history stores and evicts changes.
+
+use std::sync::Arc;
+
+use super::deletions::Deletions;
+use super::memory::vec_entry_bytes;
+use super::page::Page;
+use super::record::Stored;
+
+/// A change to one key. `R` is an owned or a borrowed record. At least one of `new` and `old` is set.
+#[derive(Clone, Copy)]
+pub(super) struct Entry<R = Stored> {
+    pub(super) revision: u64,
+    pub(super) new: Option<R>,
+    pub(super) old: Option<R>,
+}
+
+impl Entry {
+    pub(super) fn as_ref(&self) -> Entry<&Stored> {
+        Entry { revision: self.revision, new: self.new.as_ref(), old: self.old.as_ref() }
+    }
+
+    /// Returns the memory charged to this history entry, in bytes. The new record is excluded, because it is counted
+    /// either as live data or by the change that replaces it.
+    pub(super) fn bytes(&self) -> usize {
+        vec_entry_bytes(size_of::<Self>()) + self.old.as_ref().map_or(0, Stored::heap_bytes)
+    }
+}
+
+impl<'a> Entry<&'a Stored> {
+    pub(super) fn key(self) -> &'a [u8] {
+        self.new.or(self.old).expect("a change has a new or an old record").key()
+    }
+
+    pub(super) fn cloned(self) -> Entry {
+        Entry { revision: self.revision, new: self.new.cloned(), old: self.old.cloned() }
+    }
+
+    /// Returns the combined size of the key and both values, which counts towards the chunk limit.
+    pub(super) fn content_bytes(self) -> usize {
+        let value = |record: Option<&Stored>| record.map_or(0, |record| record.value().len());
+        self.key().len() + value(self.new) + value(self.old)
+    }
+}
+
+/// Consecutive changes: first those in `entries`, then the deletion of each record in `deleted`.
+#[derive(Clone, Default)]
+pub(super) struct Segment {
+    /// Sequence number of the first change in this segment.
+    pub(super) first: u64,
+    pub(super) entries: Vec<Entry>,
+    /// The revision of a large range delete, and one of the pages that it removed.
+    pub(super) deleted: Option<(u64, Arc<Page>)>,
+    pub(super) bytes: usize,
+}
+
+impl Segment {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len() + self.deleted.as_ref().map_or(0, |(_, page)| page.records().len())
+    }
+
+    /// Returns the change at `index`. Panics if the index is out of bounds.
+    pub(super) fn get(&self, index: usize) -> Entry<&Stored> {
+        match (&self.deleted, index.checked_sub(self.entries.len())) {
+            (Some((revision, page)), Some(index)) => {
+                Entry { revision: *revision, new: None, old: Some(&page.records()[index]) }
+            }
+            _ => self.entries[index].as_ref(),
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<&Stored>> {
+        (0..self.len()).map(|index| self.get(index))
+    }
+
+    pub(super) fn first_revision(&self) -> Option<u64> {
+        self.iter().next().map(|entry| entry.revision)
+    }
+
+    pub(super) fn last_revision(&self) -> Option<u64> {
+        self.iter().next_back().map(|entry| entry.revision)
+    }
+
+    /// Adds this segment's deletions to `index`, limited to the revisions that `is_wanted` accepts.
+    pub(super) fn note_deletions(&self, index: &mut Deletions, is_wanted: impl Fn(u64) -> bool) {
+        for entry in self.entries.iter().filter(|entry| entry.new.is_none() && is_wanted(entry.revision)) {
+            index.note(entry.as_ref().key(), entry.revision);
+        }
+        if let Some((revision, page)) = self.deleted.as_ref().filter(|(revision, _)| is_wanted(*revision)) {
+            index.note_all(page.first_key(), page.last_key(), *revision);
+        }
+    }
+}
