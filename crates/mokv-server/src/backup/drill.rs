@@ -58,6 +58,7 @@ impl Backup {
         let _alone = self.inner.loading.lock().await;
         let restored = load(&*self.inner.target, &folder, Moment::Newest).await?;
         let stats = restored.store.stats();
+        self.node().tasks().free(restored);
         let proof = ProofName {
             time_ms: millis(self.node().options().wall_clock.now()),
             index: stats.applied.map_or(0, |applied| applied.index),

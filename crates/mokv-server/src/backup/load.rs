@@ -22,7 +22,7 @@ use crate::store::{Loaded, Loader, Position, Store};
 const AHEAD: usize = 8;
 
 /// Number of snapshot bytes to decode before yielding to other tasks.
-const PIECE_BYTES: usize = 1 << 20;
+const PIECE_BYTES: u64 = 1 << 20;
 
 /// A store restored from a backup, with its metadata.
 #[derive(Debug)]
@@ -203,9 +203,8 @@ async fn load_base(
     let (mut decoder, mut loader, mut cluster_id) = (Decoder::new(), None, String::new());
     for part in catalog.parts(base) {
         let packed = target.get(&part_path(folder, &part)).await?;
-        let plain = unpack(&packed).map_err(|error| damaged(error.to_string()))?;
-        for piece in plain.chunks(PIECE_BYTES) {
-            decoder.push(piece);
+        for piece in unpack(&packed, PIECE_BYTES) {
+            decoder.push(&piece.map_err(|error| damaged(error.to_string()))?);
             while let Some(block) = decoder.next_block().map_err(|error| damaged(error.to_string()))? {
                 take(block, &mut loader, &mut cluster_id).map_err(damaged)?;
             }

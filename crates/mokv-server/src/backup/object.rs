@@ -164,11 +164,14 @@ fn without_token_key(mut head: SnapshotHead) -> SnapshotHead {
     head
 }
 
-/// Decompresses a snapshot part.
-pub(super) fn unpack(part: &[u8]) -> io::Result<Vec<u8>> {
-    let mut plain = Vec::new();
-    GzDecoder::new(part).read_to_end(&mut plain)?;
-    Ok(plain)
+/// Decompresses a snapshot part in pieces of at most `piece_bytes`.
+pub(super) fn unpack(part: &[u8], piece_bytes: u64) -> impl Iterator<Item = io::Result<Vec<u8>>> {
+    let mut decoder = GzDecoder::new(part);
+    std::iter::from_fn(move || {
+        let mut piece = Vec::new();
+        let read = decoder.by_ref().take(piece_bytes).read_to_end(&mut piece);
+        read.map(|bytes| (bytes > 0).then_some(piece)).transpose()
+    })
 }
 
 #[cfg(test)]

@@ -62,6 +62,7 @@ impl Backup {
             Ok(view) if revision > 0 => view.scan(range, limit).pairs,
             _ => Vec::new(),
         };
+        self.node().tasks().free(store);
         Ok(Past { revision, time_ms, pairs })
     }
 }

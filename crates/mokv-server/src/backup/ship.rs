@@ -178,7 +178,10 @@ impl Backup {
         let mut reader = node.snapshots().reader(&snapshot).await.map_err(|error| failed(&error))?;
         let (mut writer, mut number) = (PartWriter::default(), 0);
         while let Some(chunk) = reader.next_chunk().await.map_err(|error| failed(&error))? {
-            if let Some(part) = writer.push(&chunk).map_err(|error| failed(&error))? {
+            let compressed = node.tasks().compute("backup-compress", move || (writer.push(&chunk), writer));
+            let part;
+            (part, writer) = compressed.await.map_err(|error| failed(&error))?;
+            if let Some(part) = part.map_err(|error| failed(&error))? {
                 let name = PartName { base, number, is_last: false };
                 self.inner.target.put(&part_path(folder, &name), part).await?;
                 number += 1;
@@ -249,7 +252,9 @@ impl Backup {
             random: self.node().tasks().rng().next_u32(),
         };
         let last = last.log_id;
-        let object = object::encode_log(stored.last.as_ref(), &entries, stats.map(|stats| stats.state_hash));
+        let (previous, state_hash) = (stored.last, stats.map(|stats| stats.state_hash));
+        let encode = move || object::encode_log(previous.as_ref(), &entries, state_hash);
+        let object = self.node().tasks().compute("backup-compress", encode).await.flatten();
         let object =
             object.map_err(|error| BackupError::Local(format!("failed to copy the log to the backup: {error}")))?;
         self.inner.target.put(&log_path(folder, &name), object).await?;

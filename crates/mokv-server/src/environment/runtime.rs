@@ -140,6 +140,20 @@ impl Tasks {
         result.await.map_err(|_| io::Error::other("the disk task stopped before completing the operation"))?
     }
 
+    /// Drops a large value on its own thread. If no thread can be started, the value is dropped on the current thread.
+    pub fn free(&self, value: impl Send + 'static) {
+        drop(self.spawn_disk("free", async move { drop(value) }.boxed()));
+    }
+
+    /// Runs a long computation on its own thread, so that it does not delay requests and heartbeats.
+    pub async fn compute<T: Send + 'static>(
+        &self,
+        name: &str,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        self.run_disk(name, async move { Ok(job()) }).await
+    }
+
     /// Aborts all of the node's tasks, as in a crash. Tasks spawned later are aborted immediately.
     pub fn abort(&self) {
         let mut running = self.lock_running();

@@ -28,6 +28,9 @@ use crate::store::{Position, Store};
 /// Delay before retrying a snapshot that failed because the disk was full.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 
+/// Maximum time spent applying a backlog of entries before other tasks get to run.
+const APPLY_SLICE: Duration = Duration::from_millis(2);
+
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotInfo>;
 
 /// Adapter that exposes the store as an openraft state machine. Cheap to clone.
@@ -121,6 +124,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
+        let mut yielded = Instant::now();
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let began = Instant::now();
@@ -128,6 +132,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.counters.applied(began.elapsed());
             if let Some(responder) = responder {
                 responder.send(Outcomes(outcomes));
+            }
+            if began.duration_since(yielded) > APPLY_SLICE {
+                tokio::task::yield_now().await;
+                yielded = Instant::now();
             }
         }
         Ok(())
@@ -139,8 +147,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: SnapshotInfo) -> io::Result<()> {
         let loaded = self.snapshots.load(&snapshot).await.map_err(io::Error::other)?;
-        self.store.replace(loaded);
-        Ok(())
+        let store = self.store.clone();
+        // Replace the state on another thread, because freeing a large state takes seconds.
+        self.snapshots.tasks().compute("snapshot-install", move || store.replace(loaded)).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {

@@ -88,7 +88,7 @@ impl Watches {
         let shared = Arc::new(Shared { store, hub, events: AtomicU64::new(0), compacted: AtomicU64::new(0) });
         let watches = Self { shared };
         watches.shared.store.hold_large();
-        tasks.spawn(release_large(watches.shared.clone()));
+        tasks.spawn(release_large(tasks.clone(), watches.shared.clone()));
         tasks.spawn(look_at_changes(EndOfTask(watches.clone())));
         watches
     }
@@ -289,7 +289,7 @@ impl Drop for EndOfTask {
 }
 
 /// Releases oversized revisions from the history once watchers have read them or a timeout expires.
-async fn release_large(shared: Arc<Shared>) {
+async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
     let mut progress = shared.store.progress();
     while progress.changed().await.is_ok() {
         while let Some(revision) = shared.store.history().large {
@@ -302,8 +302,14 @@ async fn release_large(shared: Arc<Shared>) {
             while shared.hub().behind_for(woken.elapsed(), Instant::now()) > 0 && found.elapsed() < LARGE_HELD_MAX {
                 sleep(LARGE_TICK).await;
             }
-            shared.store.release_large(revision);
+            // Use another thread if possible, because freeing millions of records would stall requests.
+            let store = shared.store.clone();
+            if tasks.compute("history-free", move || store.release_large(revision)).await.is_err() {
+                shared.store.release_large(revision);
+            }
         }
+        // Sleep, so that this task is not woken by every write.
+        sleep(LARGE_TICK).await;
     }
 }
 

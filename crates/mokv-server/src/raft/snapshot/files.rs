@@ -283,6 +283,10 @@ impl Snapshots {
         run(&self.inner.tasks, name, &self.inner.dir, job).await
     }
 
+    pub(in crate::raft) fn tasks(&self) -> &Tasks {
+        &self.inner.tasks
+    }
+
     fn dir_error(&self, source: io::Error) -> SnapshotError {
         SnapshotError::Io { path: self.inner.dir.clone(), source }
     }
