@@ -4,7 +4,7 @@
 //! - [`auth`]: users, roles and permissions.
 //! - [`cluster`]: cluster administration.
 //! - [`etcd`]: the etcd v3 API.
-//! - [`inspect`]: diagnostics.
+//! - [`inspect`]: diagnostics, such as locks and memory usage.
 //! - [`internal`]: the peer protocol and on-disk formats. Not intended for clients.
 
 // Generated code is documented in the .proto files.

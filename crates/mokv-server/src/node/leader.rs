@@ -52,14 +52,15 @@ impl LeaderClient {
             // Also wait for the leader to contact this node. A node that started outside a cluster has no other way to
             // discover the leader.
             let mut contact = self.raft.leader_contact().comes_back();
-            let called = async {
+            let called = Box::pin(async {
                 drop(contact.wait_for(Option::is_some).await);
                 // Give Raft a moment to process the leader's message.
                 tokio::time::sleep(LEADER_RETRY).await;
-            };
+            });
+            // Box these rarely needed futures, to keep the future of every request small.
             tokio::select! {
                 biased;
-                () = self.rejoin_check.leader_found() => {}
+                () = Box::pin(self.rejoin_check.leader_found()) => {}
                 () = called => {}
             }
         }
@@ -97,20 +98,20 @@ impl LeaderClient {
     /// # Errors
     ///
     /// See [`ForwardFailure`].
-    pub async fn ask(
+    pub async fn ask<F: Future<Output = Result<LeaderAnswer, ForwardFailure>>>(
         &self,
         asker: &Asker,
         call: &Call,
-        own: impl Future<Output = Result<LeaderAnswer, ForwardFailure>>,
+        own: impl FnOnce() -> F,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
         let is_write = matches!(call, Call::Command(_));
         match self.raft.leader() {
             Leader::Unknown => Err(ForwardFailure::NotLeader),
-            Leader::ThisNode => own.await,
+            Leader::ThisNode => own().await,
             Leader::Other(id, info) => {
                 let leader = (id, info);
-                let answer = self.forwarder.ask(&leader, asker.clone(), call.clone(), deadline);
+                let answer = Box::pin(self.forwarder.ask(&leader, asker.clone(), call.clone(), deadline));
                 if is_write {
                     traces::event("forwarded to the leader");
                     let answer = answer.await;
@@ -189,7 +190,7 @@ impl Node {
         call: &Call,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
-        self.inner.leader.ask(asker, call, self.answer_as_leader(asker, call), deadline).await
+        self.inner.leader.ask(asker, call, || self.answer_as_leader(asker, call), deadline).await
     }
 
     /// Handles a request that a follower forwarded to this node.
@@ -232,7 +233,7 @@ impl Node {
             }
             Call::KeepAlive(KeepAlive { lease_id }) => {
                 self.let_in(asker, || Needs::lease(*lease_id)).map_err(ForwardFailure::Refused)?;
-                self.keep_alive_as_leader(*lease_id).await.map(lease_to_proto)
+                Box::pin(self.keep_alive_as_leader(*lease_id)).await.map(lease_to_proto)
             }
             Call::LeaseTime(AskLeaseTime { lease_id }) => {
                 lessor.lease_time(*lease_id).await.map(lease_to_proto).map_err(not_leader)

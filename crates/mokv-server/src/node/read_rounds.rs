@@ -70,7 +70,8 @@ impl ReadIndexRounds {
 
 /// Fetches one read index from the current leader, which may be this node.
 async fn round(client: &LeaderClient, leader: &ReadIndexBatcher, deadline: Instant) -> Result<LogId, ReadIndexError> {
-    let own = async { leader.read_index().await.map(LeaderAnswer::ReadIndex).map_err(|_| ForwardFailure::NotLeader) };
+    let own =
+        || async { leader.read_index().await.map(LeaderAnswer::ReadIndex).map_err(|_| ForwardFailure::NotLeader) };
     match timeout_at(deadline, client.ask(&Asker::Plain, &Call::ReadIndex(ReadIndex {}), own, deadline)).await {
         Ok(Ok(LeaderAnswer::ReadIndex(log_id))) => Ok(log_id),
         _ => Err(ReadIndexError::NotLeader),

@@ -50,6 +50,7 @@ pub use self::metrics::http;
 use self::port::http1;
 use self::port::incoming::{self, Places};
 pub use self::port::incoming::{CONNECTIONS_MAX, Listener};
+pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 pub use self::port::tls::Tls;
 use self::port::{FRAME_BYTES, HEADER_BYTES_MAX};

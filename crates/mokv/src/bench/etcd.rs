@@ -16,6 +16,7 @@ use mokv_proto::etcd::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use mokv_server::rpc::JoinedWrites;
 use prost::Message;
 use tonic::Status;
 use tonic::codegen::http::header::{CONTENT_TYPE, TE};
@@ -47,7 +48,7 @@ impl Connection {
         let mut settings = Builder::new();
         settings.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
         let (requests, connection) = settings
-            .handshake(stream)
+            .handshake(JoinedWrites::new(stream))
             .await
             .map_err(|error| Failure::unavailable(format!("{address} does not speak HTTP/2: {error}")))?;
         // Ignore connection errors here, because the pending calls report them.

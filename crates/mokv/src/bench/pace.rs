@@ -13,9 +13,9 @@ const TICK: Duration = Duration::from_micros(50);
 /// When a caller begins its next call.
 #[derive(Clone)]
 pub(super) enum Pace {
-    /// As soon as the last call has ended.
+    /// Each caller sends its next request as soon as it has received a response.
     Closed,
-    /// At a fixed rate, shared by all callers.
+    /// Requests are sent at a fixed total rate.
     Fixed(Arc<Schedule>),
 }
 

@@ -89,6 +89,11 @@ impl Etcd {
         if self.known.is_ready.load(Ordering::Relaxed) {
             return Ok(());
         }
+        // Box this rarely needed future, to keep the future of every request small.
+        Box::pin(self.become_ready(deadline)).await
+    }
+
+    async fn become_ready(&self, deadline: Instant) -> Result<(), Status> {
         let store = self.node.store();
         let mut progress = store.progress();
         let until = deadline.min(Instant::now() + READY_WITHIN);

@@ -21,7 +21,7 @@ const JOINED_BYTES_MAX: usize = 64 << 10;
 
 /// A connection that buffers small writes and sends them together. The writing task is woken when the buffer is ready
 /// to be sent, and must then call `flush` again.
-pub(super) struct JoinedWrites<I> {
+pub struct JoinedWrites<I> {
     io: I,
     waiting: BytesMut,
     turn: Arc<Turn>,
@@ -45,7 +45,8 @@ impl Wake for Turn {
 }
 
 impl<I: AsyncWrite + Unpin> JoinedWrites<I> {
-    pub(in crate::rpc) fn new(io: I) -> Self {
+    /// Wraps a connection.
+    pub fn new(io: I) -> Self {
         let turn = Arc::<Turn>::default();
         Self { io, waiting: BytesMut::new(), turn_waker: turn.clone().into(), turn, is_turn_awaited: false }
     }

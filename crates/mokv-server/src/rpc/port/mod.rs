@@ -3,7 +3,7 @@
 mod authority;
 pub(super) mod http1;
 pub(super) mod incoming;
-mod joined_writes;
+pub(super) mod joined_writes;
 pub(super) mod open_connections;
 mod strangers;
 pub(super) mod tls;
