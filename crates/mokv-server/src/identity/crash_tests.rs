@@ -73,9 +73,9 @@ async fn check(disk: &SimDisk, calls: usize, promises: &[Promise]) -> Identity {
     if let Some(promise) = promises.iter().rfind(|promise| promise.calls <= calls) {
         assert_eq!(found.node_id, promise.identity.node_id, "after {calls} calls");
         assert!(promise.identity.cluster_id.is_none() || found.cluster_id.is_some(), "after {calls} calls");
-        // The bootstrap round (`turn`) must never go backwards.
+        // `turn` counts the node's decisions on proposals to form a cluster. A crash must never decrease it.
         assert!(found.pledge.turn >= promise.identity.pledge.turn, "after {calls} calls");
-        // An acknowledged incarnation must survive, because other nodes may already have seen it.
+        // Once a node start has been persisted, a crash must not erase it, because peers may already know about it.
         found.incarnations.check_after(promise.identity.incarnations.start()).expect("a start is counted for ever");
     }
     found
@@ -154,7 +154,8 @@ async fn identity_survives_any_io_error() {
         for call in 0..calls {
             let (disk, mut promises) = (SimDisk::default(), Vec::new());
             disk.fail_call(call, kind);
-            // Ignore the result. The injected error may hit the log instead of the identity file.
+            // The run may succeed or fail, depending on whether the injected error hits the log or the identity file.
+            // Only the state left on disk matters, so ignore the result.
             live(&disk, &mut promises).await.ok();
             let calls = disk.calls();
             for crash in points.crashes(&disk) {

@@ -52,7 +52,7 @@ pub struct Identity {
     pub name: String,
     /// The node's state in the protocol for forming a new cluster.
     pub pledge: Pledge,
-    /// Number of node identities that have used this directory, including the current one.
+    /// Starts at 1 and increases each time this data directory is reused for a node with a new ID.
     pub generation: u32,
     /// History of the node's recent starts.
     pub incarnations: IncarnationHistory,
@@ -60,8 +60,10 @@ pub struct Identity {
     pub refused: Option<String>,
     /// Source of the cluster's data. Set only on the first member of a restored or recovered cluster.
     pub origin: Option<Origin>,
-    /// UID of the pod in which this directory's previous node left its cluster. While running in that same pod, the new
-    /// node does not join until an operator adds it.
+    /// UID of the Kubernetes pod that was running when the node left its cluster and had to start over with a new ID.
+    ///
+    /// The node does not rejoin automatically while it runs in this pod, because its removal may have been deliberate.
+    /// An operator can still add it.
     pub left_pod: Option<String>,
 }
 

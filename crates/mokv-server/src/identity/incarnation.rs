@@ -24,11 +24,12 @@ use crate::store::Store;
 use crate::types::NodeId;
 pub use crate::types::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
 
-/// Maximum number of nodes whose latest incarnation is tracked only in memory. This stops calls from non-members from
-/// using unbounded memory.
+/// Maximum number of nodes whose latest start is remembered in memory until it is recorded in the Raft log. Without a
+/// limit, requests from non-members could use unbounded memory.
 const HEARD_MAX: usize = 1024;
 
-/// Tracks the latest known incarnation of every node, including this one. Clones are cheap and share the same state.
+/// Tracks the most recent start of every node, including this one, to detect nodes that run on an old copy of their
+/// data. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Starts {
     inner: Arc<Inner>,
@@ -37,17 +38,17 @@ pub struct Starts {
 struct Inner {
     node_id: NodeId,
     own: IncarnationHistory,
-    /// The store, which holds the incarnations recorded through the Raft log.
+    /// The replicated store, which holds each member's most recent start as recorded in the Raft log.
     store: Store,
-    /// Incarnations that this node has seen but that are not yet recorded in the store.
+    /// Recent node starts that this node knows about, but that are not yet recorded in the replicated store.
     heard: Mutex<BTreeMap<NodeId, IncarnationHistory>>,
     news: watch::Sender<u64>,
     refused: watch::Sender<Option<String>>,
 }
 
 impl Starts {
-    /// Creates a tracker for the node `node_id`. Initially it knows only the node's own history and the incarnations
-    /// recorded in `store`.
+    /// Creates a tracker of node starts for the local node `node_id`. It begins with the node's own start history,
+    /// `own`, and the starts recorded in `store`.
     pub fn new(node_id: NodeId, own: IncarnationHistory, store: Store) -> Self {
         let heard = Mutex::new(BTreeMap::from([(node_id, own.clone())]));
         let (news, refused) = (watch::Sender::default(), watch::Sender::default());
@@ -59,11 +60,12 @@ impl Starts {
         &self.inner.own
     }
 
-    /// Returns the latest known incarnation of the given node.
+    /// Returns the most recent known process start of the given node.
     pub fn known(&self, node_id: NodeId) -> Option<Start> {
         let recorded = self.inner.store.start_of(node_id);
         let heard = self.heard().get(&node_id).map(IncarnationHistory::start);
-        // Use the newer incarnation. On a tie, prefer the one recorded in the log, because all nodes agree on it.
+        // Use the more recent of the two starts. If their counters are equal, prefer the one from the Raft log, because
+        // all nodes agree on it.
         match (recorded, heard) {
             (Some(recorded), Some(heard)) if heard.incarnation > recorded.incarnation => Some(heard),
             (recorded, heard) => recorded.or(heard),
@@ -99,15 +101,15 @@ impl Starts {
         Ok(())
     }
 
-    /// Checks this node's own history against the incarnation that the peer `by` last saw. On a conflict, marks this
-    /// node as a stale copy that must shut down.
+    /// Checks that this node's start history includes `known`, the last start that peer `by` saw from this node. A
+    /// conflict means that this node is running on an old copy of its data, so it is told to shut down.
     pub fn hear_of_self(&self, by: NodeId, known: Start) {
         if let Err(contradiction) = self.inner.own.check_after(known) {
             self.refuse(&old_copy(by, contradiction));
         }
     }
 
-    /// Returns the incarnations that are not yet recorded in the Raft log.
+    /// Returns the start history of each node whose latest start is not yet recorded in the Raft log.
     pub fn unrecorded(&self) -> Vec<(NodeId, IncarnationHistory)> {
         let mut heard = self.heard();
         heard.retain(|id, incarnations| {
@@ -117,7 +119,8 @@ impl Starts {
         heard.iter().map(|(id, incarnations)| (*id, incarnations.clone())).collect()
     }
 
-    /// Returns a receiver that is notified whenever there may be a new incarnation to record.
+    /// Returns a receiver that is notified when a peer reports a new start, which may need to be recorded in the Raft
+    /// log.
     pub fn news(&self) -> watch::Receiver<u64> {
         self.inner.news.subscribe()
     }
@@ -151,7 +154,8 @@ impl fmt::Debug for Starts {
     }
 }
 
-/// Builds the error message for a node whose incarnation conflicts with the one known to the peer `by`.
+/// Builds the error message for a node that is running on an old or duplicated data directory. `by` is the peer whose
+/// records revealed the problem.
 pub fn old_copy(by: NodeId, contradiction: StaleIncarnation) -> String {
     let StaleIncarnation { known, found } = contradiction;
     format!(

@@ -104,7 +104,7 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// An earlier identity change was persisted, but its follow-up step did not complete.
+    /// An earlier identity update was written to disk, but was interrupted before it took effect in the running node.
     #[error("an earlier update of this node's identity was interrupted: restart the node to complete it")]
     HalfChanged,
     /// Raft rejected the initial membership of a new cluster.
@@ -155,8 +155,10 @@ struct Inner {
     path: PathBuf,
     identity: watch::Sender<Identity>,
     cluster_id: watch::Sender<Option<String>>,
-    /// Serializes updates to the identity file. The flag is true if an update was persisted but its follow-up step did
-    /// not complete. Further updates then fail until the node restarts.
+    /// Serializes updates to the identity file.
+    ///
+    /// The flag is `true` from the time an update is written to disk until it takes effect in the running node. If the
+    /// update is interrupted in between, all further updates fail until the node restarts.
     changing: tokio::sync::Mutex<bool>,
     /// The directory's file lock. Released by [`DataDir::close`].
     lock: Mutex<Option<Box<dyn Lock>>>,
@@ -296,12 +298,14 @@ impl DataDir {
         self.snapshot_dir_of(self.identity().generation)
     }
 
-    /// Returns the log directory for the given generation, such as `log-2`.
+    /// Returns the log directory for `generation`, such as `log-2`. The generation increases each time the node gets a
+    /// new ID.
     pub(crate) fn log_dir_of(&self, generation: u32) -> PathBuf {
         self.inner.path.join(numbered(LOG, generation))
     }
 
-    /// Returns the snapshot directory for the given generation, such as `snapshots-2`.
+    /// Returns the snapshot directory for `generation`, such as `snapshots-2`. The generation increases each time the
+    /// node gets a new ID.
     pub(crate) fn snapshot_dir_of(&self, generation: u32) -> PathBuf {
         self.inner.path.join(numbered(SNAPSHOTS, generation))
     }
@@ -343,7 +347,8 @@ impl DataDir {
         let rule = |identity: &mut Identity| match (&identity.cluster_id, &identity.pledge.promise) {
             (Some(ours), _) if ours == cluster_id => Ok(()),
             (Some(ours), _) => Err(IdentityError::OtherCluster { ours: ours.clone(), theirs: cluster_id.to_owned() }),
-            // Keep the promise to join the other cluster, because its initial members may be relying on this node.
+            // Refuse to join, because this node has already agreed to help form a different cluster. That cluster's
+            // other members may be relying on it.
             (None, Some(promise)) if promise.cluster_id != cluster_id => {
                 Err(IdentityError::Promised { promised: promise.cluster_id.clone(), theirs: cluster_id.to_owned() })
             }
@@ -525,7 +530,8 @@ async fn lock_empty(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Lock>, Ident
     }
 }
 
-/// Appends the generation to a directory name, as in `log-2`. The first generation has no suffix.
+/// Appends the number `generation` to a directory name, so that `log` becomes `log-2`. For generation 1, the name is
+/// unchanged.
 fn numbered(name: &str, generation: u32) -> String {
     if generation <= 1 { name.to_owned() } else { format!("{name}-{generation}") }
 }

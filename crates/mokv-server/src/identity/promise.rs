@@ -35,7 +35,7 @@ pub struct Proposal {
 pub struct InitialMember {
     /// The node's ID, name and address.
     pub node: NodeAddress,
-    /// The node's bootstrap round at the time of the proposal.
+    /// The number of proposals that the node had already accepted or rejected when this proposal was made.
     pub turn: u64,
 }
 
@@ -69,8 +69,10 @@ impl Proposal {
 /// A node's persistent state in the protocol for forming a new cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pledge {
-    /// The node's bootstrap round, which counts the proposals it has accepted or rejected. A proposal is valid for only
-    /// one round of each initial member.
+    /// The number of proposals to form a cluster that this node has accepted or rejected.
+    ///
+    /// Each proposal states the count that it expects, and the node ignores the proposal if the count differs. The node
+    /// therefore never decides on the same proposal twice.
     pub turn: u64,
     /// The proposal that the node has accepted, if any. After the cluster forms, the proposal is kept until Raft has
     /// stored the initial membership.
@@ -101,8 +103,8 @@ impl Pledge {
         let Some(cluster_id) = values("promise").next() else { return Some(Self { turn, promise: None }) };
         let initial_members = values("founder").map(decode_initial_member).collect::<Option<Vec<_>>>()?;
         let proposal = Proposal { cluster_id: cluster_id.to_owned(), initial_members };
-        // An older release wrote a `without` line when it was about to abandon a proposal because a member had lost its
-        // disk. Treat such a proposal as invalid, because the other nodes may already have abandoned it.
+        // Reject an unfinished proposal that has a `without` line, because the other nodes may already have abandoned
+        // it. An older release wrote this line when a member had lost its disk, just before giving up on the proposal.
         let is_given_up = values("without").next().is_some() && values("cluster-id").next().is_none();
         (proposal.is_sound() && !is_given_up).then_some(Self { turn, promise: Some(proposal) })
     }

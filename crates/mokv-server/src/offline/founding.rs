@@ -66,8 +66,8 @@ impl Founding<'_> {
         let encoded = types::stored_membership_to_proto(&membership).encode_to_vec();
         store.apply_membership(at, encoded.into(), &[node_id]);
 
-        // Write the log before the snapshot. A node refuses to start if it finds a log without an identity, so an
-        // interrupted restore is detected.
+        // Write the log before the snapshot, so that an interrupted restore is detected. The identity file is written
+        // last, and a node refuses to start if it finds a log but no identity file.
         let mut log = Log::open(tasks, disk.clone(), log_dir.clone(), LogOptions::default()).await?;
         let logged = async {
             log.save_committed(Some(log_id)).await?;

@@ -60,8 +60,8 @@ pub struct InitialMember {
     /// Amount to add to the store's revision. It should exceed the number of writes lost from the old cluster, so that
     /// no revision is reused.
     ///
-    /// A client that resumes an old watch then gets a compaction error, and reads with an old `min_revision` still
-    /// succeed.
+    /// Any revision that a client remembers then lies in the past. Resuming a watch from it fails with a compaction
+    /// error, and using it as the `min_revision` of a read succeeds.
     pub revisions_skipped: u64,
 }
 
@@ -78,8 +78,8 @@ pub struct Founded {
     pub keys: u64,
     /// Number of client sessions.
     pub sessions: u64,
-    /// Hash of the new cluster's state. It differs from the source's hash, because IDs were skipped and the old
-    /// members' incarnations were dropped.
+    /// Hash of the new cluster's state. It differs from the old cluster's hash even if the keys are identical, because
+    /// the ID counters were advanced and the records of the old members were dropped.
     pub state_hash: StateHash,
 }
 

@@ -186,7 +186,8 @@ pub fn renew_leases(lease_ids: Vec<u64>) -> Command {
     of(Op::RenewLeases(internal::RenewLeases { lease_ids, in_memory: false }))
 }
 
-/// Creates a command that records that leaders may renew leases in memory, without writing a log entry.
+/// Creates a command that marks the stored deadline of every lease as possibly out of date. This is needed when the
+/// leader renews leases only in memory instead of logging each renewal.
 pub fn renew_in_memory() -> Command {
     of(Op::RenewLeases(internal::RenewLeases { lease_ids: Vec::new(), in_memory: true }))
 }
@@ -206,7 +207,8 @@ pub fn expire_leases(term: u64, lease_ids: Vec<u64>) -> Command {
     of(Op::ExpireLeases(internal::ExpireLeases { term, lease_ids }))
 }
 
-/// Creates a command that raises the cluster's feature level to `level`.
+/// Creates a command that raises the cluster's feature level, the version number that determines which commands may
+/// appear in the log.
 pub fn raise_level(level: u32) -> Command {
     of(Op::RaiseLevel(internal::RaiseLevel { level }))
 }
@@ -231,7 +233,8 @@ pub fn set_access(expected_version: u64, access: internal::Access) -> Command {
     of(Op::SetAccess(internal::SetAccess { expected_version, access: Some(access) }))
 }
 
-/// Creates a command that records a member's new incarnation after the member starts.
+/// Creates a command that records that a member has started. The cluster uses this record to detect a later restart
+/// from an old copy of the member's data directory.
 pub fn record_start(node_id: NodeId, incarnations: &IncarnationHistory) -> Command {
     let (incarnation, numbers) = (incarnations.start().incarnation, incarnations.numbers().to_vec());
     of(Op::RecordStart(internal::RecordStart { node_id, incarnation, numbers }))

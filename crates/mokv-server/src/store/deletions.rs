@@ -28,7 +28,8 @@ const BOUND_BYTES_MAX: usize = 64;
 pub(super) struct Deletions {
     /// The ranges that contain deletions, indexed by start key.
     parts: BTreeMap<Bytes, Part>,
-    /// The most recent bulk-deleted range, with its start key.
+    /// The start key and extent of the range last passed to `note_all`. It is cached so that `note` can skip keys that
+    /// this range already covers.
     whole: Option<(Bytes, Part)>,
     /// Deletions up to this revision were not tracked, so any key may have been deleted.
     unknown_until: u64,
@@ -76,10 +77,11 @@ impl Deletions {
         internal::Deletions { parts: parts.collect(), unknown_until: self.unknown_until }
     }
 
-    /// Records that `revision` deletes all keys from `first` to `last`. `revision` must be the newest one recorded so
-    /// far.
+    /// Records that all keys from `first` to `last` were deleted at `revision`. The index must not contain a newer
+    /// revision.
     ///
-    /// This speeds up large range deletes. Later `note` calls for the individual keys need only a bounds check.
+    /// Call this at the start of a large range delete. The `note` call for each key can then return without searching
+    /// the index.
     pub(super) fn note_all(&mut self, first: &[u8], last: &[u8], revision: u64) {
         let start = bound(first).start().clone();
         let whole = Part { end: bound(last).end().cloned(), revision };
@@ -90,10 +92,9 @@ impl Deletions {
         }
     }
 
-    /// Records that `key` was deleted at `revision`.
+    /// Records that `key` was deleted at `revision`, unless a newer deletion is already recorded for it.
     ///
-    /// Calls may arrive out of revision order, because very large revisions are recorded early. The highest revision is
-    /// kept.
+    /// A newer one can exist because the deletions of a very large write are indexed ahead of older deletions.
     pub(super) fn note(&mut self, key: &[u8], revision: u64) {
         if self.whole.as_ref().is_some_and(|(start, whole)| {
             whole.revision == revision && start[..] <= key[..key.len().min(BOUND_BYTES_MAX)] && whole.reaches(key)
@@ -151,8 +152,8 @@ impl Deletions {
         self.parts.insert(start, part);
     }
 
-    /// Shrinks the index by merging half of the ranges into their predecessors. Neighbours with the longest common key
-    /// prefix are preferred.
+    /// Halves the size of the index by merging neighbouring ranges. It picks the neighbours whose start keys share the
+    /// longest prefix.
     fn join_neighbours(&mut self) {
         let starts: Vec<&Bytes> = self.parts.keys().collect();
         let mut likeness: Vec<usize> = starts.windows(2).map(|two| common_prefix(two[0], two[1])).collect();
@@ -178,8 +179,8 @@ impl Deletions {
     }
 }
 
-/// Returns the range used to track `key`: the key itself, or a prefix range if the key is longer than
-/// `BOUND_BYTES_MAX`.
+/// Returns the range that represents `key` in the deletion index. Normally the range contains only `key`. A key longer
+/// than `BOUND_BYTES_MAX` is truncated, and the range covers all keys with that prefix.
 fn bound(key: &[u8]) -> KeyRange {
     match key.get(..BOUND_BYTES_MAX).filter(|start| start.len() < key.len()) {
         Some(start) => KeyRange::prefix(Bytes::copy_from_slice(start)),

@@ -13,8 +13,8 @@ pub const FEATURE_LEVEL: u32 = 7;
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
 
-/// Minimum feature level at which lease-based reads are disabled. Followers can then vote without waiting for the
-/// leader's lease to expire.
+/// From this feature level on, the leader no longer relies on a time-based leadership lease to serve reads. Followers
+/// can therefore elect a new leader without waiting for that lease to expire.
 pub const NO_LEASES: u32 = 1;
 
 /// Minimum feature level at which lease renewals are written to the log. A new leader then knows the current deadlines
@@ -30,7 +30,7 @@ pub const PERMISSIONS: u32 = 4;
 /// Minimum feature level for the etcd API. It adds etcd-style transactions, compaction, and an initial revision of 1.
 pub const ETCD: u32 = 5;
 
-/// Minimum feature level at which hashes of the whole store are visible only to users who may read all keys.
+/// From this feature level on, a user needs read permission on all keys to see a hash of the whole store.
 pub const HIDDEN_FINGERPRINTS: u32 = 6;
 
 /// Minimum feature level at which every member supports all etcd 3.7 RPCs.

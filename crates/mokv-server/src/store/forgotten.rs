@@ -12,11 +12,12 @@ use crate::environment::mutants::mutant;
 /// Maximum number of search attempts. A search restarts if the history it is reading gets evicted.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// An incremental search that determines whether any change to a key range was evicted from the history. It holds no
-/// lock between steps.
+/// Checks whether a watcher missed any changes to its key range because they were evicted from the history. The search
+/// runs in steps and holds no lock between them.
 ///
-/// Evicted deletions are found in the deletion index. Evicted writes are found through the `mod_revision` of the
-/// written record. That record is either still live, or is the previous value of a change that is still in the history.
+/// Missed deletions are looked up in the deletion index. To find missed writes, the search looks for a record whose
+/// `mod_revision` is among the evicted revisions. It checks both the live records and the overwritten records that are
+/// still in the history.
 pub struct Search {
     shared: Arc<Shared>,
     after: u64,

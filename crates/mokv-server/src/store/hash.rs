@@ -156,7 +156,7 @@ pub(super) fn answer(client_id: u64, sequence: u64, outcome: &Outcome) -> u128 {
     digest([3, client_id, sequence, kind, a, b, c])
 }
 
-/// Returns the contribution of a member's incarnation to the state hash.
+/// Hashes the record of a member's most recent start, for inclusion in the state hash.
 pub(super) fn start(node_id: u64, incarnation: u64, number: u64) -> u128 {
     digest([5, node_id, incarnation, number])
 }

@@ -28,15 +28,15 @@ pub const HISTORY_BYTES: u64 = 64 << 20;
 /// Maximum number of changes per history segment. Freeing a full segment takes tens of microseconds.
 const SEGMENT_CHANGES_MAX: usize = 512;
 
-/// A segment is sealed when it reaches `1 / SEGMENT_PART` of the history's size limit, so that eviction happens in
-/// small steps.
+/// Number of segments into which the history's size limit is divided. A segment is closed once it has used its share.
+/// The history evicts whole segments, so this keeps each eviction small.
 const SEGMENT_PART: usize = 32;
 
 /// A revision counts as large if it takes up more than `1 / LARGE_PART` of the history's size limit.
 const LARGE_PART: usize = 4;
 
-/// Maximum total size of the large revisions kept for watchers, as a multiple of the history's size limit. A single
-/// revision may exceed it.
+/// Limits the extra memory used to keep very large writes until watchers have read them. Together, these writes may use
+/// this multiple of the history's size limit. The newest one is kept even if it is larger.
 const LARGE_TIMES_MAX: usize = 4;
 
 /// A change to a single key.
@@ -81,11 +81,11 @@ impl Cursor {
 /// A chunk of changes read from the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
-    /// The changes, oldest first. May be empty even if more follow, because changes outside the requested range count
-    /// towards the chunk limit.
+    /// The changes, oldest first. An empty list does not mean that the reader has caught up. Each read examines a
+    /// limited number of changes, and all of them may be outside the requested key range.
     pub changes: Vec<Change>,
-    /// The cursor for the next read. It points into the middle of a revision only if that revision alone exceeds the
-    /// chunk limit.
+    /// The position at which the next read continues. A chunk normally ends between two revisions. A revision is split
+    /// only if it is too large for one chunk.
     pub next: Cursor,
     /// `true` if the reader has caught up with the store's current revision.
     pub is_end: bool,
@@ -106,7 +106,8 @@ pub struct HistoryStats {
     pub bytes: u64,
     /// The oldest revision that can still be read.
     pub oldest: u64,
-    /// The oldest large revision that is being kept for watchers. See [`Store::hold_large`](super::Store::hold_large).
+    /// The oldest revision that is exempt from the history's size limit, if any. Very large revisions are exempt so
+    /// that watchers have time to read them. See [`Store::hold_large`](super::Store::hold_large).
     pub large: Option<u64>,
 }
 
@@ -139,7 +140,8 @@ impl Past {
         entries.skip_while(|entry| entry.revision <= self.after)
     }
 
-    /// Builds an index of the keys deleted by the first revision after `self.after`.
+    /// Builds an index of the keys that were deleted at revision `self.after + 1`, the oldest revision in this set of
+    /// changes.
     pub(super) fn first_deletions(&self) -> Deletions {
         let mut deletions = Deletions::default();
         let first = self.after + 1;
@@ -166,15 +168,16 @@ pub(super) struct History {
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
     holds_large: bool,
-    /// Large revisions kept for watchers, as `(revision, bytes)`, oldest first. They do not count towards `bytes_max`.
+    /// Very large revisions that are temporarily exempt from the size limit, so that watchers have time to read them.
+    /// Each entry is `(revision, bytes)`, oldest first.
     large: VecDeque<(u64, usize)>,
     large_bytes: usize,
     /// Index of all deletions. In contrast, `forgotten_deletions` covers only deletions that were evicted from the
     /// history.
     deletions: Deletions,
     forgotten_deletions: Deletions,
-    /// A large revision whose deletions were already merged into `forgotten_deletions`, so eviction need not record
-    /// them again.
+    /// The revision last released with `release_large`. That call already indexed the revision's deleted keys in
+    /// `forgotten_deletions`, so eviction can skip this step.
     released: Option<u64>,
 }
 
@@ -220,7 +223,7 @@ impl History {
         Some(changes)
     }
 
-    /// Seeds an empty history with the changes made by its first revision.
+    /// Initializes an empty history with `changes`, which were all made at `revision`.
     pub(super) fn begin_with(&mut self, revision: u64, changes: Vec<Entry>) {
         (self.oldest, self.newest) = (revision - 1, (revision - 1, 0));
         changes.into_iter().for_each(|entry| self.record(entry));
@@ -236,8 +239,8 @@ impl History {
         &self.forgotten_deletions
     }
 
-    /// Adds the whole range from `first` to `last` to the deletion index. The caller must still [record](Self::record)
-    /// each deleted key.
+    /// Records in the deletion index that all keys from `first` to `last` were deleted. This does not add any changes
+    /// to the history, so the caller must also call [`record`](Self::record) for each key.
     pub(super) fn note_deletions(&mut self, revision: u64, first: &[u8], last: &[u8]) {
         self.deletions.note_all(first, last, revision);
     }
@@ -246,10 +249,11 @@ impl History {
         self.holds_large = true;
     }
 
-    /// Makes the oldest large revision evictable and shrinks the history to its size limit. `deletions` must cover the
-    /// keys that the revision deleted.
+    /// Stops exempting a very large revision from the size limit, then evicts old changes until the history fits.
     ///
-    /// Returns the evicted segments, because freeing them can be slow and should happen outside the lock.
+    /// `revision` is the oldest exempt revision, and `deletions` must cover all keys that it deleted.
+    ///
+    /// Returns the evicted segments. Freeing them can be slow, so drop them after releasing the store lock.
     pub(super) fn release_large(&mut self, revision: u64, deletions: &Deletions) -> Forgotten {
         if revision > self.oldest {
             self.forgotten_deletions.merge(deletions);
@@ -259,7 +263,7 @@ impl History {
         self.forget_surplus()
     }
 
-    /// Makes all large revisions up to and including `revision` count towards the size limit again.
+    /// Ends the exemption from the history's size limit for all large revisions up to and including `revision`.
     fn count_large_after(&mut self, revision: u64) {
         while let Some((_, bytes)) = self.large.front().filter(|(large, _)| *large <= revision) {
             self.large_bytes -= bytes;
@@ -274,8 +278,8 @@ impl History {
             self.deletions.note(entry.as_ref().key(), revision);
         }
         if revision <= self.oldest {
-            // This revision exceeded the size limit and was evicted while still being written. Track only its
-            // deletions.
+            // The write in progress is so large that its first changes have already been evicted. A partial revision is
+            // useless to readers, so discard this change too. Only remember whether it deleted the key.
             if entry.new.is_none() {
                 self.forgotten_deletions.note(entry.as_ref().key(), revision);
             }
@@ -297,7 +301,8 @@ impl History {
         self.grow(revision, page.totals().bytes);
     }
 
-    /// Accounts for `bytes` that were added to the open segment, and evicts old segments if necessary.
+    /// Adds `bytes` to the history's size after a change was appended. Evicts the oldest changes if the history now
+    /// exceeds its size limit.
     fn grow(&mut self, revision: u64, bytes: usize) {
         self.open.bytes += bytes;
         self.bytes += bytes;
@@ -332,8 +337,9 @@ impl History {
         self.full.push_back(Arc::new(full));
     }
 
-    /// Evicts the oldest segment. The segment's last revision becomes unavailable as a whole, even if it continues in
-    /// the next segment.
+    /// Evicts the oldest segment from the history.
+    ///
+    /// A revision can span several segments. Once any of its changes is evicted, the whole revision becomes unreadable.
     fn forget(&mut self) -> Option<Arc<Segment>> {
         if self.full.is_empty() {
             self.seal();

@@ -32,8 +32,8 @@ pub struct Lease {
     pub ttl: Duration,
     /// The time at which the lease expires unless it is renewed.
     pub deadline: ClusterTime,
-    /// Whether a leader may have extended the lease beyond `deadline` without writing a log entry. Leaders do this
-    /// below feature level [`LOGGED_RENEWALS`](super::features::LOGGED_RENEWALS).
+    /// Whether `deadline` may be out of date because a leader renewed the lease only in memory. Leaders do this while
+    /// disks are full, or while some members do not yet support [`LOGGED_RENEWALS`](super::features::LOGGED_RENEWALS).
     pub is_renewed_in_memory: bool,
     /// Number of keys attached to the lease.
     pub keys: usize,
@@ -122,7 +122,8 @@ impl Leases {
         Some(granted.ttl_ms)
     }
 
-    /// Flags every lease as possibly renewed in the leader's memory, without a log entry.
+    /// Marks the deadline of every lease as possibly out of date, because the leader may renew leases without logging
+    /// the renewals.
     pub(super) fn note_renewals_in_memory(&mut self) {
         self.by_id.values_mut().for_each(|granted| granted.is_renewed_in_memory = true);
     }

@@ -16,7 +16,8 @@ const RECORDS_MAX: usize = if cfg!(test) { 4 } else { 128 };
 /// Size in bytes at which a page is split. A split hashes half of the records, so this bounds its duration.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Average memory that a page uses per record, in bytes: a hint, a pointer, spare capacity and the page's own fields.
+/// Average memory overhead per record in a page, in bytes. It covers the pointer to the record, four cached key bytes,
+/// and a share of the page's own fields and spare capacity.
 const SLOT_BYTES: usize = 20;
 
 /// Sums over a set of records.
@@ -51,9 +52,10 @@ impl Totals {
     }
 }
 
-/// Records in ascending key order.
+/// A short list of records in ascending key order.
 ///
-/// Invariants: every key starts with `prefix`, and `hints[i]` belongs to `records[i]`.
+/// Every key starts with `prefix`. To speed up searches, `hints[i]` caches the next four bytes of the key of
+/// `records[i]`.
 pub(super) struct Page {
     prefix: Key,
     hints: Vec<u32>,

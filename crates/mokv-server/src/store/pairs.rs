@@ -100,7 +100,8 @@ impl Pairs {
             let new = self.get(&change.key).filter(|new| new.mod_revision() == self.revision).cloned();
             Entry { revision: self.revision, new, old: change.previous.as_ref().map(stored) }
         });
-        // Skip the creation of a key that the same transaction deleted again, because that change has no record.
+        // If one transaction created a key and then deleted it, the change has neither an old nor a new value. The
+        // history cannot store such a change, so skip it.
         let changes = changes.filter(|entry| entry.new.is_some() || entry.old.is_some()).collect();
         self.history.begin_with(self.revision, changes);
     }
@@ -119,8 +120,10 @@ impl Pairs {
         self.compacted
     }
 
-    /// Marks all revisions before `revision` as compacted. The outcome is `unmet` if `revision` is already compacted or
-    /// does not exist yet.
+    /// Marks all revisions before `revision` as compacted.
+    ///
+    /// `revision` must exist and be newer than the last compaction. If it is not, nothing changes and the result has
+    /// `unmet` set.
     pub(super) fn compact(&mut self, revision: u64) -> CompactOutcome {
         let unmet = revision <= self.compacted || revision > self.revision;
         if !unmet {
@@ -187,7 +190,8 @@ impl Pairs {
         count
     }
 
-    /// Does the bookkeeping of [`Pairs::changed`] for whole pages of deleted keys.
+    /// Updates the leases, deadlines, read views and history after whole pages of keys were deleted. This is the bulk
+    /// version of [`Pairs::changed`].
     fn pages_removed(&mut self, pages: Vec<Arc<Page>>) {
         self.is_changed = true;
         for page in &pages {
@@ -233,8 +237,8 @@ impl Pairs {
         }
     }
 
-    /// Removes the key's old lease and deadline (`ends`) from the indexes, unless the new record (`now`) still uses
-    /// them.
+    /// Detaches `key` from its old lease and cancels its old deadline. `ends` holds the old expiry settings and `now`
+    /// holds the new ones. A setting that has not changed is left in place.
     fn unbind(&mut self, key: &Key, ends: Ends, now: Ends) {
         if ends.lease_id != 0 && ends.lease_id != now.lease_id {
             self.leases.detach(ends.lease_id, key);
@@ -263,14 +267,15 @@ impl Pairs {
         self.live.range(range)
     }
 
-    /// Returns the record for `key` as of `revision`, which must be pinned.
+    /// Returns the record that `key` had at `revision`. A read view must be open at that revision.
     pub(super) fn get_at(&self, revision: u64, key: &[u8]) -> Option<&Stored> {
         let removed = self.superseded.removed_after(revision).filter_map(|removed| removed.get(key));
         let present = self.get(key).into_iter().chain(removed).find(|record| record.mod_revision() <= revision);
         present.or_else(|| Version::at(self.superseded.of(key), revision))
     }
 
-    /// Returns the next chunk of pairs in `range` as of `revision`, which must be pinned.
+    /// Returns the next chunk of pairs in `range` as they were at `revision`. If that is a past revision, a read view
+    /// must be open at it.
     pub(super) fn scan(&self, revision: u64, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
         let mut found = Found { pairs: Vec::new(), next: None };
         if range.is_empty() {
@@ -294,8 +299,9 @@ impl Pairs {
         found
     }
 
-    /// Counts the keys in `range` as of the pinned `revision`, visiting at most `keys_max` keys. Returns the count and
-    /// the key to resume from.
+    /// Counts the keys that existed in `range` at `revision`. A read view must be open at that revision.
+    ///
+    /// Visits at most `keys_max` keys, then returns the count and the key to resume from.
     pub(super) fn count(&self, revision: u64, range: &KeyRange, keys_max: usize) -> (u64, Option<Key>) {
         let mut count = 0;
         if range.is_empty() {
@@ -310,8 +316,10 @@ impl Pairs {
         (count, None)
     }
 
-    /// Iterates over the live and the superseded keys in a non-empty range. Each key comes with the record that it had
-    /// at `revision`, or with `None` if it did not exist then.
+    /// Iterates over the keys in `range`, including deleted keys that are still kept for read views. `range` must not
+    /// be empty.
+    ///
+    /// Yields each key with its record at `revision`, or with `None` if the key did not exist then.
     fn merged<'a>(
         &'a self,
         revision: u64,
@@ -343,7 +351,8 @@ impl Pairs {
         self.history.stats()
     }
 
-    /// Copies the history settings from `before`, the state that this newly loaded snapshot replaces.
+    /// Carries over the history settings, such as the size limit, when a snapshot is installed. `self` is the
+    /// snapshot's data, and `before` is the data being replaced.
     pub(super) fn succeed(&mut self, before: &Self) {
         let last_changes = self.history.of_revision(self.revision, usize::MAX);
         self.history = before.history.anew(self.revision, self.history.deletions().clone());
@@ -360,19 +369,19 @@ impl Pairs {
         self.history.deletions()
     }
 
-    /// Returns the index of deletions that have been evicted from the history.
+    /// Returns an index of the key ranges affected by old deletions that are no longer in the change history.
     pub(super) fn forgotten_deletions(&self) -> &Deletions {
         self.history.forgotten_deletions()
     }
 
-    /// Keeps large revisions in the history until they are released. See
-    /// [`Store::hold_large`](super::Store::hold_large).
+    /// Temporarily exempts very large revisions from the history's size limit, so that watchers have time to read them.
+    /// See [`Store::hold_large`](super::Store::hold_large).
     pub(super) fn hold_large(&mut self) {
         self.history.hold_large();
     }
 
-    /// Allows a large revision to be evicted from the history. Returns the evicted segments, which the caller should
-    /// drop outside the lock.
+    /// Stops exempting a very large revision from the history's size limit. Returns any segments that are evicted as a
+    /// result. The caller should drop them after releasing the store lock.
     pub(super) fn release_large(&mut self, revision: u64, deletions: &Deletions) -> Forgotten {
         self.history.release_large(revision, deletions)
     }
@@ -383,10 +392,10 @@ impl Pairs {
         self.revision
     }
 
-    /// Releases a pin taken with [`Pairs::pin`].
+    /// Unregisters a read view that was registered with [`Pairs::pin`].
     ///
-    /// If no pins remain, returns all retained old records so that the caller can drop them outside the lock.
-    /// Otherwise, call [`Pairs::collect`] to free the unneeded ones.
+    /// If this was the last open view, returns all old records so that the caller can drop them outside the lock. If
+    /// other views remain, call [`Pairs::collect`] to free the records that they do not need.
     pub(super) fn release(&mut self, revision: u64) -> Option<Superseded> {
         self.superseded.release(revision);
         (!self.superseded.is_pinned()).then(|| mem::take(&mut self.superseded))

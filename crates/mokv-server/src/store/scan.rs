@@ -197,8 +197,8 @@ impl From<Pair> for internal::Pair {
 /// One chunk of results from a range scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// The pairs, in scan order. May be empty even if more follow, because keys created after the pinned revision are
-    /// skipped but count towards the chunk limit.
+    /// The pairs, in scan order. An empty list does not mean that the scan is complete. Each chunk examines a limited
+    /// number of keys, and all of them may be newer than the revision being read.
     pub pairs: Vec<Pair>,
     /// The key to resume from, or `None` if the scan is complete. Pass it to [`KeyRange::starting_at`] for a forward
     /// scan, or to [`KeyRange::ending_before`] for a reverse scan.

@@ -20,8 +20,10 @@ impl Entry {
         Entry { revision: self.revision, new: self.new.as_ref(), old: self.old.as_ref() }
     }
 
-    /// Returns the memory charged to this history entry, in bytes. The new record is excluded, because it is counted
-    /// either as live data or by the change that replaces it.
+    /// Returns the memory used by this history entry and its old record, in bytes.
+    ///
+    /// The new record is left out to avoid counting it twice. It is either still live, or is the old record of a later
+    /// entry.
     pub(super) fn bytes(&self) -> usize {
         vec_entry_bytes(size_of::<Self>()) + self.old.as_ref().map_or(0, Stored::heap_bytes)
     }
@@ -43,7 +45,10 @@ impl<'a> Entry<&'a Stored> {
     }
 }
 
-/// Consecutive changes: first those in `entries`, then the deletion of each record in `deleted`.
+/// A block of consecutive changes in the history.
+///
+/// The individual changes in `entries` come first. They may be followed by `deleted`, a whole page of keys that a range
+/// delete removed.
 #[derive(Clone, Default)]
 pub(super) struct Segment {
     /// Sequence number of the first change in this segment.

@@ -55,8 +55,8 @@ struct StoredOutcome {
 pub(super) struct Session {
     last_used: u64,
     first_unanswered: u64,
-    /// Cached outcomes, sorted by sequence number and all at or above `first_unanswered`. They are usually added at the
-    /// back and always removed from the front.
+    /// Cached outcomes of the writes that the client has not acknowledged yet, sorted by sequence number. New outcomes
+    /// usually go at the back, and acknowledged ones are removed from the front.
     answers: VecDeque<StoredOutcome>,
     /// Sum of the hashes of the cached outcomes.
     answers_hash: u128,
@@ -110,10 +110,9 @@ impl Sessions {
         self.next_client_id += ids;
     }
 
-    /// Opens a session and returns its client ID. Uses the ID chosen by the leader if there is one and it is free, or
-    /// else the next free ID.
+    /// Opens a session and returns its client ID. If the table is full, the least recently used session is evicted.
     ///
-    /// If the table is full, the least recently used session is evicted.
+    /// The leader normally chooses the ID. If it did not, or if that ID is taken, the next free ID is used.
     pub(super) fn open(&mut self, open: &internal::OpenSession) -> u64 {
         let chosen = open.client_id;
         if self.by_client.len() >= SESSIONS_MAX {
@@ -166,8 +165,8 @@ impl Sessions {
 
     /// Caches the outcome of a newly applied command, so that retries get the same outcome.
     pub(super) fn remember(&mut self, id: &RequestId, outcome: Outcome) {
-        // The session may no longer exist. If `SESSIONS_MAX` were 1, a command that opens a new session would evict its
-        // own.
+        // Check that the session still exists, because the command itself could have evicted it. For example, with a
+        // limit of one session, opening a second session evicts the first.
         if let Some(session) = Arc::make_mut(&mut self.by_client).get_mut(&id.client_id) {
             let (hash, bytes) = Arc::make_mut(session).answer(id.client_id, id.sequence, outcome);
             self.answers += 1;
@@ -223,8 +222,8 @@ impl Sessions {
         self.by_client.len() * SESSION_BYTES + self.answers * ANSWER_BYTES + self.answers_bytes
     }
 
-    /// Returns the next logical timestamp for the LRU order. No separate counter is needed, because the most recently
-    /// used session is never evicted.
+    /// Returns the next logical timestamp for the LRU order, which is the highest one in use plus 1. Timestamps never
+    /// repeat, because the session with the highest one is never evicted.
     fn next_use(&self) -> u64 {
         self.by_use.last_key_value().map_or(1, |(newest, _)| newest + 1)
     }

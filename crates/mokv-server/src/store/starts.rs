@@ -1,4 +1,5 @@
-//! Tracks the latest known incarnation of each member. See [`incarnation`](crate::identity::incarnation).
+//! Tracks the most recent start of each member, to detect a member that restarts from an old copy of its data. See
+//! [`incarnation`](crate::identity::incarnation).
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use super::hash;
 use crate::types::NodeId;
 use crate::types::{IncarnationHistory, Start};
 
-/// The latest incarnation of each cluster member. An entry is dropped when its member is removed, which keeps the map
-/// small.
+/// The most recent process start of each cluster member. An entry is dropped when its member is removed, which keeps
+/// the map small.
 #[derive(Clone, Default)]
 pub(super) struct MemberStarts {
     by_node: BTreeMap<NodeId, Start>,
@@ -17,7 +18,8 @@ pub(super) struct MemberStarts {
 }
 
 impl MemberStarts {
-    /// Records a member's incarnation, unless it is older than or conflicts with the one already recorded.
+    /// Records that a member has started. Does nothing if this start is older than the one already recorded, or
+    /// conflicts with it.
     pub(super) fn record(&mut self, record: &RecordStart) {
         let Some(incarnations) = IncarnationHistory::from_parts(record.incarnation, record.numbers.clone()) else {
             return;
@@ -48,7 +50,7 @@ impl MemberStarts {
         self.hash
     }
 
-    /// Exports each member's latest incarnation for a snapshot.
+    /// Exports the record of each member's most recent start, for inclusion in a snapshot.
     pub(super) fn export(&self) -> Vec<MemberStart> {
         let starts = self.by_node.iter();
         starts
@@ -56,7 +58,7 @@ impl MemberStarts {
             .collect()
     }
 
-    /// Loads each member's latest incarnation from a snapshot.
+    /// Loads the record of each member's most recent start from a snapshot.
     pub(super) fn load(starts: &[MemberStart]) -> Self {
         let mut loaded = Self::default();
         for start in starts {

@@ -22,8 +22,8 @@ use super::superseded::Superseded;
 use crate::environment::mutants::mutant;
 use crate::store::command::{Command, Op, Outcome, OutcomeResult, Rejection};
 
-/// Upper limit for skipping revisions and client IDs ahead. It leaves ample headroom, even for clients that use signed
-/// 64-bit integers.
+/// The highest value to which a restore may advance the revision or the next client ID. It leaves plenty of room to
+/// grow, even for clients that use signed 64-bit integers.
 const NUMBER_MAX: u64 = 1 << 62;
 
 /// The replicated state, plus the older data that open read views still need.
@@ -100,8 +100,8 @@ impl State {
             Op::GrantLease(grant) => pairs.grant_lease(grant, now).map(OutcomeResult::GrantLease),
             Op::RevokeLease(revoke) => pairs.revoke_lease(revoke.lease_id).map(OutcomeResult::RevokeLease),
             Op::ExpireKeys(_) => Ok(OutcomeResult::Expire(pairs.expire_keys(now))),
-            // Ignore an expiry that was decided in another term. The leader that decided it lost leadership in between,
-            // so the decision may be stale.
+            // Ignore the command if the Raft term changed between detecting the expiry and logging it. Another leader
+            // may have renewed the leases in the meantime.
             Op::ExpireLeases(expire) if expire.term != term && !mutant!(ExpiryOfAnotherTerm) => {
                 Ok(OutcomeResult::Expire(pairs.expire_leases(&[], now)))
             }
@@ -178,12 +178,13 @@ impl State {
         (None, None)
     }
 
-    /// Returns the key-value data of `generation`, which must be current or still pinned by a read view.
+    /// Returns the key-value data of `generation`. Installing a snapshot starts a new generation, and an older one is
+    /// kept only while a read view uses it. Panics if the generation no longer exists.
     pub(super) fn pairs_of(&self, generation: u64) -> &Pairs {
         if generation == self.generation { &self.pairs } else { &self.retired[&generation] }
     }
 
-    /// Releases a read view's pin and returns any data that can now be freed.
+    /// Unregisters a read view that is being closed. Returns any data that can now be freed.
     pub(super) fn release(&mut self, generation: u64, revision: u64) -> Garbage {
         if generation == self.generation {
             return (None, self.pairs.release(revision));

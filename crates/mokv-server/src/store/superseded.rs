@@ -1,8 +1,11 @@
-//! Keeps overwritten and deleted records for as long as a pin (an open read view) can still see them.
+//! Keeps overwritten and deleted records for as long as an open read view can still see them. Each view *pins* the
+//! revision that it reads.
 //!
-//! A record is visible from the revision that wrote it until the revision that replaced it. Each old record is assigned
-//! to the newest pin in that interval. When the pin is released, its records are either reassigned to an older pin or
-//! freed. Releasing a pin therefore visits only that pin's records, and a record moves at most once per pin.
+//! A record is visible from the revision that wrote it until the revision that replaced it. Each old record belongs to
+//! the newest view that can see it. When that view is closed, the record is passed on to an older view that needs it,
+//! or else freed.
+//!
+//! Closing a view therefore touches only that view's records, and each record moves at most once per view.
 
 use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::ops::Bound;
@@ -45,21 +48,22 @@ const VERSION_BYTES: usize = vec_entry_bytes(size_of::<Version>() + size_of::<Ha
 #[derive(Default)]
 struct PinnedRevision {
     pins: usize,
-    /// The old versions assigned to this pinned revision. No newer pin needs them.
+    /// The old records that are kept for the read views at this revision. No newer view needs them.
     kept: Vec<Handle>,
 }
 
-/// The pinned revisions and the old records that they still need.
+/// Tracks the open read views, and the overwritten or deleted records that they still need.
 ///
 /// Invariants:
 ///
-/// - Each key's list of versions is non-empty and sorted by revision.
-/// - Each version has exactly one handle, in either `pinned` or `released`.
+/// - Each key's list of old versions is non-empty and sorted by revision.
+/// - Each old version is referenced exactly once, from either `pinned` or `released`.
 #[derive(Default)]
 pub(super) struct Superseded {
     versions: BTreeMap<Key, Vec<Version>>,
     pinned: BTreeMap<u64, PinnedRevision>,
-    /// Handles from released pins, waiting to be processed by [`Superseded::collect`].
+    /// Old records whose read views have been closed. [`Superseded::collect`] frees each record, unless another view
+    /// still needs it.
     released: Vec<Vec<Handle>>,
     /// Pages removed by large range deletes, oldest delete first.
     removed: VecDeque<RemovedPages>,
@@ -85,7 +89,7 @@ impl Superseded {
         }
     }
 
-    /// Keeps a record that was overwritten or deleted at `revision`, if a pinned revision still needs it.
+    /// Keeps a record that was overwritten or deleted at `revision`, if an open read view still needs it.
     pub(super) fn keep(&mut self, record: Stored, revision: u64) {
         let Some(mut newest) = self.pinned.last_entry() else { return };
         if *newest.key() < record.mod_revision() {
@@ -113,9 +117,10 @@ impl Superseded {
         self.removed.iter().filter(move |removed| removed.removed_at > revision)
     }
 
-    /// Processes up to `handles_max` old versions from released pins, or returns `None` if there are none left.
+    /// Cleans up after closed read views, checking at most `handles_max` old records per call.
     ///
-    /// Returns the records that no pin needs any more. The caller should drop them outside the lock.
+    /// Returns the records that no view needs any more, or `None` if the cleanup is complete. The caller should drop
+    /// the records after releasing the store lock.
     pub(super) fn collect(&mut self, handles_max: usize) -> Option<Collected> {
         if self.removed.front().is_some_and(|oldest| self.pinned.range(..oldest.removed_at).next().is_none()) {
             let removed = self.removed.pop_front()?;
@@ -130,8 +135,8 @@ impl Superseded {
         Some((handles.into_iter().filter_map(|handle| self.settle(handle)).collect(), None))
     }
 
-    /// Reassigns an old version to the newest pin that needs it. If there is no such pin, removes the version and
-    /// returns its record.
+    /// Passes an old record on to the newest open read view that needs it. If no view needs the record, removes and
+    /// returns it.
     fn settle(&mut self, handle: Handle) -> Option<Stored> {
         let btree_map::Entry::Occupied(mut versions) = self.versions.entry(handle.key.clone()) else {
             unreachable!("a handle refers to a record version that does not exist");
@@ -160,7 +165,7 @@ impl Superseded {
         self.versions.range::<[u8], _>(bounds)
     }
 
-    /// Returns the number of active pins across all revisions.
+    /// Returns the number of open read views across all revisions.
     pub(super) fn pins(&self) -> usize {
         self.pinned.values().map(|pinned| pinned.pins).sum()
     }

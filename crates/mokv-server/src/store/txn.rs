@@ -23,8 +23,8 @@ use crate::store::command::Rejection;
 /// Size limit for the results of an `api.KV` transaction, in bytes, including per-pair overhead. It must be the same on
 /// all nodes.
 ///
-/// The pair that reaches the limit is still returned in full. After that, scans stop and other results omit their
-/// values.
+/// The key-value pair that crosses the limit is still returned in full. After that, range reads return no more pairs,
+/// and other operations return keys without their values.
 pub const TXN_RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// Tracks how many more bytes a transaction's results may use.

@@ -1,8 +1,8 @@
 //! Read-only views of the store at the current revision or an older one.
 //!
-//! A historical view pins the current revision and undoes all changes made since the requested revision. Creating the
-//! view does not copy the data. Instead, each chunk that is read iterates over those changes, at a cost of tens of
-//! nanoseconds per change.
+//! To read an older revision, a view starts from the current data and undoes all changes made since that revision.
+//! Nothing is copied when the view is created. Instead, the changes are undone each time a chunk is read, which takes
+//! tens of nanoseconds per change.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -39,7 +39,8 @@ pub struct View {
     /// The state of the store at the time this view was created.
     pin: ReadView,
     revision: u64,
-    /// The changes to undo to get from the pinned state back to `revision`, or `None` if there are none.
+    /// The changes made between `revision` and the creation of this view, or `None` if there are none. Reads undo these
+    /// changes to recover the older values.
     past: Option<Past>,
 }
 
@@ -93,7 +94,7 @@ impl View {
     fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
         let present = self.pin.find(range, limit, order);
         let Some(past) = &self.past else { return present };
-        // Narrow the range to the part that this chunk covers completely.
+        // The scan may have stopped early at the chunk limit. If so, undo changes only for keys up to that point.
         let mut part = Part { range: range.clone(), next: None, order };
         if let Some(next) = present.next {
             part.end_at(next);
@@ -103,7 +104,8 @@ impl View {
             if !part.range.contains(entry.key()) {
                 continue;
             }
-            // Use only the earliest change to each key, because its old record is the value at the view's revision.
+            // If a key changed several times after the view's revision, use only the first change. The value before
+            // that change is the one that the view must return.
             if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
                 place.insert(entry.old.cloned());
                 if undone.len() > limit.entries_max.max(1) {
@@ -149,7 +151,8 @@ impl Part {
         self.next = Some(next);
     }
 
-    /// Removes the last key in scan order from the map and defers it to the next chunk.
+    /// Shortens the chunk by one key. Removes the key that the scan would return last from the map `of`, so that the
+    /// next chunk starts with that key.
     fn leave_last<V>(&mut self, of: &mut BTreeMap<Key, V>) {
         let last = match self.order {
             Order::Ascending => of.pop_last(),

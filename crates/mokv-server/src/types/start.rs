@@ -5,9 +5,10 @@ use std::fmt;
 
 use crate::environment::mutants::mutant;
 
-/// Maximum number of incarnations kept in a node's history.
+/// Maximum number of its own recent starts that a node remembers.
 ///
-/// If the incarnation that a peer last saw is older than this, the peer cannot verify the history and accepts the node.
+/// Peers check this history to detect an old copy of a data directory. If the last start that a peer saw has dropped
+/// out of the history, the peer accepts the node without the check.
 pub const HISTORY_MAX: usize = 32;
 
 /// Identifies one run of a node's process.
@@ -26,27 +27,31 @@ impl fmt::Display for Start {
     }
 }
 
-/// A node's current incarnation and its most recent earlier ones.
+/// A node's start history: how many times it has started, and a random number that identifies each recent start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IncarnationHistory {
     incarnation: u64,
-    /// The random number of each recent incarnation, oldest first. The last entry belongs to the current incarnation.
+    /// The random numbers that the node picked at its recent starts, oldest first. The last one identifies the current
+    /// run.
     numbers: Vec<u64>,
 }
 
-/// Error returned when a node's incarnation is older than, or conflicts with, one that was seen before.
+/// Error returned when a node's start history contradicts a start that was seen earlier. This means that the node's
+/// data directory was rolled back or copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{found} is older than or conflicts with the previously seen {known}")]
 pub struct StaleIncarnation {
-    /// The latest incarnation previously seen for this node.
+    /// The most recent start that was previously seen from this node.
     pub known: Start,
     /// The stale or conflicting incarnation.
     pub found: Start,
 }
 
 impl IncarnationHistory {
-    /// Rebuilds a history from its stored parts, with `numbers` ordered oldest first. Returns `None` if the length of
-    /// `numbers` is inconsistent with `incarnation`.
+    /// Rebuilds a start history from the start counter, `incarnation`, and the random numbers of the recent starts,
+    /// oldest first.
+    ///
+    /// Returns `None` if there are more numbers than starts, or if there are starts but no numbers.
     pub fn from_parts(incarnation: u64, mut numbers: Vec<u64>) -> Option<Self> {
         if numbers.len() as u64 > incarnation || (numbers.is_empty() && incarnation > 0) {
             return None;
@@ -55,7 +60,8 @@ impl IncarnationHistory {
         Some(Self { incarnation, numbers: numbers.split_off(older) })
     }
 
-    /// Returns the history extended by one new incarnation, identified by the random `number`.
+    /// Returns a copy of the history with one more node start added. `number` is the random number that identifies the
+    /// new start.
     pub fn next(&self, number: u64) -> Self {
         let older = (self.numbers.len() + 1).saturating_sub(HISTORY_MAX);
         let numbers = self.numbers.iter().skip(older).copied().chain([number]).collect();
@@ -67,7 +73,7 @@ impl IncarnationHistory {
         Start { incarnation: self.incarnation, number: self.numbers.last().copied().unwrap_or_default() }
     }
 
-    /// Returns the random number of each recent incarnation, oldest first.
+    /// Returns the random numbers that the node picked at its recent starts, oldest first.
     pub fn numbers(&self) -> &[u64] {
         &self.numbers
     }
@@ -84,8 +90,8 @@ impl IncarnationHistory {
         let is_after = match back {
             _ if mutant!(IncarnationIgnored) => true,
             None => false,
-            // Accept the node if there is nothing to compare: either no start was recorded yet, or `known` is older
-            // than the retained history.
+            // Accept the node if the random numbers cannot be compared. This happens if no earlier start is known, or
+            // if the known start is too old to be in the history.
             Some(_) if known.incarnation == 0 => true,
             Some(back) => number(back).is_none_or(|number| number == known.number),
         };

@@ -131,9 +131,10 @@ impl AccessState {
         (self.0.version > 0).then(|| self.0.clone())
     }
 
-    /// Returns `true` if `op` may be applied. `version` is the version of the access rules that authorized it.
+    /// Returns whether `op`, which was authorized under `version` of the access rules, may still be applied.
     ///
-    /// While permissions are enforced, a client command must have been authorized by the current version.
+    /// A client command is rejected if the rules have changed since then. This check is skipped while permissions are
+    /// not enforced.
     pub(super) fn admits(&self, op: &Op, version: u64) -> bool {
         !self.0.enforced || version == self.0.version || !is_of_client(op)
     }

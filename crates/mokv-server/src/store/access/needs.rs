@@ -134,7 +134,8 @@ pub fn is_of_client(op: &Op) -> bool {
         | Op::Compact(_)
         | Op::BeginRevisions(_)
         | Op::SetAccess(_) => true,
-        // Lease renewals count as internal, because each keep-alive is authorized before the renewal is logged.
+        // Clients trigger lease renewals, but the leader issues the command. The client's permissions were already
+        // checked when its keep-alive request arrived, so the renewal counts as internal.
         Op::RenewLeases(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) | Op::RaiseLevel(_) | Op::RecordStart(_) => false,
     }
 }
