@@ -155,7 +155,7 @@ pub enum ConnectionClass {
     Heartbeat,
     /// Snapshot transfers.
     Snapshot,
-    /// Forwarded client requests, join requests and admin requests.
+    /// The connection for forwarding client requests to the leader. It also carries join and admin requests.
     Forward,
 }
 
@@ -179,9 +179,10 @@ pub struct Envelope {
     pub from: NodeId,
     /// The intended recipient's node ID.
     pub to: NodeId,
-    /// The sender's recent incarnations. A node gets a new incarnation each time it starts.
+    /// IDs of the sender's most recent startups. The recipient uses them to detect a sender that runs on an old copy of
+    /// its data directory.
     pub start: IncarnationHistory,
-    /// The recipient's latest incarnation, as known to the sender.
+    /// ID of the recipient's most recent startup, as far as the sender knows.
     pub known: Option<Start>,
 }
 
@@ -218,7 +219,8 @@ pub struct Caller {
     pub node_id: NodeId,
     /// The local node's cluster ID, or `None` until it joins a cluster.
     pub cluster_id: watch::Receiver<Option<String>>,
-    /// The incarnations of this node and its peers, used to detect stale copies of a data directory.
+    /// Tracks the latest known startup of every node. Used to detect a node that was restarted from an old copy of its
+    /// data directory.
     pub starts: Starts,
 }
 

@@ -35,8 +35,8 @@ mod active {
                 /// The list of all mutants.
                 pub const ALL: &'static [Self] = &[$(Self::$mutant,)+];
 
-                /// Returns `true` if randomized simulation is expected to catch this mutant. Every other mutant has a
-                /// dedicated `planted_...` test.
+                /// Returns `true` if the randomized simulator is expected to catch this injected bug. Each of the
+                /// remaining bugs has its own test, whose name starts with `planted_`.
                 pub fn is_for_seeds(self) -> bool {
                     !matches!(self,
                         Self::RefusalHidesAttempt
@@ -99,13 +99,13 @@ mod active {
         UnknownSaidToHaveFailed,
         /// A write is reported as rejected even though an earlier attempt may have succeeded.
         RefusalHidesAttempt,
-        /// A linearizable read is served without obtaining a read index.
+        /// A node serves a linearizable read without first getting the current commit index from the leader.
         ReadWithoutIndex,
-        /// The leader returns a read index without confirming its leadership with a quorum.
+        /// The leader approves a linearizable read without checking with a quorum that it is still the leader.
         ReadIndexUnconfirmed,
-        /// A read reuses a read index request that started before the read arrived.
+        /// A linearizable read reuses a leadership check that was already in progress, so it can miss a recent write.
         ReadJoinsRunningRound,
-        /// A read does not wait until the node has applied the read index.
+        /// A node serves a linearizable read before it has applied the log up to the leader's commit index.
         ReadBeforeApply,
         /// A local read ignores the requested minimum revision.
         MinRevisionIgnored,
@@ -125,9 +125,10 @@ mod active {
         SnapshotOfNothing,
         /// The node keeps running after a fatal log error.
         LogFailureIgnored,
-        /// RPCs are accepted without checking node incarnations, so stale data directories go undetected.
+        /// A node accepts RPCs without checking whether the sender was restarted from an old copy of its data
+        /// directory.
         IncarnationIgnored,
-        /// A node announces its new incarnation to peers before persisting it.
+        /// A node sends its new restart count (its incarnation) to its peers before saving it to disk.
         StartBeforeSync,
         /// A restarted node grants its first vote without checking its state with its peers.
         FirstVoteUnasked,
@@ -141,9 +142,10 @@ mod active {
         RenewalInMemory,
         /// A newly elected leader renews all existing leases.
         NewLeaderRenewsAll,
-        /// An idle leader does not append entries to advance the cluster time.
+        /// The cluster's replicated clock stops while there are no writes, because the leader appends no entries to
+        /// advance it.
         TimeUntold,
-        /// A watch skips compacted revisions without checking whether they contained matching events.
+        /// A watch silently skips revisions that were dropped from the history, even if they changed the watched keys.
         ForgottenUnsearched,
         /// A local read ignores its staleness limit.
         StaleReadServed,
@@ -155,9 +157,10 @@ mod active {
         LogOfReceiverDropped,
         /// A transaction treats all of its comparisons as true.
         TxnComparesNothing,
-        /// A lease expiry decided in one term is still applied in a later term.
+        /// A leader's decision to expire a lease still takes effect after a new election.
         ExpiryOfAnotherTerm,
-        /// In a new cluster with `auth: true`, adding a user is mistaken for enabling access control.
+        /// A new cluster with `auth: true` starts serving clients once a user is added, while access control is still
+        /// off.
         UserOpensNewCluster,
         /// An idle watch misses the event that wakes it up.
         WatchSkipsRevision,

@@ -42,9 +42,11 @@ impl Admission {
         self.under_way.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
     }
 
-    /// Waits for in-flight capacity, then trims `request` to the entries that fit on disk.
+    /// Decides how much of an append request this follower can accept. Waits while too many bytes are already being
+    /// written. If the disk is full, removes the entries that cannot be stored.
     ///
-    /// Returns the request and a flag that is `true` if no entries were removed. Returns `None` if no entry fits.
+    /// Returns `(request, true)` if all entries were accepted, `(request, false)` if only some were, and `None` if all
+    /// were rejected.
     pub async fn admit(&self, mut request: AppendRequest) -> Option<(AppendRequest, bool)> {
         let bytes: u64 = request.entries.iter().map(bytes_of).sum();
         // Cap the number of permits, so that an oversized request runs alone instead of waiting forever.
@@ -55,8 +57,8 @@ impl Admission {
             return Some((request, true));
         }
         let (term, whole) = (request.vote.as_ref().map_or(0, |vote| vote.term), request.entries.len());
-        // Charge the first entry extra, because each append also writes a commit record and possibly a truncation
-        // record.
+        // Besides its entries, each request also writes a commit record and possibly a truncation record. Account for
+        // that space once, by adding it to the size of the first entry.
         let mut first = ENTRY_OVERHEAD_BYTES;
         let is_affordable = |entry: &&Entry| {
             // Entries that are already in the log need no disk space. A new leader resends such entries while probing
@@ -80,8 +82,8 @@ fn bytes_of(entry: &Entry) -> u64 {
     entry.encoded_len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
-/// Returns `true` if a new leader may have to replicate `entry` to establish its leadership. This covers everything
-/// except client writes from the leader's own `term`.
+/// Returns `true` if a newly elected leader may need to replicate `entry` before it can serve requests. Only client
+/// writes from the leader's own `term` return `false`.
 fn is_needed_to_lead(entry: &Entry, term: u64) -> bool {
     let is_earlier = entry.log_id.is_some_and(|log_id| log_id.term < term);
     is_earlier || !matches!(entry.payload, Some(Payload::Batch(_)))

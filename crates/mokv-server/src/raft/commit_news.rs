@@ -17,9 +17,10 @@ use super::types::TypeConfig;
 /// because their quorum round also carries the commit index.
 const WAIT: Duration = Duration::from_millis(1);
 
-/// Filters out empty append requests that are superseded by another request within `WAIT`.
+/// Holds back each empty append request for up to `WAIT`, and drops it if a newer request arrives in that time.
 ///
-/// This is safe because openraft treats a response as acknowledging all earlier requests too.
+/// A dropped request needs no response, because openraft treats each response as acknowledging all earlier requests
+/// too.
 pub(super) fn with_entries<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin,

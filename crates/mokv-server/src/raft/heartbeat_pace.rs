@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// Minimum interval between heartbeats to a follower that reads are not waiting for.
+/// Minimum interval between heartbeats to a slow follower. A follower counts as slow if the other nodes form a quorum
+/// for a read before it responds.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Maximum number of consecutive delayed heartbeats. The next one is sent immediately, in case this follower has become
-/// the fastest.
+/// Maximum number of heartbeats in a row that may be delayed for a slow follower. After that, one is sent without delay
+/// to check whether the follower has become the fastest.
 const DELAYED_MAX: u32 = 32;
 
-/// Counts the batches of reads that a majority has confirmed. Clones share the count.
+/// Counts the batches of linearizable reads for which a majority has confirmed this node's leadership. Clones share the
+/// same counter.
 #[derive(Clone, Default)]
 pub(super) struct ConfirmedReads(Arc<AtomicU64>);
 
@@ -37,7 +39,8 @@ impl ConfirmedReads {
 /// Decides when to send the next heartbeat to one follower.
 pub(super) struct HeartbeatPace {
     confirmed: ConfirmedReads,
-    /// The value of `confirmed` when the current heartbeat became due.
+    /// Number of read batches that had been confirmed when the current heartbeat became due. If the number grows before
+    /// the follower responds, the reads did not need this follower.
     confirmed_before: u64,
     not_before: Option<Instant>,
     delayed: u32,

@@ -35,7 +35,8 @@ const SNAPSHOT_BOUNDS: &[Duration] = &[
     Duration::from_secs(300),
 ];
 
-/// Aging rate of the minimum round-trip time. The estimate grows by `1 / NEAREST_PART` with each heartbeat.
+/// Controls how quickly the estimate of the shortest round-trip time adapts to a slower network. The estimate can rise
+/// by about 1/64 with each heartbeat.
 const NEAREST_PART: u64 = 64;
 
 /// Raft metrics collected since the node started.
@@ -58,7 +59,8 @@ impl Default for ConsensusMetrics {
             proposed: AtomicU64::new(0),
             settled: AtomicU64::new(0),
             failed: AtomicU64::new(0),
-            // The buckets range from a single fast local disk to a barely responsive quorum.
+            // The buckets cover commit latencies from 250 µs (a single node with a fast disk) to 2.5 s (a cluster that
+            // barely responds).
             commits: Histogram::new(latencies(Duration::from_micros(250), Duration::from_millis(2500))),
             applies: Histogram::new(APPLY_BOUNDS),
             snapshots: Histogram::new(SNAPSHOT_BOUNDS),
@@ -120,7 +122,8 @@ impl ConsensusMetrics {
 
     /// Returns the current values of all metrics.
     pub fn stats(&self) -> ConsensusStats {
-        // Load `settled` before `proposed`, so that every settled write is also counted as proposed.
+        // Read the count of finished writes first. In the opposite order, concurrent writes could make it exceed the
+        // count of proposed writes.
         let settled = self.settled.load(Ordering::Relaxed);
         let proposed = self.proposed.load(Ordering::Relaxed);
         ConsensusStats {

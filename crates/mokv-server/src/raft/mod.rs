@@ -1,13 +1,13 @@
 //! Raft consensus, built on openraft.
 //!
-//! This module provides proposals, read indexes, membership changes, leadership transfer, status and shutdown. It hides
-//! openraft's API from the rest of the server. Only the definitions in [`types`] are shared with the log and snapshot
-//! code.
+//! This module provides replicated writes (proposals), linearizable reads, membership changes, leadership transfer,
+//! status and shutdown. It hides openraft's API from the rest of the server. Only the definitions in [`types`] are
+//! shared with the log and snapshot code.
 //!
 //! The module owns the log, the snapshots and all writes to the store. It guarantees that:
 //!
 //! - A successful proposal is durable on a quorum and has been applied on this node.
-//! - A read index covers every write that was acknowledged before the index was requested.
+//! - The log index that a linearizable read waits for (its read index) covers every write acknowledged before the read.
 
 pub mod admission;
 mod commit_news;
@@ -104,12 +104,12 @@ impl RaftOptions {
             // size in bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // Detect quorum loss, so that a partially partitioned leader that cannot commit gets replaced (openraft
-            // #2080).
+            // Make the leader detect when it has lost its quorum. Without this check, a leader that reaches only some
+            // nodes could stay in charge while being unable to commit (openraft #2080).
             quorum_loss_probe_interval: Some(2 * millis(self.election_timeout_max)),
             enable_pre_vote: Some(true),
-            // Start with elections disabled. A node must check its state with its peers before it votes, even for
-            // itself (see `rejoin_check`).
+            // Keep elections disabled until this node has checked with its peers that it has not lost data (see
+            // `rejoin_check`). Before that, it must not vote, even for itself.
             enable_elect: false,
             // Require a restarted leader to win a new election. It may have lost entries that it had replicated but not
             // yet synced. If it resumed its old term, it could write different entries with the same log IDs.
@@ -208,8 +208,8 @@ pub struct Member {
     pub has_entries: bool,
 }
 
-/// Maximum lag, in entries, at which a learner can be promoted to voter. A gap of this size closes within one or two
-/// round trips.
+/// Maximum number of log entries by which a learner may be behind when it is promoted to voter. The learner can catch
+/// up on this many entries in one or two round trips.
 pub(crate) const PROMOTE_LAG_MAX: u64 = 64;
 
 impl Member {
@@ -379,8 +379,8 @@ pub struct Raft {
     leadership: watch::Receiver<Leadership>,
     transfer_retry: Duration,
     contact: LeaderContact,
-    /// Held during a membership change, so that this node does not mistake its own running change for an interrupted
-    /// one. Only acquired with `try_lock`.
+    /// Lock held while this node is changing the membership. It distinguishes a change that is still running from one
+    /// that was interrupted. Always acquire it with `try_lock`.
     changing: Arc<tokio::sync::Mutex<()>>,
     counters: Arc<ConsensusMetrics>,
     confirmed_reads: ConfirmedReads,
@@ -436,10 +436,11 @@ impl Raft {
         &self.contact
     }
 
-    /// Applies the log up to `committed` without waiting for the leader's next append request. The leader must already
-    /// have applied that entry. Missing entries are applied when they arrive.
+    /// Notifies this follower that the log is committed up to `committed`, so that it can apply the entries without
+    /// waiting for the leader's next request. Entries that it does not have yet are applied when they arrive.
     ///
-    /// Does nothing unless this node follows the leader of `committed.term`, because the two logs might not match.
+    /// The caller must pass an entry that the leader has already applied. The call is ignored unless this node follows
+    /// the leader of that entry's term, because their logs could otherwise differ.
     pub fn learn_commit(&self, committed: &internal::LogId) {
         let (vote, applied) = {
             let metrics = self.raft.metrics();
@@ -450,10 +451,10 @@ impl Raft {
         if !is_follower || vote.leader_id.term != committed.term {
             return;
         }
-        // Pass the commit index to openraft as a synthetic heartbeat. The response is not needed and would only arrive
-        // after the next sync.
+        // Pass the commit index to openraft by simulating a heartbeat from the leader. Do not wait for the response,
+        // which only arrives after the next disk sync.
         //
-        // The call runs in a detached task, because cancelling it during shutdown would make openraft hang.
+        // Use a detached task, because openraft would hang if the call were cancelled during shutdown.
         let leader_commit = Some(log_id_from_proto(committed));
         let heartbeat = AppendEntriesRequest { vote, prev_log_id: applied, entries: Vec::new(), leader_commit };
         let raft = self.raft.clone();
@@ -661,9 +662,11 @@ impl Raft {
     /// Starts transferring leadership to node `to`. Does nothing if this node is not the leader. Watch
     /// [`Raft::leadership`] for the result.
     ///
-    /// The leader stops proposing entries and sending heartbeats, even if the transfer fails. The request is only sent
-    /// once, and the target may miss it or not sync its log in time. Callers should therefore retry after a short
-    /// delay. A target that is already campaigning ignores the retry.
+    /// Callers should retry after a short delay, because the transfer request is sent only once. It can get lost, or
+    /// arrive before the target has synced its log. Retrying is safe, since a target that has started its election
+    /// ignores the request.
+    ///
+    /// After this call, the leader stops proposing entries and sending heartbeats, even if the transfer fails.
     pub async fn transfer_leader(&self, to: NodeId) {
         self.handed_over.store(self.term(), Ordering::Relaxed);
         if let Err(fatal) = self.raft.trigger().transfer_leader(to).await {
@@ -753,8 +756,8 @@ impl Raft {
         })
     }
 
-    /// Returns this node's vote and the last entry known to be replicated to member `asking`. A restarted member uses
-    /// this response to detect whether it has lost data.
+    /// Builds the response for a restarted member that is checking whether it has lost data. The response contains this
+    /// node's vote and the last log entry that the member is known to have stored.
     pub fn greeting(&self, asking: NodeId) -> internal::GreetResponse {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -813,7 +816,8 @@ impl Raft {
 /// steps leaves both on disk, and openraft would then refuse to start.
 pub(crate) async fn drop_overruled(log: &mut Log, snapshots: &Snapshots) -> std::io::Result<()> {
     let Some(snapshot) = snapshots.latest().map(|info| log_id_from_proto(&info.last_log_id)) else { return Ok(()) };
-    // The log conflicts with the snapshot if it reaches the snapshot's index but ends in an older term.
+    // Check for leftover entries from an earlier leader. In that case the log extends at least as far as the snapshot,
+    // but its last entry has an older term.
     let is_overruled = log.last().is_some_and(|last| last < snapshot && last.index >= snapshot.index);
     if !is_overruled {
         return Ok(());

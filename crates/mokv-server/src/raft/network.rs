@@ -142,7 +142,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// Raft RPC client for one member and one connection class.
+/// Client that sends one kind of Raft traffic, such as heartbeats or snapshots, to one cluster member.
 pub struct MemberClient {
     node_id: NodeId,
     target: NodeId,
@@ -212,8 +212,8 @@ impl MemberClient {
 
     /// Switches to the member's next address after a failed RPC, wrapping around after the last one.
     fn turn(&self) {
-        // Advance from the index that this client used, so that concurrent failures at one address do not skip the next
-        // address.
+        // Start from the address that this client tried, rather than from the shared index. If two clients fail on
+        // address 0 at the same time, both then move to address 1 instead of skipping it.
         let next = self.detour.load(Ordering::Relaxed) + 1;
         let has_next = next < self.peers.all_addresses_of(self.target, &self.address).len();
         self.detours.lock().insert(self.target, if has_next { next } else { 0 });
@@ -376,8 +376,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let mut requests = requests.boxed();
         let limit = self.options.append_timeout;
         async move {
-            // Wait for the first request before connecting. openraft applies its retry backoff inside the request
-            // stream, so connecting first would retry in a busy loop.
+            // Wait for the first request before connecting. After a failure, openraft backs off by delaying that
+            // request. Connecting right away would bypass the delay and retry in a busy loop.
             let requests = match mutant!(BusyRetry) {
                 true => requests,
                 false => {

@@ -62,8 +62,10 @@ impl StateMachine {
         Ok(Snapshot { meta, snapshot: info })
     }
 
-    /// Makes one attempt to write a snapshot. Each attempt takes a new checkpoint, so no old values are pinned between
-    /// retries.
+    /// Makes one attempt to write a snapshot of the store.
+    ///
+    /// Each attempt takes a fresh point-in-time view of the store. Holding one view across retries would keep
+    /// overwritten values in memory.
     async fn take_snapshot(&self) -> Result<SnapshotInfo, SnapshotError> {
         let Some(checkpoint) = self.store.checkpoint() else { return Err(SnapshotError::Cancelled) };
         let cluster_id = self.cluster_id.borrow().clone().unwrap_or_default();

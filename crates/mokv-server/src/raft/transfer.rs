@@ -43,10 +43,11 @@ impl Raft {
         }
     }
 
-    /// Waits until this node has applied an entry from the new leader.
+    /// Waits until this node has applied a log entry from the new leader, which proves that the leader has connected to
+    /// it.
     ///
-    /// This ensures that the leader has opened its replication connection before this node stops listening. Without
-    /// that connection, pending reads would block until the process exits.
+    /// Call this during shutdown, before closing the listener. If the leader could no longer connect, pending reads
+    /// would wait for log entries until the process exits.
     pub async fn follow_successor(&self) {
         if self.is_leader() {
             return;

@@ -73,9 +73,10 @@ async fn open<L, F: Future<Output = io::Result<L>>>(
     bind_to(&addresses, bind).await.map_err(failed)
 }
 
-/// Binds the first of `addresses` that belongs to this machine, or all of them if they are all loopback addresses.
+/// Binds the first address in `addresses` that belongs to this machine. Binding more than one could expose the port to
+/// a network that the operator did not intend.
 ///
-/// Binding several non-loopback addresses could expose the port to a network that the operator did not intend.
+/// As an exception, if the list contains only loopback addresses, all of them are bound.
 async fn bind_to<L, F: Future<Output = io::Result<L>>>(
     addresses: &[SocketAddr],
     bind: impl Fn(SocketAddr) -> F,

@@ -50,8 +50,8 @@ use crate::raft::log::LogOptions;
 use crate::raft::network::NetworkOptions;
 use crate::rpc;
 
-/// Leadership transfer may use up to `1 / HAND_OVER_PART` of the shutdown grace period. Waiting longer would be no
-/// faster than an election.
+/// Limits the leadership transfer during shutdown to a third of the grace period. A transfer that takes longer has no
+/// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
 
 /// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
@@ -204,8 +204,8 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
                 config.advertise_addr
             );
         }
-        // Keep gossip off while waiting for an operator to re-add this node. Otherwise the leader would discover the
-        // node and add it automatically.
+        // A node that has left its cluster must not gossip until an operator adds it again. If it did, the leader would
+        // discover the node and add it back automatically.
         let gossip = (!waits_to_be_added).then(|| GossipSetup {
             listener: gossip_listener,
             options: gossip,
@@ -360,7 +360,8 @@ pub enum ExitReason {
     Stopped,
     /// The node left its cluster.
     Left,
-    /// The node's cluster was dissolved and its data directory was reset. The server must restart as a new node.
+    /// The node abandoned its empty cluster in order to join another one. Its data directory has been reset, and the
+    /// server must restart as a new node.
     Dissolved,
     /// The node was added to a cluster again after leaving one. The server must restart with gossip enabled.
     Added,
@@ -387,7 +388,8 @@ pub struct GossipSetup {
     pub listener: GossipPort,
     /// The node's gossip identity and the addresses to join.
     pub options: GossipOptions,
-    /// Publishes gossip updates, which the node receives through `Environment::surroundings`.
+    /// Passes information from gossip, such as the list of peers, to the node. The receiving end is
+    /// `Environment::surroundings`.
     pub feed: GossipPublisher,
     /// Policy for adding and removing Raft members based on gossip.
     pub policy: Policy,
@@ -409,7 +411,8 @@ pub struct Server {
     pub gossip: Option<GossipSetup>,
     /// True if the node has left its cluster and must stay out of gossip until an operator adds it again.
     pub waits_to_be_added: bool,
-    /// The hostname, if it is being used as the default node name. If set, the node renames itself on a name conflict.
+    /// The hostname, if the node is named after its host by default. Such a node picks a new name if another node
+    /// already uses this one.
     pub host_name: Option<String>,
     /// The bound gRPC and metrics listeners.
     pub listeners: Listeners,
@@ -425,7 +428,7 @@ pub struct Server {
     pub restore_from: Option<Arc<dyn Target>>,
     /// Time to keep serving after a shutdown request, so that load balancers can stop routing to the node.
     pub delay: Duration,
-    /// Timeout for the graceful shutdown that follows `delay`.
+    /// Maximum duration of the graceful shutdown. The timer starts after `delay` has elapsed.
     pub grace: Duration,
 }
 

@@ -80,10 +80,10 @@ fn moved(advertised: IpAddr, found: &[SocketAddr]) -> Option<IpAddr> {
     found.first().filter(|_| !is_there).map(SocketAddr::ip)
 }
 
-/// Returns true if another node accepts a connection from the local address `from`. If no other nodes are configured,
-/// only checks that `from` can be bound.
+/// Tests whether this node can use the new IP address `from`, by connecting from it to another node. If no other nodes
+/// are configured, it is enough that the address can be bound.
 ///
-/// Always returns false for a change between a loopback and a non-loopback address.
+/// A move from a loopback address to an external one, or the reverse, is always rejected.
 async fn reaches_others(from: IpAddr, advertised: IpAddr, join_addrs: &[String]) -> bool {
     if from.is_loopback() != advertised.is_loopback() {
         return false;

@@ -1,8 +1,10 @@
 //! Sends status notifications to systemd (`Type=notify`, see sd_notify(3)).
 //!
-//! The service reports ready once the node knows the leader and has caught up, so a rolling restart waits for each
-//! node. Later cluster problems do not cause a restart, because the node pings the watchdog for as long as its tasks
-//! are running.
+//! The node reports that it is ready once it knows the leader and has caught up. This makes a rolling restart wait for
+//! each node in turn.
+//!
+//! The node pings systemd's watchdog for as long as its tasks are running. A cluster problem, such as a lost quorum,
+//! therefore does not make systemd restart the node.
 
 use std::time::Duration;
 

@@ -1,10 +1,14 @@
 //! Enumerates the possible outcomes of a crash on a simulated disk.
 //!
-//! A crash preserves an arbitrary subset of the unsynced changes, called atoms. An atom is one sector write, file size
-//! change or directory update, so the subsets also cover torn writes.
+//! Any subset of the unsynced changes may survive a crash. Each change (an "atom") is one sector write, file resize or
+//! directory update, so the subsets also cover partially completed writes.
 //!
-//! With few pending atoms, every subset is tested. With many, the sample contains every prefix, every single atom, some
-//! random pairs, and the complement of each.
+//! If there are only a few changes, every subset is tested. Otherwise, the following groups are tested, once as the
+//! only changes kept and once as the only changes lost:
+//!
+//! - The first `n` changes, for every `n`.
+//! - Each change on its own.
+//! - A few random pairs of changes.
 
 use std::collections::BTreeSet;
 
@@ -70,7 +74,8 @@ impl CrashPoints {
         choices
     }
 
-    /// Simulates three crashes during recovery, which keep none, all and a random half of the unsynced changes.
+    /// Simulates a second crash during recovery. Returns three possible disk states, in which the unsynced changes are
+    /// all lost, all kept, or each kept with a 50% chance.
     pub(crate) fn second_crashes(&mut self, during: &SimDisk) -> [SimDisk; 3] {
         self.second_crashes += 3;
         let rng = &mut self.rng;

@@ -102,8 +102,8 @@ fn create_dir(dir: &Path) -> io::Result<()> {
             create()?;
             sync_dir(parent)
         }
-        // Sync the parent even if the directory exists, in case an earlier process died before syncing. Ignore a
-        // permission error, which means that another user created the directory for us.
+        // The directory already exists, but the process that created it may have died before syncing, so sync the
+        // parent anyway. Ignore "permission denied", which happens when another user set up the directory for us.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => match sync_dir(parent) {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
             _ => Ok(()),
@@ -153,8 +153,8 @@ fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<()> {
     }
 }
 
-/// Does nothing on this platform, because preallocating on macOS would require space for the whole file again. Writing
-/// the zeros detects a full disk instead.
+/// Skips preallocation on platforms other than Linux. On macOS, it would need free space for the whole file instead of
+/// just the added part. A full disk is still detected when the caller fills the file with zeros.
 #[cfg(not(target_os = "linux"))]
 fn reserve(_: &fs::File, _: u64, _: u64) -> io::Result<()> {
     Ok(())

@@ -88,7 +88,7 @@ impl State {
         }
         self.calls += 1;
         match self.call_to_fail {
-            Some((call, kind)) if call + 1 == self.calls => Err(io::Error::new(kind, "simulated failure of a call")),
+            Some((call, kind)) if call + 1 == self.calls => Err(io::Error::new(kind, "simulated disk failure")),
             _ => Ok(()),
         }
     }
@@ -251,7 +251,8 @@ impl SimDisk {
         self.lock_state().writes_to_fail = count;
     }
 
-    /// Makes the mutating operation with zero-based index `calls` fail with `kind`.
+    /// Injects an error of the given `kind` into one future disk operation. `calls` selects the operation, counting
+    /// from 0 and including only operations that modify the disk.
     ///
     /// A failed file sync discards the file's unsynced changes. Any other failed operation has no effect.
     pub fn fail_call(&self, calls: usize, kind: io::ErrorKind) {

@@ -32,7 +32,8 @@ use crate::raft::types::{self, LogId};
 const MAGIC: [u8; 8] = *b"mokvmark";
 const FORMAT_VERSION: u32 = 1;
 const SLOT_BYTES: usize = 64;
-/// File offsets of the two slots. They are 4 KiB apart so that they never share a disk sector.
+/// File offsets of the two copies (slots) of the log's metadata. They are 4 KiB apart so that they never share a disk
+/// sector.
 const SLOTS_AT: [u64; 2] = [0, 4096];
 const FILE_BYTES: usize = 8192;
 
@@ -47,12 +48,14 @@ pub(super) struct Mark {
     pub(super) purged: Option<LogId>,
 }
 
-/// Handle to the `mark` file, which stores the known bounds of the log.
+/// Handle to the log's metadata file, named `mark`. The file records where the log starts and how far it has been
+/// synced.
 pub(super) struct MarkFile {
     path: PathBuf,
     file: Arc<dyn File>,
     generation: u64,
-    /// Index of the slot to write next. The file's other slot holds the last synced value.
+    /// The file holds two copies of the metadata, and this is the index of the copy to overwrite next. The other copy
+    /// keeps the last synced value.
     slot: usize,
 }
 
@@ -65,7 +68,7 @@ impl MarkFile {
         &self.path
     }
 
-    /// Creates the mark file in `dir` and syncs it to disk.
+    /// Creates the log's metadata file in `dir` with `mark` as its contents, and syncs it to disk.
     pub(super) async fn create(disk: &dyn Disk, dir: &Path, mark: Mark) -> Result<Self, LogError> {
         let path = Self::path_in(dir);
         let mut bytes = encode(1, mark);
@@ -75,7 +78,8 @@ impl MarkFile {
         Ok(Self { path, file, generation: 1, slot: 1 })
     }
 
-    /// Opens the mark file and reads the newest valid mark. Returns `None` if the file does not exist.
+    /// Opens the log's metadata file and reads the newest intact copy of the metadata. Returns `None` if the file does
+    /// not exist.
     pub(super) async fn open(disk: &dyn Disk, dir: &Path) -> Result<Option<(Self, Mark)>, LogError> {
         let path = Self::path_in(dir);
         let file = match disk.open(&path, OpenMode::ReadWrite).await {
@@ -92,7 +96,7 @@ impl MarkFile {
                 Ok(_) => {}
                 Err(Damage::NewerVersion(version)) => return Err(LogError::NewerVersion { path, version }),
                 Err(_) => {
-                    tracing::warn!(path = %path.display(), offset = at, "one slot of the log's mark file is corrupt; falling back to the other slot")
+                    tracing::warn!(path = %path.display(), offset = at, "one of the two copies of the log's metadata is corrupt; falling back to the other copy")
                 }
             }
         }
@@ -100,21 +104,22 @@ impl MarkFile {
         Ok(Some((Self { path, file, generation, slot: 1 - slot }, mark)))
     }
 
-    /// Writes `mark` to the current slot without syncing the file.
+    /// Writes new log metadata without syncing the file. The last synced copy of the metadata is left untouched.
     pub(super) async fn write(&mut self, mark: Mark) -> io::Result<()> {
         self.generation += 1;
         self.file.write_at(SLOTS_AT[self.slot], &encode(self.generation, mark)).await
     }
 
-    /// Syncs the file and switches slots, so that the next write does not overwrite the synced value.
+    /// Syncs the metadata to disk. The file holds two copies, and later writes go to the other copy so that the synced
+    /// one stays intact.
     pub(super) async fn sync(&mut self) -> io::Result<()> {
         self.file.sync().await?;
         self.slot = 1 - self.slot;
         Ok(())
     }
 
-    /// Writes and syncs `mark` to both slots. Afterwards, neither slot refers to older segments, so those segments can
-    /// be deleted.
+    /// Overwrites and syncs both copies of the log's metadata. Once this returns, the segments before
+    /// `mark.first_segment` are no longer referenced and can be deleted.
     pub(super) async fn replace(&mut self, mark: Mark) -> io::Result<()> {
         for _ in SLOTS_AT {
             self.write(mark).await?;
@@ -138,7 +143,8 @@ fn encode(generation: u64, mark: Mark) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a slot into its generation and mark. Returns `None` if the slot was never written.
+/// Decodes one copy of the log's metadata, along with the counter that identifies the newer copy. Returns `None` if
+/// this copy was never written.
 fn decode(bytes: &[u8]) -> Result<Option<(u64, Mark)>, Damage> {
     let slot = bytes.get(..SLOT_BYTES).ok_or(Damage::Mark)?;
     if slot.iter().all(|byte| *byte == 0) {

@@ -137,7 +137,7 @@ pub(super) enum Damage {
     SegmentHeader,
     #[error("the header has segment number {found}, but the file name has {expected}")]
     Sequence { found: u64, expected: u64 },
-    #[error("checksum mismatch in the log's mark file")]
+    #[error("the log's metadata file does not match its checksum")]
     Mark,
     #[error("a record's header does not match its checksum")]
     Header,
@@ -159,9 +159,9 @@ pub(super) enum Damage {
     Number { found: u64, expected: u64 },
     #[error("expected log entry {expected}, but found entry {found}")]
     Index { found: u64, expected: u64 },
-    #[error("entry {committed} was committed, but the log ends before entry {end}")]
+    #[error("the log was committed up to entry {committed}, but all entries from {end} onward are missing")]
     Committed { committed: u64, end: u64 },
-    #[error("a truncation starts at entry {found}, but the log ends before entry {expected}")]
+    #[error("cannot truncate the log at entry {found}, because all entries from {expected} onward are missing")]
     Truncation { found: u64, expected: u64 },
 }
 

@@ -100,8 +100,8 @@ async fn create(
     match listed.sequences.as_slice() {
         [] => drop(create_segment(disk, dir, FIRST, options, rng).await?),
         [FIRST] if !has_records(&open(disk, dir, FIRST).await?.1) => {
-            // Sync the directory, in case the previous process was killed before doing so. The segment must be durable
-            // before the mark file refers to it.
+            // The previous process may have been killed after creating this segment but before syncing the directory.
+            // Sync it now, so that the log's metadata never points to a file that a crash could lose.
             disk.sync_dir(dir).await.map_err(LogError::io("sync", dir))?;
         }
         _ => return Err(LogError::Missing { path: MarkFile::path_in(dir) }),
@@ -193,11 +193,12 @@ struct Replay {
     tail: Tail,
     state: State,
     last_record: u64,
-    /// Sequence number of the last durable record, according to the mark file.
+    /// Sequence number of the last record known to have been synced, as saved in the log's metadata file (`mark`).
     marked: u64,
     /// Segments replayed so far. A segment's buffer is freed once replay finds records in a later segment.
     segments: Vec<Loaded>,
-    /// Index of the last non-empty segment, and the offset of its first record that is not known to be durable.
+    /// Position where possibly unsynced records begin, as `(segment index, byte offset)`. The segment is always the
+    /// last one that contains records.
     end: (usize, usize),
 }
 
@@ -294,8 +295,8 @@ impl Replay {
                 }
             });
         }
-        // A missing committed entry means data loss. The commit position is only saved after its entry is durable, and
-        // committed entries are never truncated.
+        // Report data loss if the saved commit position points past the end of the log. A crash cannot cause this,
+        // because an entry is synced before it is recorded as committed, and is never truncated afterwards.
         match self.state.committed {
             Some(committed) if committed.index >= self.tail.end() && !mutant!(DamageTakenForTornTail) => {
                 let ends = &self.segments[self.end.0];
@@ -367,8 +368,8 @@ impl Replay {
         })
     }
 
-    /// Rewrites and syncs the active segment from offset `unmarked` onward. Any data after the last valid record is
-    /// zeroed.
+    /// Rewrites and syncs the end of the log, which may not have reached the disk before the restart. Starts at byte
+    /// offset `unmarked` in segment `active`. Any data after the last valid record is overwritten with zeros.
     async fn write_back(&mut self, active: usize, unmarked: usize) -> Result<(), LogError> {
         for (number, loaded) in self.segments.iter_mut().enumerate().skip(active) {
             let Segment { path, file, .. } = &*loaded.segment;

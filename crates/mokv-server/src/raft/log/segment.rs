@@ -45,9 +45,10 @@ impl Segment {
         Self::create_at_pace(disk, dir, sequence, size, salt, at_once).await
     }
 
-    /// Like [`Segment::create`], but grows the file gradually, following the target size published on `wanted`.
+    /// Creates a segment like [`Segment::create`], but grows the file in small steps. The caller controls the pace by
+    /// raising the target size in `wanted`.
     ///
-    /// This keeps concurrent syncs fast, because they wait for one small chunk instead of the whole file.
+    /// Small steps keep log writes fast, because a concurrent sync waits for one step instead of the whole file.
     pub(super) async fn create_at_pace(
         disk: &dyn Disk,
         dir: &Path,
@@ -64,8 +65,8 @@ impl Segment {
             let mut filled = 0;
             while filled + PIECE_BYTES < size {
                 filled += PIECE_BYTES;
-                // Ignore a closed channel and continue at full speed, because there is no log writer to compete with
-                // for the disk.
+                // Wait until the log writer allows the file to grow. A closed channel means that no writer is competing
+                // for the disk, so continue at full speed.
                 drop(wanted.wait_for(|wanted| *wanted >= filled).await);
                 file.set_size(filled).await?;
                 file.sync().await?;

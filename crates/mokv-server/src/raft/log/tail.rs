@@ -70,8 +70,8 @@ pub(super) struct Tail {
     cache_bytes: u64,
     cache_bytes_max: u64,
     durable_end: u64,
-    /// Sampled `(index, timestamp)` pairs in ascending order. Purging keeps the newest sample at or before the first
-    /// entry.
+    /// Timestamps of a sample of the log entries, as `(log index, timestamp)` in ascending order. The first pair may
+    /// belong to a purged entry. It is kept to estimate the age of the oldest remaining entry.
     times: VecDeque<(u64, ClusterTime)>,
 }
 
@@ -192,7 +192,8 @@ impl Tail {
         if self.slots.is_empty() {
             self.first = upto.index + 1;
             self.last = Some(upto);
-            // Discard the timestamp samples, because the purge may have skipped far past the sampled entries.
+            // The log is now empty and may resume at a much later index. Discard the saved timestamps, which could make
+            // the next entries look older than they are.
             self.times.clear();
         }
         self.durable_end = self.durable_end.max(upto.index + 1);
@@ -249,7 +250,7 @@ impl Tail {
         if droppable == 0 { 0 } else { self.first + droppable - 1 }
     }
 
-    /// Returns the number of timestamp samples at or before the first entry.
+    /// Counts the timestamps in `times` that belong to purged entries or to the oldest remaining entry.
     fn times_before_first(&self) -> usize {
         self.times.partition_point(|(index, _)| *index <= self.first)
     }
@@ -257,7 +258,8 @@ impl Tail {
     fn remember_time(&mut self, entry: &Entry) {
         let openraft::EntryPayload::Normal(batch) = &entry.payload else { return };
         let time = batch.cluster_time();
-        // Skip entries without a timestamp. A newly elected leader may not know the cluster time yet.
+        // Skip entries without a timestamp. A newly elected leader can write such entries before it knows the current
+        // value of the cluster's clock.
         if time == ClusterTime::default() {
             return;
         }

@@ -45,12 +45,14 @@ const GROUP_BYTES_MAX: usize = 4 << 20;
 /// Fraction of a segment reserved for entries that are already in flight when the disk fills up.
 pub(super) const UNDER_WAY_SHARE: Share = Share(5);
 
-/// Fraction of a segment reserved for entries that a new leader must replicate while the disk is full. See
-/// [`Log::take_allowance`](super::Log::take_allowance).
+/// Fraction of each log segment that is reserved so that a new leader can take over while the disk is full. This space
+/// holds the entries that the leader must replicate first. See [`Log::take_allowance`](super::Log::take_allowance).
 pub(super) const ALLOWANCE_SHARE: Share = Share(2);
 
-/// Fraction of a segment reserved for votes and for this node's first entry as leader. All reserved shares add up to
-/// half a segment.
+/// Fraction of each log segment that is reserved for elections while the disk is full. This space holds votes and the
+/// entry that this node appends if it wins.
+///
+/// The three reserves together take up half of a segment (8 sixteenths).
 pub(super) const VOTES_SHARE: Share = Share(8 - UNDER_WAY_SHARE.0 - ALLOWANCE_SHARE.0);
 
 /// A fraction of a segment, in sixteenths.
@@ -89,7 +91,7 @@ pub(super) enum Request {
     Purge {
         upto: LogId,
     },
-    /// Retries allocating the spare segment if it is missing.
+    /// Tries again to preallocate the next segment file, if an earlier attempt failed because the disk was full.
     Reserve,
     Close {
         done: FlushDone,
@@ -117,14 +119,15 @@ impl Shared {
     pub(super) fn new(tail: Tail, has_room: bool, segment_bytes: u64, segment_left: u64) -> Self {
         let status = watch::Sender::new(LogStatus { has_room, failure: None });
         let whole = ALLOWANCE_SHARE.of(segment_bytes);
-        // Limit the allowance to the segment's free space, because some of the allowance may have been used before a
-        // restart.
+        // The space reserved for a full disk may have been partly used before a restart. Count only the bytes that are
+        // still free in the segment.
         let left = whole.min(segment_left.saturating_sub(VOTES_SHARE.of(segment_bytes)));
         let allowance = Mutex::new(Allowance { whole, left });
         Self { tail: Mutex::new(tail), status, metrics: LogMetrics::new(), allowance, writing_since: Mutex::default() }
     }
 
-    /// Deducts `bytes` from the allowance. Returns `false` and deducts nothing if too little is left.
+    /// Claims `bytes` of the space that is reserved for appending entries while the disk is full. Returns `false` and
+    /// claims nothing if too little is left.
     pub(super) fn take_allowance(&self, bytes: u64) -> bool {
         let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
         let left = allowance.left.checked_sub(bytes);
@@ -149,7 +152,7 @@ impl Shared {
     /// Records whether disk space is available. Returns `true` if the status changed.
     fn set_room(&self, has_room: bool) -> bool {
         if has_room {
-            // Refill the allowance, because a newly allocated segment provides fresh reserved space.
+            // A new segment has been allocated, so reset the byte budget for appending entries while the disk is full.
             let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
             allowance.left = allowance.whole;
         }
@@ -194,19 +197,19 @@ struct Group {
     first: u64,
     places: Vec<RecordLocation>,
     waiting: Vec<Waiting>,
-    /// Whether the mark file must also be synced before this batch is acknowledged.
+    /// Whether acknowledging this batch also requires syncing the `mark` file, which records where the log ends.
     sync_mark: bool,
 }
 
-/// Bytes of the next segment to preallocate for each byte written to the current one. The next segment must be ready by
-/// the time the current one is half full.
+/// Speed at which the next segment file is preallocated, as a multiple of the log's write rate. The file must be ready
+/// before the current segment is half full.
 const PACE: u64 = 3;
 
 /// Allocation state of the next segment.
 enum Spare {
     Ready(Segment),
-    /// The segment is being preallocated. The receiver yields the result, and the sender sets the size to allocate so
-    /// far.
+    /// A background task is preallocating the segment file. The first channel delivers the result. The second throttles
+    /// the task by limiting how large the file may grow for now.
     Making(oneshot::Receiver<Result<Option<Segment>, LogFailure>>, watch::Sender<u64>),
     /// The segment could not be allocated because the disk is full.
     Missing,
@@ -238,7 +241,8 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Creates the writer for a recovered log. The caller must already have moved `recovered.tail` into `shared`.
+    /// Creates the writer for a log that was just loaded from disk. The caller must first move the in-memory index
+    /// (`recovered.tail`) into `shared`.
     pub(super) fn new(
         shared: Arc<Shared>,
         tasks: &Tasks,
@@ -316,8 +320,8 @@ impl Writer {
                     true => Waiting::FlushDone(done).complete(Ok(())),
                     false => self.group.waiting.push(Waiting::FlushDone(done)),
                 }
-                // Sync the mark file too, so that recovery detects a corrupt vote record. Silently losing the record
-                // could let this node vote twice in one term.
+                // A lost vote could let this node vote twice in one term. Also sync the `mark` file, which records
+                // where the log ends, so that recovery reports a corrupt vote instead of silently dropping it.
                 self.group.sync_mark = true;
                 self.put_state(State { vote: Some(vote), ..self.state }).await
             }
@@ -417,8 +421,8 @@ impl Writer {
         }
     }
 
-    /// Returns the commit position to persist. Falls back to the last persisted position if the newest committed entry
-    /// is not yet durable.
+    /// Returns the commit position to save to disk. The saved position must never point to an unsynced entry, so it
+    /// stays unchanged until the newest committed entry is synced.
     fn committed(&self) -> Option<LogId> {
         let tail = self.shared.tail();
         let durable = |committed: &LogId| committed.index < tail.durable_end();
@@ -441,8 +445,8 @@ impl Writer {
         if left < bytes {
             self.rotate(bytes).await?;
         } else if left - bytes < current.size / 2 {
-            // The second half of a segment is reserved in case the disk fills up. Before using it, wait to see whether
-            // the next segment can be allocated.
+            // This record reaches into the second half of the segment, which is reserved for when the disk is full.
+            // Wait for the allocation of the next segment to finish, to find out whether the disk is full.
             self.settle_spare().await?;
         }
         Ok(self.encode(record))
@@ -458,8 +462,8 @@ impl Writer {
 
     /// Switches to the next segment, growing it if necessary to fit a record of size `bytes`.
     async fn rotate(&mut self, bytes: u64) -> Result<(), LogFailure> {
-        // Sync the current segment and then the mark file before writing to the next segment. Recovery relies on this
-        // order.
+        // Crash recovery relies on this order. First sync the current segment, then save the log's end position in the
+        // `mark` file, and only then write to the next segment.
         self.sync().await?;
         self.write_mark(true).await?;
         self.settle_spare().await?;
@@ -542,8 +546,8 @@ impl Writer {
     async fn finish_group(&mut self) -> Result<(), LogFailure> {
         let has_records = !self.group.buffer.is_empty();
         if has_records {
-            // Save the commit position with this batch. This needs no extra sync and lets a restart replay almost all
-            // committed entries.
+            // Save the commit position in the same batch, which avoids an extra sync. After a restart, the node can
+            // then apply almost all committed entries without waiting for the leader.
             self.put_state(State { committed: self.committed(), ..self.state }).await?;
             self.sync().await?;
         }

@@ -52,7 +52,8 @@ pub struct SnapshotInfo {
 impl SnapshotInfo {
     /// Returns the snapshot's file name. File names sort in log order.
     pub fn name(&self) -> String {
-        // Only the index is zero-padded for sorting. A committed index has exactly one term, so there are no ties.
+        // Pad the index with zeros so that the names sort numerically. The term needs no padding, because snapshots
+        // with the same index always have the same term.
         format!("{:020}-{}{COMPLETE}", self.last_log_id.index, self.last_log_id.term)
     }
 
@@ -252,8 +253,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Deletes all but the newest `KEPT` snapshots. The `just_made` snapshot is kept even if it is older, because the
-    /// caller may still need to load it.
+    /// Deletes old snapshots, keeping the newest `KEPT`. Never deletes the snapshot that was just written
+    /// (`just_made`), because the caller may still need to load it.
     async fn retire(&self, just_made: Option<LogId>) {
         let retired: Vec<SnapshotInfo> = {
             let mut complete = self.lock_complete();
@@ -349,7 +350,8 @@ pub(super) async fn encode(
         }
         range = chunk.next.map(|key| rest.starting_at(key));
     }
-    // Release the checkpoint before the final write, so that the store can free old values sooner.
+    // The checkpoint forces the store to keep overwritten values in memory, so release it before waiting for the final
+    // write.
     drop(checkpoint);
     sink.write(encoder.finish().into()).await
 }
@@ -380,7 +382,8 @@ pub(super) async fn load_file(tasks: &Tasks, file: CheckedFile) -> Result<Loaded
 async fn load(path: PathBuf, mut blocks: mpsc::Receiver<Block>) -> Result<Loaded, SnapshotError> {
     let damaged = |problem| SnapshotError::Damaged { path: path.clone(), problem };
     let wrong = |problem| SnapshotError::WrongState { path: path.clone(), problem };
-    // If no head block arrives, the reader task has failed and will report the actual error.
+    // The first block holds the snapshot's metadata. If it does not arrive, the task reading the file has failed and
+    // will report the actual error.
     let Some(Block::Head(head)) = blocks.recv().await else { return Err(SnapshotError::Cancelled) };
     let mut loader = Loader::new(*head).map_err(wrong)?;
     while let Some(block) = blocks.recv().await {

@@ -62,7 +62,8 @@ impl SnapshotReader {
 pub(super) struct CheckedFile {
     path: PathBuf,
     file: Arc<dyn File>,
-    /// The last log ID according to the file name, or `None` if the name is not checked.
+    /// The log ID in the snapshot's file name, which must match the last log ID stored in the file. `None` skips this
+    /// check.
     named: Option<LogId>,
     size: u64,
     offset: u64,

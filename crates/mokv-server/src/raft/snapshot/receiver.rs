@@ -17,8 +17,8 @@ use super::{SnapshotError, SnapshotInfo, Snapshots};
 use crate::environment::disk::{self, Disk, File, OpenMode};
 use crate::environment::runtime::Tasks;
 
-/// Maximum number of chunks queued for writing. With 256 KiB blocks the queue holds [`SYNC_BYTES`], so the encoder can
-/// keep working during a sync.
+/// Maximum number of snapshot chunks waiting to be written to disk. The queue lets the encoder keep working during a
+/// sync. At 256 KiB per chunk, it holds as much data as is written between two syncs ([`SYNC_BYTES`]).
 const PARTS_AHEAD: usize = 16;
 
 /// Number of snapshot bytes to write between syncs. Kept small because a large sync would delay the Raft log, which
@@ -169,8 +169,8 @@ impl TemporaryFile {
     }
 
     async fn remove(&self) {
-        // The temporary file may already have been renamed. In that case the snapshot is complete, and the next startup
-        // picks it up.
+        // A missing temporary file is not an error. The snapshot may already be complete and have its final name, in
+        // which case the next startup finds it.
         if let Err(error) = disk::remove_if_present(&*self.disk, &self.path).await {
             tracing::warn!(path = %self.path.display(), %error, "could not remove a temporary snapshot file");
         }

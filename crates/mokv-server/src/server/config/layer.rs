@@ -71,11 +71,12 @@ impl Layer {
         &self.warnings
     }
 
-    /// Resolves path settings. Expands `~` to `home` and resolves relative paths against `base`, the config file's
-    /// directory. `find` returns the canonical form of a path if it exists.
+    /// Resolves the settings that contain paths. `~` expands to `home`, and relative paths start at `base`, the config
+    /// file's directory. The `find` callback must return the canonical form of a path, or `None` if the path does not
+    /// exist.
     ///
-    /// Earlier releases used paths exactly as written. For compatibility, if the unresolved path exists, it is kept and
-    /// a warning is recorded.
+    /// Earlier releases used paths exactly as written. If that interpretation points to a different file that exists,
+    /// it takes precedence for compatibility, and a warning is recorded.
     #[must_use]
     pub fn with_paths(
         mut self,

@@ -13,8 +13,8 @@ const HISTORY: u64 = 64 << 20;
 /// so that it is not evicted before it is read.
 const CACHE_MIN: u64 = 4 << 20;
 
-/// Maximum size of the log cache, in bytes. It covers the entries in flight. Entries for a lagging follower are read
-/// from the log files.
+/// Maximum size of the log cache in bytes. The cache only needs to hold the entries that are currently being
+/// replicated. Older entries are read from disk when a lagging follower needs them.
 const LOG_CACHE: u64 = 8 << 20;
 
 /// Number of copies of the data that must fit in memory. While a snapshot is being installed, the old and the new state

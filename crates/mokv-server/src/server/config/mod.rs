@@ -33,10 +33,10 @@ pub(super) const NODE_NAME_CHARS_MAX: usize = 128;
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Minimum size of a log segment. A segment must have space for its header and many entries.
 const LOG_SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// Minimum value of `history-size`. The history should be able to hold the largest request, so that it is not evicted
-/// before watchers read it.
+/// Minimum value of `history-size`. With a smaller change history, a single large write could be evicted before
+/// watchers have read it.
 const HISTORY_BYTES_MIN: u64 = 4 << 20;
-/// Upper limit for `max-request-bytes`. The reference client cannot send or receive larger messages.
+/// Upper limit for `max-request-bytes`. The Rust client (`mokv-client`) cannot send or receive larger messages.
 const MAX_REQUEST_BYTES_MAX: u64 = 8 << 20;
 /// Lower limit for `max-request-bytes`. Allows for 1 KiB of overhead plus a one-byte key and a one-byte value.
 const MAX_REQUEST_BYTES_MIN: u64 = (1 << 10) + 2;
@@ -155,7 +155,8 @@ pub struct Config {
 pub struct TlsConfig {
     /// Paths of the certificate and key files.
     pub files: Files,
-    /// Whether plaintext connections are still served as if TLS were disabled (`tls-mode: prefer`).
+    /// Whether the server accepts plaintext connections as well as TLS (`tls-mode: prefer`). Plaintext clients are
+    /// served as if TLS were disabled.
     pub takes_plain: bool,
     /// Options for verifying the certificates of other nodes.
     pub options: ServerTlsOptions,
@@ -418,8 +419,8 @@ impl Config {
 
 fn data_dir(settings: &Layers<'_>, host: &Host, node_name: &str) -> Result<PathBuf, ConfigError> {
     let given = settings.optional("data-dir", |text| Ok(PathBuf::from(text)))?;
-    // Give each node of a regular user its own subdirectory, because users often run several nodes for testing. Root
-    // usually runs only one node per machine.
+    // For non-root users, append the node name to the default path, because they often run several test nodes on one
+    // machine. Root usually runs only one.
     let default = || host.state_dir().map(|dir| if host.is_root { dir } else { dir.join(node_name) });
     given.or_else(default).or_else(|| host.shared_state_dir.clone()).ok_or(ConfigError::NoDataDir)
 }
@@ -629,8 +630,8 @@ impl Layers<'_> {
         })
     }
 
-    /// Parses a duration that must have an explicit unit. A bare number would be read as seconds, whereas similar tools
-    /// use milliseconds for these settings.
+    /// Parses a duration that must include a unit, such as `100ms`. A bare `100` is rejected as ambiguous, because it
+    /// means seconds in our other settings but milliseconds in similar tools.
     fn short_duration(&self, name: &str, min: Duration) -> Result<Duration, ConfigError> {
         self.required(name, |text| match text.trim().parse::<f64>() {
             Ok(_) => Err(format!("{text:?} has no unit: write {0}ms or {0}s", text.trim())),

@@ -6,7 +6,8 @@
 pub struct Setting {
     /// Name of the setting, used as both the config file key and the long flag.
     pub name: &'static str,
-    /// Name of the setting in release `ccf250a`, still accepted as an alias.
+    /// The setting's former name, if it was renamed. It is still accepted, so that configurations written for release
+    /// `ccf250a` keep working.
     pub old_name: Option<&'static str>,
     /// Placeholder for the value in the help text, such as `PORT`.
     pub value_name: &'static str,
