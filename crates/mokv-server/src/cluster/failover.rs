@@ -95,7 +95,8 @@ impl Failover {
     }
 
     async fn run(self) {
-        // Wait for the rejoin check, because a restarted node must not vote before it finishes, even for itself.
+        // Wait for the startup check that detects a rolled-back disk. Until that check finishes, this node must not
+        // vote, even for itself.
         if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
             return;
         }
@@ -106,8 +107,9 @@ impl Failover {
         loop {
             let now = leadership.borrow_and_update().clone();
             let other = now.leader.filter(|(node_id, _)| *node_id != self.parts.caller.node_id);
-            // Fast failover requires the `NO_LEASES` feature level. A leader on release `ccf250a` serves lease reads,
-            // which rely on followers waiting for the full election timeout.
+            // Use fast failover only after all members have been upgraded to stop using read leases (`NO_LEASES`). A
+            // leader running release `ccf250a` assumes that it cannot be replaced before the election timeout, so an
+            // early election could cause stale reads.
             let watched = other.filter(|_| now.role == Role::Follower && self.parts.store.feature_level() >= NO_LEASES);
             let Some((leader, info)) = watched else {
                 tokio::select! {
@@ -150,7 +152,7 @@ impl Failover {
     }
 
     /// Spawns a task that keeps a stream open to the leader until the connection breaks or the leader changes. The task
-    /// returns the leader's incarnation, or `None` if it could not connect.
+    /// returns a `Start` that identifies the leader's process, or `None` if it could not connect.
     ///
     /// Using a separate task lets the stream close cleanly even if the caller stops waiting.
     fn hold(&self, leader: NodeId, info: &MemberInfo) -> JoinHandle<Option<Start>> {
@@ -174,8 +176,8 @@ impl Failover {
         })
     }
 
-    /// Probes the leader and returns whether its process has exited. `held` is the incarnation that was leading, if
-    /// known.
+    /// Probes the leader and returns whether its process has exited. `held` identifies that process, if known, so that
+    /// a quick restart is also detected.
     async fn is_gone(&self, leader: NodeId, info: &MemberInfo, held: Option<Start>) -> bool {
         let newest = self.parts.peers.addresses_of(leader).into_iter().next().unwrap_or_else(|| info.rpc_addr.clone());
         let peer = self.peer(leader, newest);
@@ -225,8 +227,10 @@ impl Failover {
     }
 }
 
-/// Returns the first incarnation of the leader seen in `term`, caching it in `led`. A later incarnation means that the
-/// node has restarted and is no longer the leader.
+/// Identifies the process that is the leader in `term`.
+///
+/// The first process seen in each term is cached in `led`. If the leader's node restarts, its new process is therefore
+/// not mistaken for the leader.
 fn first_start(led: &mut Option<(u64, Start)>, term: u64, held: Option<Start>) -> Option<Start> {
     if led.is_none_or(|(known, _)| known != term) {
         *led = held.map(|start| (term, start));
@@ -234,8 +238,8 @@ fn first_start(led: &mut Option<(u64, Start)>, term: u64, held: Option<Start>) -
     led.map(|(_, start)| start)
 }
 
-/// Returns whether a probe result proves that the leader's process has exited. A refused connection or a response from
-/// a later incarnation is proof, but a timeout is not.
+/// Returns whether a probe proves that the leader's process has exited. This is the case if the connection was refused,
+/// or if the response shows that the node has restarted. A timeout proves nothing.
 fn is_evidence(answer: Option<Result<(), Status>>, is_later: bool) -> bool {
     match answer {
         Some(Ok(())) => is_later,
@@ -244,8 +248,8 @@ fn is_evidence(answer: Option<Result<(), Status>>, is_later: bool) -> bool {
     }
 }
 
-/// Applies Raft's voting rule, ignoring the leader lease. The candidate must have a higher term and a log that is at
-/// least as up to date as this node's.
+/// Returns whether the candidate qualifies for this node's vote: its term must be higher, and its log must be at least
+/// as up to date. Unlike a normal vote, this check ignores any recent heartbeat from the leader.
 fn is_better(request: &VoteRequest, vote: Option<&Vote>, last: Option<LogId>) -> bool {
     let term = vote.map_or(0, |vote| vote.term);
     request.vote.is_some_and(|asked| asked.term > term) && request.last_log_id.as_ref().map(log_id_from_proto) >= last

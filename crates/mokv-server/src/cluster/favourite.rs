@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::raft::types::NodeId;
 
-/// Time for which a node supports only one candidate. This is longer than an election takes, so the candidate has
-/// probably failed if it has not won by then.
+/// After granting a pre-vote, a node rejects other candidates for this long. An election normally takes less time, so a
+/// candidate that has not won by then has probably failed.
 const FAVOURED_FOR: Duration = Duration::from_millis(100);
 
 /// Tracks the candidate that this node currently supports.
@@ -30,10 +30,11 @@ impl Favourite {
         self.decided.filter(|(_, since)| now - *since < FAVOURED_FOR).map(|(node, _)| node)
     }
 
-    /// Returns whether this node supports `candidate`. If so, other candidates are rejected for a short time.
+    /// Decides whether to grant `candidate` a pre-vote. If it is granted, other candidates are rejected for a short
+    /// time.
     ///
-    /// `is_ahead` means that the candidate's log is newer than this node's. This node then gives up its own attempt,
-    /// since the candidate would not vote for it.
+    /// `is_ahead` is `true` if the candidate's log is newer than this node's. Such a candidate would never vote for
+    /// this node, so this node abandons its own campaign.
     pub(super) fn is(&mut self, candidate: NodeId, is_ahead: bool, now: Instant) -> bool {
         let is_asking = self.asking.is_some_and(|since| now - since < FAVOURED_FOR);
         let is_it = match self.decided(now) {

@@ -37,8 +37,8 @@ pub(crate) async fn raise(parts: Parts) {
             changed = leadership.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {}
         }
-        // Only the leader raises the level. Skip this while the disk is full, so that the entry does not use up
-        // reserved space.
+        // Only the leader can enable new features. Doing so writes a log entry, so postpone it while the disk is full
+        // to avoid using up the reserved space.
         if !leadership.borrow_and_update().is_leader() || !parts.log.has_room() {
             continue;
         }
@@ -50,7 +50,8 @@ pub(crate) async fn raise(parts: Parts) {
         answered.retain(|_, (_, at)| now - *at < ANSWER_VALID);
         let levels: Vec<_> = members.iter().map(|member| Some(answered.get(&member.node_id)?.0)).collect();
         let Some(common) = common_level(&levels) else { continue };
-        // Check that the membership is unchanged, because a member that just joined has not reported its level.
+        // Enable new features only if the membership is unchanged. A member that joined in the meantime has not been
+        // queried and may not support them.
         let is_same = ids(&members) == ids(&parts.raft.members());
         if is_same && common > parts.store.feature_level() {
             let batch = Batch::new(&[command::raise_level(common)], ClusterTime::default());
@@ -58,7 +59,7 @@ pub(crate) async fn raise(parts: Parts) {
                 Ok(_) => {
                     tracing::info!(level = common, "raised the feature level, because all members now support it")
                 }
-                Err(error) => tracing::debug!(?error, "the feature level was not raised"),
+                Err(error) => tracing::debug!(?error, "failed to enable new cluster features; retrying"),
             }
         }
     }

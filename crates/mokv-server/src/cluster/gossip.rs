@@ -54,7 +54,8 @@ pub struct GossipOptions {
     pub takes_plain: bool,
 }
 
-/// The sending side of a `GossipView`. It is created before the node, because the node needs the view during startup.
+/// Sends gossip updates to a `GossipView`. Both are created before the node starts, because the node needs the view
+/// during startup.
 #[derive(Debug)]
 pub struct GossipPublisher {
     peers: watch::Sender<Arc<Peers>>,

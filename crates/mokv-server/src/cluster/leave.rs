@@ -23,8 +23,8 @@ use crate::types::error::RequestError;
 /// Delay before retrying a failed request to remove this node.
 const POLL: Duration = Duration::from_millis(20);
 
-/// A departing member gets `1 / ANSWER_PART` of the request timeout to respond. After that, the leader removes it
-/// directly.
+/// A member that is asked to leave must respond within half (`1 / ANSWER_PART`) of the request timeout. If it does not,
+/// the leader removes it directly.
 const ANSWER_PART: u32 = 2;
 
 impl Membership {
@@ -106,7 +106,7 @@ impl Membership {
         loop {
             let members = self.raft.members();
             if members.is_empty() {
-                return Err(RequestError::Refused("this node is in no cluster".into()));
+                return Err(RequestError::Refused("this node is not a member of any cluster".into()));
             }
             if members.iter().all(|member| member.node_id == self.node_id()) {
                 return Ok(());

@@ -1,4 +1,5 @@
-//! Records each member's restarts (incarnations) in the replicated log.
+//! Records each member's restarts in the Raft log. The records are used to detect a node that starts from an outdated
+//! copy of its data directory.
 
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use crate::types::NodeId;
 /// Delay before retrying a failed attempt to record a member's restart.
 const RECORD_RETRY: Duration = Duration::from_millis(500);
 
-/// While this node is the leader, writes each new incarnation of a member to the log, so that all members remember it
-/// across restarts.
+/// Records each member's restarts in the Raft log, so that all members store them durably. Only the leader writes these
+/// records.
 ///
-/// A restarted member participates in Raft before its incarnation is recorded. Otherwise, nothing could be committed
-/// after a majority restarts.
+/// A restarted member takes part in Raft without waiting for its record. If it waited, restarting a majority of the
+/// members would leave no quorum to commit the records.
 pub async fn record(starts: Starts, raft: Raft, log: Log) {
     let (mut leadership, mut news) = (raft.leadership(), starts.news());
     loop {

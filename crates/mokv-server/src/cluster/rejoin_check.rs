@@ -34,7 +34,8 @@ use crate::store::features::NO_LEASES;
 /// Delay before retrying an unreachable member, which may still be starting.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// The rejoin check times out after `1 / PATIENCE_PART` of the minimum election timeout.
+/// At startup, a node waits up to half (`1 / PATIENCE_PART`) of the minimum election timeout for the other members to
+/// respond.
 const PATIENCE_PART: u32 = 2;
 
 /// Inputs and timeouts of the rejoin check.
@@ -44,7 +45,8 @@ struct Check {
     last: Option<LogId>,
     /// Maximum time to wait for responses from the other members.
     patience: Duration,
-    /// Duration of the read lease that a leader may hold after a follower's acknowledgement.
+    /// Duration of the leader's read lease. After followers acknowledge the leader, it may serve reads for this long
+    /// without contacting them again.
     lease: Duration,
 }
 
@@ -66,9 +68,10 @@ struct State {
 }
 
 impl RejoinCheck {
-    /// Spawns the rejoin check. `last` is the last entry on disk, whether in the log or in a snapshot.
+    /// Starts checking with the other members that this node's disk has not been rolled back. `last` is the last entry
+    /// on disk, in either the log or a snapshot.
     ///
-    /// This node starts no elections until the check calls
+    /// This node cannot start an election until the check calls
     /// [`Raft::allow_elections`](crate::raft::Raft::allow_elections).
     pub fn start(parts: &Parts, last: Option<LogId>, timeouts: &RaftOptions) -> Self {
         let check = Check {
@@ -112,17 +115,17 @@ impl RejoinCheck {
         self.caller.check_takes_part()
     }
 
-    /// Returns whether a leader's `vote` is from at least the latest term that members reported at startup.
+    /// Returns `false` if the leader's term is lower than a term that another member reported at startup.
     ///
-    /// Older leaders must be rejected. This node may have voted for a newer leader and lost the record, so it could
-    /// otherwise count towards both leaders' quorums.
+    /// Such a leader must be rejected. This node may have voted for a newer leader and then lost that vote in a disk
+    /// rollback. Following the old leader would make this node part of two leaders' quorums.
     pub fn is_current(&self, vote: Option<&Vote>) -> bool {
         let newest = self.state.borrow().newest_vote;
         newest.is_none_or(|newest| vote.is_some_and(|vote| vote.term >= newest.term))
     }
 
-    /// Returns a rejection if `request` is for a term in which this node may already have voted before its disk was
-    /// rolled back.
+    /// Returns a rejection if this node may already have voted in the requested term. This prevents a double vote if a
+    /// disk rollback erased the first one.
     pub fn refusal(&self, request: &VoteRequest, own_term: u64) -> Option<VoteResponse> {
         let newest = self.state.borrow().newest_vote?;
         let asked = request.vote.as_ref().map_or(0, |vote| vote.term);
@@ -192,18 +195,19 @@ impl Check {
     }
 }
 
-/// Waits until any read lease held by the leader has expired. Returns early if log replay reaches the feature level
-/// that disables read leases.
+/// Waits until the leader's read lease has expired, so that this node can vote safely. Returns early if the replayed
+/// log shows that the cluster has been upgraded and no longer uses read leases.
 async fn wait_for_lease(store: &Store, until: Instant) {
     while Instant::now() < until && store.feature_level() < NO_LEASES {
         sleep_until(until.min(Instant::now() + RETRY)).await;
     }
 }
 
-/// Returns the last entry that this node acknowledged to the leader, if that entry is now missing from its disk.
+/// Detects lost log entries. If the last entry that this node acknowledged to the leader is missing from disk, returns
+/// that entry's ID.
 ///
-/// Only a leader with a higher term can legitimately truncate an acknowledged entry. The check is therefore skipped if
-/// this node has persisted a higher term.
+/// The check is skipped if this node has persisted a higher term than the leader's, because a newer leader may have
+/// legitimately truncated the entry.
 fn lost(answer: &GreetResponse, own_term: u64, last: Option<LogId>) -> Option<LogId> {
     let term = answer.vote.as_ref()?.term;
     let matched = answer.matched.as_ref().map(log_id_from_proto)?;

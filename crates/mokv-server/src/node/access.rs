@@ -40,7 +40,8 @@ pub(super) async fn begin(node: Node) {
     let mut last_error = String::new();
     loop {
         sleep(BEGIN_INTERVAL).await;
-        // An empty edit is enough, because `change_rules` automatically enables permissions in a new cluster.
+        // Submit a no-op change to the access rules. In a new cluster, `change_rules` also enables permissions as part
+        // of the first change.
         let begun = node.change_rules(&Asker::Node, |_| Ok(()), Instant::now() + BEGIN_TIMEOUT).await;
         match begun {
             Ok(()) if node.store().has_permissions() => return,
@@ -66,7 +67,8 @@ pub(super) fn awaits_restore(store: &Store, begins_with_backup: bool) -> bool {
         && match store.access().rules().restore() {
             Restore::Done => false,
             Restore::UnderWay => true,
-            // No restore has started. Expect one only if the cluster has never been written to.
+            // The restore has not started. Wait for it only if the cluster is new, meaning that no client has written
+            // to it.
             Restore::None => !store.stats().is_taken(),
         }
 }
@@ -81,9 +83,10 @@ impl Node {
         awaits_restore(self.store(), self.options().begins_with_backup)
     }
 
-    /// Returns whether the cluster is new, has `auth: true`, and has not enabled permissions yet.
+    /// Returns whether a new cluster with `auth: true` is still waiting for permissions to be enabled.
     ///
-    /// All client requests are rejected until the access mode is set. Adding users or roles is not enough.
+    /// The cluster rejects all client requests until permissions are turned on or explicitly turned off. Adding users
+    /// or roles does not end the wait.
     pub fn awaits_permissions(&self) -> bool {
         if !self.options().begins_with_permissions || self.store().has_permissions() {
             return false;
@@ -175,7 +178,8 @@ impl Node {
             match self.store().lease_owner(*lease_id) {
                 Some(owner) if *owner == *name => {}
                 Some(_) => return forbidden(format!("use lease {lease_id}: it belongs to another user")),
-                // A lease that predates permissions has no owner. Any user who may delete its keys may use it.
+                // A lease has no owner if it was granted before permissions were enabled. Allow the request if the user
+                // may delete all keys attached to the lease.
                 None if may_write_keys_of(*lease_id) => {}
                 None => {
                     return forbidden(format!(
@@ -190,7 +194,8 @@ impl Node {
         match needs.session.map(|client_id| (client_id, self.store().session_owner(client_id))) {
             Some((_, Some(owner))) if *owner == *name => Ok(()),
             Some((client_id, Some(_))) => forbidden(format!("use session {client_id}: it belongs to another user")),
-            // Treat a session without an owner as expired, because its cached responses may belong to another user.
+            // The session has no owner, so its cached responses could belong to another user. Reject the session as
+            // expired to avoid leaking them.
             Some((_, None)) => Err(RequestError::Rejected(Rejection::SessionExpired)),
             None => Ok(()),
         }
@@ -199,7 +204,8 @@ impl Node {
     /// Returns whether the caller may see hashes of the whole store, such as the state hash. These hashes are
     /// restricted because they can be used to confirm a guessed value.
     pub fn may_see_fingerprints(&self, asker: &Asker) -> bool {
-        // Don't hide the hash until all members are upgraded, because older members show it to every caller anyway.
+        // Let every caller see the hash if permissions are off or some members are not upgraded yet. Older releases
+        // don't hide the hash, so hiding it here would not help.
         if !self.store().has_permissions() || self.store().feature_level() < HIDDEN_FINGERPRINTS {
             return true;
         }
@@ -253,8 +259,8 @@ impl Node {
         Ok(self.store().access())
     }
 
-    /// Replaces the access rules with a compare-and-swap. Returns `false` if the current version no longer matches
-    /// `read`.
+    /// Replaces the access rules using compare-and-swap. `read` is the version that the caller last saw. Returns
+    /// `false` if the rules have changed since then.
     pub(super) async fn replace_access(
         &self,
         asker: &Asker,
@@ -277,7 +283,7 @@ impl Node {
 
     /// Checks that every member requires TLS, because a client could impersonate a node over a plaintext connection.
     async fn check_all_require_tls(&self, deadline: Instant) -> Result<(), RequestError> {
-        let refused = |reason: String| Err(RequestError::Refused(format!("permissions stay off: {reason}")));
+        let refused = |reason: String| Err(RequestError::Refused(format!("cannot enable permissions: {reason}")));
         let members = self.raft().members();
         let asked = members.iter().map(async |member| {
             if member.node_id == self.node_id() {

@@ -17,10 +17,10 @@ use crate::store::Position;
 /// Interval between checks of the log size.
 const TICK: Duration = Duration::from_millis(500);
 
-/// The log must grow by at least `1 / GROWTH_PART` of the last snapshot's size before the next snapshot is taken.
+/// The next snapshot is taken only after the log has grown by a third (`1 / GROWTH_PART`) of the last snapshot's size.
 ///
-/// This bounds write amplification. For each byte added to the store, snapshots write at most four bytes. The log
-/// writes two, because its files are pre-filled.
+/// This limits write amplification. Each byte added to the store causes at most four bytes of snapshot writes. It also
+/// causes two bytes of log writes: one to pre-fill the log file, and one for the data.
 const GROWTH_PART: u64 = 3;
 
 /// The leader keeps log entries for a lagging member only if the member has responded within this time.
@@ -43,11 +43,11 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
     }
 }
 
-/// Takes a snapshot once the log has grown by `growth` bytes, and purges old entries while keeping at least `growth`
-/// bytes of log.
+/// Takes a snapshot once the log has grown by `growth` bytes, and purges old log entries.
 ///
-/// Entries that a lagging member needs and entries after `backed_up` are also kept, up to an extra `snapshot_bytes`.
-/// Beyond that size, sending a snapshot is cheaper than sending the log.
+/// The newest `growth` bytes of the log are always kept. Older entries are kept if a lagging member needs them or if
+/// they are not backed up yet. These older entries are limited to `snapshot_bytes`, because beyond that size it is
+/// cheaper to send a snapshot.
 async fn compact_log(parts: &Parts, snapshot_bytes: u64, growth: u64, backed_up: u64) {
     let Parts { raft, log, store, .. } = parts;
     let progress = raft.progress();
@@ -55,8 +55,8 @@ async fn compact_log(parts: &Parts, snapshot_bytes: u64, growth: u64, backed_up:
     if has_grown && has_news(store.stats().applied, progress.snapshot) {
         raft.start_snapshot().await;
     }
-    // Read each member's lag after reading `last_log`, so that a concurrent append can only make us underestimate the
-    // member's progress.
+    // Read `last_log` first and the members' lag second. If an entry is appended in between, a member only appears
+    // further behind than it is, which is safe.
     let held = held_by_all(&raft.members(), progress.last_log).min(backed_up);
     let upto = log.droppable_keeping(growth).min(held).max(log.droppable_keeping(growth + snapshot_bytes));
     let upto = upto.min(progress.snapshot);
@@ -67,14 +67,14 @@ async fn compact_log(parts: &Parts, snapshot_bytes: u64, growth: u64, backed_up:
 
 /// Returns whether any entry has been applied since the last snapshot.
 ///
-/// The log can grow without anything being applied. A snapshot must not be requested then, because openraft treats a
-/// failed snapshot as a disk failure.
+/// The log can grow while no entries are applied. Taking a snapshot could then fail, and openraft would treat that as a
+/// disk failure.
 fn has_news(applied: Option<Position>, snapshot: u64) -> bool {
     mutant!(SnapshotOfNothing) || applied.is_some_and(|applied| applied.index > snapshot)
 }
 
-/// Returns the highest log index that is replicated to all recently active members. Followers don't track replication,
-/// so they return `last_log`.
+/// Returns the highest log index that all recently active members have received. Only the leader tracks replication, so
+/// on a follower the result is always `last_log`.
 fn held_by_all(members: &[Member], last_log: u64) -> u64 {
     if mutant!(LogOfReceiverDropped) {
         return last_log;

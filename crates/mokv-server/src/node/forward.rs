@@ -128,10 +128,10 @@ impl Forwarder {
     }
 }
 
-/// Drives a forwarding stream until it fails or the leader changes.
+/// Forwards requests to the leader until the stream fails or the leader changes.
 ///
-/// After a leader change, the stream stays open until all in-flight requests complete. An old leader that is shutting
-/// down can therefore wait for the stream to close.
+/// After a leader change, the stream stays open until all in-flight requests complete. Once the stream closes, the old
+/// leader can shut down without interrupting any of them.
 async fn run_link(
     peer: Arc<dyn Peer>,
     queue: mpsc::Receiver<Job>,
@@ -234,7 +234,7 @@ struct Pending {
 struct Unanswered {
     last_number: u64,
     jobs: BTreeMap<u64, (bool, oneshot::Sender<Result<LeaderAnswer, ForwardFailure>>)>,
-    /// Number of pending requests at which cancelled requests are next cleaned up.
+    /// When `jobs` grows to this size, cancelled requests are removed from it.
     sweep_at: usize,
 }
 
@@ -323,8 +323,8 @@ where
         .buffer_unordered(QUEUE_MAX)
         .ready_chunks(ITEMS_MAX)
         .map(move |results| {
-            // Include the applied index only if at least one request succeeded. If all of them failed, this node may
-            // not be the leader, and the follower must not rely on its index.
+            // Send the applied index only if at least one request succeeded. If every request failed, this node may no
+            // longer be the leader, so the follower must not rely on this node's index.
             let leads = results.iter().any(|result| !matches!(result.result, Some(LeaderAnswer::Error(_))));
             ForwardResponse { results, applied: applied().filter(|_| leads) }
         })

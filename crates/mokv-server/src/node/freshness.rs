@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Maximum number of unapplied read indexes to track. At the limit, a new index replaces the most recent one.
+/// Maximum number of the leader's commit indexes to remember while waiting for this node to apply them. At the limit, a
+/// new index overwrites the most recent one.
 const PENDING_MAX: usize = 16;
 
 /// Consistency level of a read, ordered from weakest to strongest.
@@ -44,7 +45,8 @@ impl Freshness {
 /// Tracks the last time at which the local state was known to be up to date.
 #[derive(Debug, Default)]
 pub struct FreshSince {
-    /// Read indexes not yet known to be applied, each with the time it was requested. Sorted by both time and index.
+    /// Commit indexes fetched from the leader that this node may not have applied yet. Each is stored with the time of
+    /// its request. Both times and indexes are in ascending order.
     pending: VecDeque<(Instant, u64)>,
     since: Option<Instant>,
 }

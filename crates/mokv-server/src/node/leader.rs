@@ -42,11 +42,10 @@ impl LeaderClient {
         Self { raft, forwarder, rejoin_check, has_caught_up: Arc::default() }
     }
 
-    /// Resolves to an error if the cluster has a leader but this node has not caught up since startup. Otherwise, never
-    /// resolves.
+    /// Returns an error that sends the client to another node if this node is still catching up after startup. The
+    /// future stays pending if the node has caught up or the cluster has no leader.
     ///
-    /// The error sends the client to another node. Catching up can be slow, because the leader may be backing off or
-    /// still using this node's old address.
+    /// Catching up can be slow, because the leader may be backing off or still using this node's old address.
     pub async fn left_behind(&self) -> RequestError {
         if !self.has_caught_up() {
             // Also wait for the leader to contact this node. A node that started outside a cluster has no other way to
@@ -121,8 +120,8 @@ impl LeaderClient {
                 tokio::select! {
                     biased;
                     answer = answer => answer.map_err(|failure| match failure {
-                        // Only writes are unsafe to repeat, so report an unknown outcome of any other request as
-                        // retryable.
+                        // This request is not a write, so it is safe to repeat even if its outcome is unknown. Return
+                        // `NotLeader` to trigger a retry.
                         ForwardFailure::Unknown(_) => ForwardFailure::NotLeader,
                         failure => failure,
                     }),

@@ -17,8 +17,8 @@ const PENDING_MAX: usize = 1024;
 /// subnet.
 const IPV6_NETWORK_BITS: u32 = 64;
 
-/// Identifies a login queue by client address and user name. The queue without a user name is shared by all users at
-/// the address.
+/// Key of a login queue: the client's IP address and an optional user name. Each address has one queue per user, plus a
+/// shared queue whose user name is `None`.
 type Key = (Option<IpAddr>, Option<Arc<str>>);
 
 /// The queues of all pending logins. Cheap to clone.

@@ -1,7 +1,7 @@
 //! A running node. This module wires the components together and routes requests between them.
 //!
 //! Any node accepts any request. Writes are forwarded to the leader in at most one hop. For a linearizable read, the
-//! node obtains a read index, waits until it has applied that index, and responds from its own memory.
+//! node gets the commit index from the leader, waits until it has applied that index, and responds from its own memory.
 
 mod access;
 mod compaction;

@@ -41,8 +41,8 @@ impl PeerService {
         &self.node
     }
 
-    /// Returns the response to send if the log already contains every entry in an incoming snapshot, or `None` if the
-    /// snapshot is needed.
+    /// Checks whether the log already contains every entry of an incoming snapshot. If so, returns the response for the
+    /// leader. Returns `None` if the snapshot is needed.
     ///
     /// The leader can send a redundant snapshot when acknowledgements are delayed. Passing such a snapshot to openraft
     /// would trigger a debug assertion.
@@ -54,15 +54,17 @@ impl PeerService {
             // Return an error until the entries are synced, because the leader treats success as proof that they are
             // durable.
             Some(last) if log.durable_index() < Some(last.index) => {
-                Err(Status::unavailable("the snapshot's entries are already in the log, but not synced yet"))
+                Err(Status::unavailable("the log entries in this snapshot are still being synced to disk: retry later"))
             }
             Some(_) => Ok(Some(self.node.raft().snapshot_taken())),
         }
     }
 }
 
-/// Delays the leader's append requests until the startup rejoin check has finished and disk space is available. The
-/// stream ends at the first request that is rejected or only partly accepted.
+/// Holds back the leader's append requests while this node is short of disk space, or is still checking at startup that
+/// its disk was not rolled back.
+///
+/// The stream ends as soon as a request is rejected or only some of its entries are accepted.
 fn let_in(
     rejoin_check: RejoinCheck,
     admission: Admission,
@@ -153,8 +155,8 @@ impl PeerService {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));
             }
-            // Treat the request as a leadership transfer, so that the vote does not wait for the dead leader's lease to
-            // expire.
+            // Raft normally refuses to vote shortly after a heartbeat from the leader. The leader is known to be dead,
+            // so bypass that rule by marking the request as a leadership transfer.
             request.leadership_transfer = true;
         }
         self.node.raft().vote(request).await

@@ -34,14 +34,17 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// higher limit would only make the batches smaller.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
-/// If the round-trip time to the nearest member is at most this value, only one batch is in flight at a time. This
-/// produces fewer, larger batches, which reduces the per-batch overhead on every node.
+/// Maximum round-trip time to the nearest member for the network to count as fast.
+///
+/// On a fast network, the leader replicates one batch at a time. This produces fewer, larger batches, which reduces
+/// overhead on every node.
 const NEAR: Duration = Duration::from_millis(2);
 
 /// Maximum time to wait for an in-flight batch before proposing the next one.
 ///
-/// This limit prevents elections when disks are slow. Followers don't acknowledge heartbeats during a sync, so the
-/// leader stops sending them. New entries then keep the followers from timing out.
+/// This limit prevents needless elections when disks are slow. A follower cannot acknowledge heartbeats while it syncs
+/// to disk, which causes the leader to pause its heartbeats. Sending the next batch resets the follower's election
+/// timer instead.
 const LONG: Duration = Duration::from_millis(20);
 
 /// Capacity of the write queue. When the queue is full, callers wait for a free slot until their deadline.
@@ -68,7 +71,7 @@ pub struct Proposing {
     pub raft: Raft,
     /// Clock used to stamp each batch with the cluster time.
     pub clock: SharedClusterClock,
-    /// The lessor to notify when a lease is granted.
+    /// Tracks lease deadlines on the leader. It is notified whenever a lease is granted.
     pub lessor: Lessor,
     /// Maximum total size of in-flight batches, in bytes. A single batch may exceed this limit. See
     /// [`Log::reserve_bytes`](crate::raft::log::Log::reserve_bytes).
@@ -150,8 +153,9 @@ async fn receive(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut VecDeque<Wai
     true
 }
 
-/// Builds the next batch from `waiting` and returns its size in bytes and its proposal future. Returns `None` if the
-/// first group is larger than `room` bytes, or if all writes were cancelled.
+/// Builds the next batch from the writes in `waiting`. Returns the batch's size in bytes and a future that proposes it.
+///
+/// Returns `None` if the first write does not fit in `room` bytes, or if all writes were cancelled.
 fn next_batch(to: &Proposing, waiting: &mut VecDeque<Waiting>, room: usize) -> Option<(usize, Proposal)> {
     let (mut bytes, mut commands) = (0, 0);
     let (mut groups, mut replies) = (Vec::new(), Vec::new());
@@ -189,8 +193,8 @@ impl Proposing {
     }
 
     async fn propose(&self, groups: Vec<Group>) -> Result<Vec<Outcome>, ProposeError> {
-        // A new leader may not have a timestamp yet. Its batch is then stamped with zero, which leaves the store's time
-        // unchanged.
+        // A newly elected leader may not know the cluster time yet. In that case, use a timestamp of zero, which leaves
+        // the store's clock unchanged.
         let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
         let stamp = self.clock.stamp();
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);

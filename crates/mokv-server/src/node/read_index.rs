@@ -1,8 +1,9 @@
-//! Batches read index requests for linearizable reads. Only one request (a "round") is in flight at a time. On a
-//! follower, a round is one RPC to the leader.
+//! Batches requests for the read index, which is the log index that a linearizable read must wait for.
 //!
-//! A read may only use a round that started after the read did. Reads that arrive during a round therefore wait and
-//! share the next one.
+//! Only one request, called a round, is in flight at a time. On a follower, a round is one RPC to the leader.
+//!
+//! A read cannot join a round that has already started, because the result could miss a recent write. Reads that arrive
+//! during a round wait and share the next one.
 
 use std::future::Future;
 

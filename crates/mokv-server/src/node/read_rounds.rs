@@ -1,7 +1,9 @@
-//! Obtains read indexes, and uses them to track how fresh the local state is.
+//! Fetches read indexes and uses them to track how fresh the local state is. A read index is the log index that a node
+//! must apply before it serves a linearizable read.
 //!
-//! There are two batchers. `leader` confirms this node's own leadership with a quorum. `any` works on every node, and
-//! sends one request to the leader if this node is a follower.
+//! Concurrent requests are combined by two batchers:
+//! - `leader` works only on the leader, and confirms its leadership with a quorum.
+//! - `any` works on every node. On a follower, it sends one request per batch to the leader.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,7 +22,7 @@ use crate::node::read_index::ReadIndexBatcher;
 use crate::raft::{Raft, ReadIndexError};
 use crate::store::access::Asker;
 
-/// A node's read index batchers. Cheap to clone.
+/// Batches requests for the read index, which is the log index that a linearizable read must wait for. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadIndexRounds {
     leader: ReadIndexBatcher,
@@ -51,12 +53,14 @@ impl ReadIndexRounds {
         Self { leader, any, fresh }
     }
 
-    /// Returns the read index batcher that only succeeds if this node is the leader.
+    /// Returns the batcher that confirms this node's leadership before a linearizable read. Its requests fail if this
+    /// node is not the leader.
     pub fn leader(&self) -> &ReadIndexBatcher {
         &self.leader
     }
 
-    /// Returns the batcher that gets a read index from the current leader, whether local or remote.
+    /// Returns the batcher that asks the leader which log index a linearizable read must wait for. It works on both the
+    /// leader and followers.
     pub fn any(&self) -> &ReadIndexBatcher {
         &self.any
     }

@@ -115,8 +115,8 @@ impl Node {
         tokio::time::sleep(CATCH_UP_MAX).await;
     }
 
-    /// Completes shortly after this node starts shutting down. The node may receive no more entries, because a new
-    /// leader cannot connect to it.
+    /// Completes shortly after this node starts shutting down, so that reads stop waiting for missing log entries.
+    /// Those entries may never arrive, because a new leader cannot connect to a stopping node.
     async fn stops_behind(&self) {
         let mut draining = self.inner.draining.subscribe();
         // `wait_for` cannot fail, because `self` owns the sender.

@@ -42,8 +42,8 @@ pub struct NodeStatus {
     pub snapshot_bytes: u64,
     /// Size of the on-disk log in bytes.
     pub log_bytes: u64,
-    /// Cluster time between the oldest log entry and the last applied entry, accurate to one second. `None` if no entry
-    /// has a timestamp.
+    /// Time span from the oldest log entry to the last applied entry, or `None` if no entry has a timestamp. It is
+    /// measured on the cluster's clock and is accurate to one second.
     pub log_age: Option<Duration>,
     /// Histogram of log sync durations.
     pub log_syncs: HistogramSnapshot,

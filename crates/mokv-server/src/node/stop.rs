@@ -103,8 +103,8 @@ impl Node {
         }
     }
 
-    /// Completes if another node is using this node's name before this node has joined a cluster. The name conflict
-    /// hides this node from its peers.
+    /// Waits until this node needs a different name because another node uses the same one, which makes this node
+    /// invisible to its peers. This only applies before the node has joined a cluster.
     pub async fn needs_name(&self) {
         let mut outlook = self.inner.bootstrap.outlook();
         if outlook.wait_for(|outlook: &BootstrapStatus| outlook.needs_name).await.is_err() {
@@ -120,7 +120,8 @@ impl Node {
     /// Returns an error if a disk operation fails. The directory then keeps its old identity.
     pub async fn dissolve(&self) -> Result<(), IdentityError> {
         self.inner.raft.shutdown().await;
-        // Raft has stopped, so the store contains every acknowledged write and can no longer change.
+        // Reset the data directory only if no client has written to the store. Raft has stopped, so all acknowledged
+        // writes are visible here and no more can arrive.
         let renewed = match self.inner.store.stats().is_taken() {
             true => Ok(()),
             false => self.inner.data_dir.start_anew().await,

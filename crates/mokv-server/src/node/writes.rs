@@ -155,10 +155,12 @@ impl Node {
         }
     }
 
-    /// Authorizes a command and fills in the fields that the leader assigns: the access rules version, and the ID and
-    /// owner of a new session or lease. Returns `None` if the command needs no changes.
+    /// Authorizes a command and returns a copy with these fields filled in:
+    /// - The version of the access rules that authorized the command.
+    /// - The ID and owner of a new session or lease.
     ///
-    /// IDs are chosen randomly from a large range, so that they don't collide after a restore or across clusters.
+    /// Returns `None` if there is nothing to fill in. IDs are large random numbers, so that they don't collide after a
+    /// restore or across clusters.
     fn complete(&self, asker: &Asker, command: &Command) -> Result<Option<Command>, RequestError> {
         self.let_data_in(command)?;
         let access_version = self.let_in(asker, || Needs::of_command(command))?;

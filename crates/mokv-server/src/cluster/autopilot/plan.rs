@@ -65,8 +65,8 @@ pub enum Change {
         promote: BTreeSet<NodeId>,
         /// Voters to demote to learners.
         demote: BTreeSet<NodeId>,
-        /// Voters to remove from the cluster. If `demote` is not empty, they become learners first and are removed
-        /// later.
+        /// Voters to remove from the cluster. If the same change also demotes voters, the voters in this set become
+        /// learners too, and a later change removes them.
         remove: BTreeSet<NodeId>,
     },
     /// Remove a learner from the cluster.
@@ -201,10 +201,10 @@ pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
     plan
 }
 
-/// Returns the change that completes an interrupted joint consensus change, if there is one.
+/// Returns the final step of an interrupted membership change (joint consensus), if there is one.
 ///
-/// The original intent is unknown, so outgoing voters are kept as learners if `stays` is true for any of them. They can
-/// still be removed later.
+/// Raft does not record whether the outgoing voters were being demoted or removed. If `stays` returns `true` for any of
+/// them, all are kept as learners. They can still be removed later.
 fn finish(view: &View<'_>, stays: impl Fn(NodeId) -> bool) -> Option<Change> {
     match &view.members.state {
         MembersState::Joint { leaving } => {
@@ -305,8 +305,8 @@ impl<'a> Cluster<'a> {
         if matches!(of.presence, Presence::Left { .. }) {
             return Some(Reason::Left);
         }
-        // Both checks below also require that the leader has lost contact with the member, because gossip alone can be
-        // wrong.
+        // Gossip can wrongly report a member as dead. A member therefore counts as replaced or failed only if it has
+        // also stopped responding to the leader.
         if let Some(successor) = self.successor(of) {
             return Some(Reason::Replaced(successor));
         }
@@ -318,8 +318,10 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Returns the live node that replaces this member, if any. A dead member is matched by name, and a member that
-    /// never started is matched by address.
+    /// Returns the live node that replaces this member, if any.
+    ///
+    /// A dead member is replaced by a new node with the same name. A member that was added but never started is
+    /// replaced by the node running at its address.
     fn successor(&self, of: &Standing<'_>) -> Option<NodeId> {
         let is_heard = of.member.was_heard_within(self.view.heard_within);
         if is_heard || matches!(of.presence, Presence::Alive { .. }) {
@@ -358,7 +360,8 @@ impl<'a> Cluster<'a> {
         self.standings.values().filter(|of| !of.member.is_voter)
     }
 
-    /// Returns whether an outgoing voter should be kept as a learner when an interrupted change is completed.
+    /// Returns whether a voter should be demoted to learner rather than removed. Used to finish an interrupted
+    /// membership change.
     fn stays(&self, node_id: NodeId) -> bool {
         let of = self.standings.get(&node_id);
         of.is_some_and(|of| of.going.is_none() && matches!(of.presence, Presence::Alive { .. } | Presence::Gone { .. }))

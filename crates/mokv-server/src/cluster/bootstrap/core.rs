@@ -67,8 +67,8 @@ pub struct BootstrapState {
     pub node: NodeAddress,
     /// ID of the cluster that the node belongs to, if any.
     pub cluster_id: Option<String>,
-    /// Number of proposals that the node has accepted or rejected. The node ignores proposals that name an earlier
-    /// turn.
+    /// Number of cluster proposals that the node has accepted or rejected. Each proposal includes this counter, so that
+    /// the node can recognize and ignore outdated proposals.
     pub turn: u64,
     /// ID of the proposed cluster that the node has promised to join, if any.
     pub promised: Option<String>,
@@ -80,7 +80,8 @@ pub struct BootstrapState {
     pub is_taken: bool,
     /// Addresses of the members of the node's cluster.
     pub addresses: Vec<NodeAddress>,
-    /// The source of the cluster's data. Only set on the first member of a restored or recovered cluster.
+    /// Identifies the original cluster if this cluster was restored from a backup or recovered. Only the new cluster's
+    /// first member stores this value.
     pub origin: Option<Origin>,
 }
 
@@ -98,7 +99,8 @@ pub struct DiscoveredNode {
     pub node: NodeAddress,
     /// ID of the cluster that the node belongs to, if any.
     pub cluster_id: Option<String>,
-    /// Whether gossip reports the node as alive. Even a dead node proves that its cluster exists.
+    /// Whether gossip reports the node as alive. Dead nodes are listed too, because their cluster ID shows that a
+    /// cluster already exists.
     pub is_alive: bool,
 }
 
@@ -147,8 +149,10 @@ pub fn take(me: &LocalNode, identity: &mut Identity, question: BootstrapRequest,
     }
 }
 
-/// Accepts or rejects a proposal, and advances the turn counter to make the decision final. Ignores proposals that are
-/// invalid or name a different turn.
+/// Accepts or rejects a proposal to form a cluster.
+///
+/// The proposal is ignored unless it is valid and matches this node's `turn` counter. Each decision increments the
+/// counter, so a rejected proposal can never be accepted later.
 fn promise_or_refuse(identity: &mut Identity, proposal: Proposal, is_wanted: bool) {
     let pledge = &mut identity.pledge;
     let is_for_now =
@@ -176,7 +180,8 @@ pub enum Step {
 }
 
 impl Step {
-    /// Applies this step to `identity`. Does nothing if the identity has changed since the step was chosen.
+    /// Applies this bootstrap step to the node's `identity`. The step was chosen based on `decided_for`, so it is
+    /// skipped if the identity has changed since then.
     pub fn carry_out(self, decided_for: &Identity, identity: &mut Identity) {
         if identity != decided_for {
             return;
@@ -206,8 +211,8 @@ pub struct View<'a> {
     pub identity: &'a Identity,
     /// The other nodes discovered through gossip.
     pub discovered: &'a [DiscoveredNode],
-    /// Whether gossip has reached a configured join address and learned its peers. Also true if no join addresses are
-    /// configured.
+    /// Whether this node has contacted one of its join addresses and received a list of peers. Always `true` if no join
+    /// addresses are configured.
     pub has_looked: bool,
     /// Whether the timeout for discovering an existing cluster has expired.
     pub is_impatient: bool,
@@ -228,8 +233,9 @@ impl View<'_> {
         others.map(|(address, question)| (address.to_owned(), question)).collect()
     }
 
-    /// Returns the addresses of the proposal's initial members, and of live peers that share an ID or name with one of
-    /// them.
+    /// Returns the addresses at which to contact the members of the proposed cluster.
+    ///
+    /// A member's address may have changed, so the result also includes any live peer with the same ID or name.
     fn addresses_of<'b>(&'b self, proposal: &'b Proposal) -> impl Iterator<Item = &'b str> {
         let is_initial_member = |peer: &&DiscoveredNode| {
             let is_same = |member: &InitialMember| member.node.id == peer.node.id || member.node.name == peer.node.name;

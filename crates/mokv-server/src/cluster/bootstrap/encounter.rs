@@ -1,8 +1,11 @@
 //! Decides what happens when two clusters discover each other through gossip.
 //!
-//! Clusters never merge, and usually both keep running. Clients could see a split brain, however, if a member lost its
-//! disk and started a new cluster, or if both clusters were restored from the same source. In those cases, the
-//! accidental cluster stops serving. If both are single restored nodes, both stop until an operator chooses one.
+//! Clusters never merge, and usually both keep running. To prevent a split brain, a cluster stops serving if it was
+//! created by accident in one of these ways:
+//! - A member of the other cluster lost its disk and started a new cluster.
+//! - A single node was restored from the same source as the other cluster.
+//!
+//! If both clusters are single restored nodes, both stop until an operator chooses one.
 
 use super::core::BootstrapState;
 use crate::types::NodeAddress;
@@ -14,8 +17,8 @@ pub enum Fate {
     Stays,
     /// The cluster has one node and was never written to, so the node abandons it and joins the other cluster.
     Dissolves,
-    /// The cluster keeps its data but stops serving clients, because the named node belonged to the other cluster
-    /// before losing its disk.
+    /// The cluster stops serving clients but keeps its data. This happens if one of its nodes belonged to the other
+    /// cluster and then lost its disk. The string is that node's name.
     StopsServing(String),
     /// The single-node cluster keeps its data but stops serving clients, because another cluster was restored from the
     /// same source.
@@ -48,8 +51,8 @@ impl Fate {
     }
 }
 
-/// Returns whether `here` has only ever had one member and was restored or recovered from the same source cluster as
-/// `there`.
+/// Returns whether cluster `here` is a single-node duplicate of cluster `there`. This means that both were restored or
+/// recovered from the same cluster, and `here` has never had a second member.
 fn is_lone_copy(here: &BootstrapState, there: &BootstrapState) -> bool {
     let (Some(ours), Some(theirs)) = (&here.origin, &there.origin) else { return false };
     here.is_restored_alone() && ours.source_cluster_id == theirs.source_cluster_id

@@ -1,10 +1,12 @@
 //! Seeded simulation of the bootstrap protocol. It injects late starts, crashes, disk loss, partitions, stale gossip,
 //! and lost, delayed or reordered messages.
 //!
-//! Checked properties:
-//! - If two clusters share an initial member, at most one ever reaches a majority or is stored on an active disk.
-//! - At most one cluster forms, unless enough disks were used for two disjoint clusters.
-//! - After the faults stop, a cluster exists with all of its initial members, and no promises remain.
+//! The simulation checks that:
+//! - Two clusters that share an initial member never both reach a quorum. They also never exist on the nodes' disks at
+//!   the same time, unless a lost disk comes back.
+//! - Only one cluster forms, unless there were enough nodes for two. A node with a wiped disk counts as a new node.
+//! - After the faults stop, a cluster exists with all of its initial members, and no node is still waiting for a
+//!   proposed cluster.
 
 // The test prints summary statistics and the seed of any failing run.
 #![allow(clippy::print_stderr, clippy::print_stdout)]
@@ -485,7 +487,7 @@ impl World {
                 assert!(!both || self.plan.returns, "two stored clusters share initial members: {one:#?} {other:#?}");
             }
         }
-        // Don't count a cluster that never reached a majority and exists only on lost disks.
+        // Ignore a cluster if it never reached a quorum and all of its members have since lost their disks.
         let is_there = |id: &String| on_disks.contains(id) && !self.plan.returns;
         let real = self.formed.iter().filter(|(id, formed)| is_real(formed) || is_there(id)).count();
         assert!(

@@ -255,7 +255,8 @@ fn different_states(view: &View<'_>) -> Option<Finding> {
     }
     let (index, nodes) =
         states.into_iter().find(|(_, nodes)| nodes.iter().any(|node| node.state_hash != nodes[0].state_hash))?;
-    // Report only node names, because viewing a state hash requires read access to all keys.
+    // List the nodes that differ, but not their hashes. The caller may lack read access to all keys, which is required
+    // to see a state hash.
     let (same, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state_hash == nodes[0].state_hash);
     let difference = format!("{} differ from {}", names(others), names(same));
     let summary = format!("{} have different data after the same log entry", names(nodes.iter().copied()));

@@ -43,10 +43,12 @@ struct Base {
 }
 
 impl ClusterClock {
-    /// Returns the current cluster time, or `None` unless this node is the leader and has applied an entry from its own
-    /// term. Applying such an entry guarantees that all timestamps from earlier leaders have been applied.
+    /// Returns the current cluster time, or `None` if this node is not the leader.
     ///
-    /// `leads` is the current term if this node is the leader. `cluster_time` returns the time of the applied state.
+    /// A new leader also returns `None` until it has applied an entry from its own term. Before that, it may not have
+    /// seen the previous leader's last timestamp.
+    ///
+    /// `leads` is the current term if this node is the leader. `cluster_time` returns the store's latest timestamp.
     pub fn stamp(
         &mut self,
         leads: Option<u64>,
@@ -72,8 +74,8 @@ impl ClusterClock {
         }
     }
 
-    /// Estimates the current cluster time from the last applied entry and the local clock. The estimate runs ahead
-    /// while there is no leader.
+    /// Estimates the current cluster time by adding the elapsed local time to the last applied timestamp. Cluster time
+    /// pauses while there is no leader, so the estimate is too high during an election.
     pub fn guess(&self, now: Instant) -> ClusterTime {
         self.applied.map_or_else(ClusterTime::default, |(cluster_time, since)| {
             cluster_time + now.saturating_duration_since(since)
@@ -109,7 +111,8 @@ impl SharedClusterClock {
     pub fn stamp(&self) -> Option<Stamp> {
         let leads = Some(self.inner.leadership.borrow()).filter(|now| now.is_leader()).map(|now| now.term);
         let applied_term = self.inner.progress.borrow().applied.map_or(0, |at| at.term);
-        // Read the store's time after reading `applied_term`, so that the time is at least as recent as the term.
+        // Read `applied_term` first and the store's time second. In the opposite order, a new leader could start its
+        // clock from an outdated time.
         self.clock().stamp(leads, applied_term, || self.inner.store.cluster_time(), Instant::now())
     }
 

@@ -109,8 +109,8 @@ impl Expiry {
         let tick_due = self.node.store().cluster_time() + TICK;
         let has_lives = due.next.is_some() || key_due.is_some();
         let is_tick = has_lives && tick_due <= now && !mutant!(TimeUntold);
-        // Propose an expiry on each tick even if no key is due. The command advances the cluster time, and older
-        // releases understand it too.
+        // Propose `expire_keys` on every tick, even if no key has expired, to record the current time in the log. This
+        // command is used because older releases also support it.
         let keys = key_due.is_some_and(|deadline| deadline <= now) || is_tick;
         if due.doomed.is_none() && !keys {
             let first = due.next.into_iter().chain(key_due).min()?.min(tick_due);

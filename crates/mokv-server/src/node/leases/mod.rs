@@ -57,8 +57,9 @@ impl Node {
                 }
             }
             let kept = lessor.keep_alive(lease_id).await.map_err(|_| ForwardFailure::NotLeader)?;
-            // Accept an in-memory renewal only if the next leader will know to extend the lease. Otherwise, retry
-            // through the log.
+            // This renewal exists only in memory, so a leader change would lose it. That is safe if the lease is marked
+            // `is_renewed_in_memory`, because a new leader resets the TTL of such leases. Otherwise, retry and write
+            // the renewal to the log.
             if !is_logged() || store.lease(lease_id).is_none_or(|lease| lease.is_renewed_in_memory) {
                 break kept;
             }
@@ -67,8 +68,8 @@ impl Node {
         Ok(kept)
     }
 
-    /// Switches all leases to in-memory renewal, so that clients don't lose their leases while disks are full. The
-    /// switch is one small log entry that bypasses the disk space check.
+    /// Allows all leases to be renewed without writing to the log, so that clients don't lose them while disks are
+    /// full. Enabling this mode takes one small log entry, which is exempt from the disk space check.
     async fn allow_renewals_in_memory(&self, lease_id: u64) -> Result<(), ForwardFailure> {
         if self.store().lease(lease_id).is_some_and(|lease| !lease.is_renewed_in_memory) {
             self.propose(Group::new([&command::renew_in_memory()])).await?;

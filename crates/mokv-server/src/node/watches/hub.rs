@@ -20,8 +20,8 @@ pub(super) struct Closed;
 
 /// Registry of watchers, indexed by the key or range that they watch.
 ///
-/// A watcher may only wait after it has caught up with `position`. As long as it is waiting, no revision up to
-/// `position` has new changes in its range, so it can skip those revisions.
+/// A watcher must catch up to the hub's revision (`position`) before it waits. The hub then wakes it at the first
+/// change in its range. The watcher can skip all revisions in between, because they did not affect its range.
 pub(super) struct Hub {
     keys: BTreeMap<Bytes, Group>,
     ranges: RangeMap<Group>,

@@ -31,11 +31,11 @@ pub const WATCHERS_MAX: usize = 100_000;
 /// A watcher is reported as slow after it has been lagging for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
-/// Maximum time to retain a revision that exceeds the history size limit. The revision is released sooner once all
-/// up-to-date watchers have read it.
+/// Maximum time to keep a revision that is too large for the change history, so that watchers can still read it. The
+/// revision is freed earlier if all up-to-date watchers have read it.
 const LARGE_HELD_MAX: Duration = Duration::from_secs(60);
 
-/// Interval for checking whether watchers have finished reading an oversized revision.
+/// Polling interval while waiting for watchers to read a revision that exceeds the history's size limit.
 const LARGE_TICK: Duration = Duration::from_millis(200);
 
 /// Error that ends a watch.
@@ -166,8 +166,10 @@ impl Shared {
     }
 }
 
-/// Checks that no compacted revision after `after` affected `range`, and returns the revision to resume from. Progress
-/// is saved in `search`, so a cancelled call can be resumed.
+/// Checks that a watcher at revision `after` has not lost any changes in `range` to compaction. Returns the revision to
+/// resume from.
+///
+/// Progress is saved in `search`, so a cancelled call can be resumed.
 async fn pass(store: &Store, range: &KeyRange, after: u64, search: &mut Option<Search>) -> Result<u64, Compacted> {
     loop {
         let search_now = match search {
@@ -288,7 +290,8 @@ impl Drop for EndOfTask {
     }
 }
 
-/// Releases oversized revisions from the history once watchers have read them or a timeout expires.
+/// Frees revisions that exceed the size limit of the change history. Each revision is kept until the watchers have read
+/// it or a timeout expires.
 async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
     let mut progress = shared.store.progress();
     while progress.changed().await.is_ok() {
@@ -331,8 +334,8 @@ async fn look_at_changes(watches: EndOfTask) {
 fn look(shared: &Shared, cursor: &mut Cursor, newest: u64) -> bool {
     let mut hub = shared.hub();
     if hub.is_idle() {
-        // Skip the changes, since there is no watcher to wake. A watcher that is behind `newest` reads the history
-        // itself before waiting.
+        // No watcher is waiting, so skip to the newest revision. Nothing is missed, because each watcher catches up
+        // from the history before it waits again.
         hub.pass(newest);
         *cursor = Cursor::after(hub.position());
         return true;

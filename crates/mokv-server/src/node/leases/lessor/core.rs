@@ -34,7 +34,8 @@ pub struct LeaseDeadlines {
 
 #[derive(Debug, Clone, Copy)]
 struct Kept {
-    /// The lease's deadline in the store. Used to tell apart two grants with the same lease ID.
+    /// The lease's deadline as recorded in the store. If a lease ID is reused, this value distinguishes the new lease
+    /// from the old one.
     granted: ClusterTime,
     deadline: ClusterTime,
 }
@@ -46,10 +47,11 @@ impl Kept {
 }
 
 impl LeaseDeadlines {
-    /// Initializes the deadlines for a new leader. `leases` must reflect all entries committed by earlier leaders.
+    /// Initializes the lease deadlines for a new leader. `leases` must reflect all entries committed by earlier
+    /// leaders.
     ///
-    /// A lease that an earlier leader may have renewed in memory gets a full TTL from `now`, which covers any such
-    /// renewal.
+    /// The previous leader may have renewed some leases without writing to the log. Those leases get a full TTL from
+    /// `now`, so that they cannot expire early.
     pub fn begin(term: u64, now: ClusterTime, leases: impl IntoIterator<Item = Lease>) -> Self {
         let mut deadlines = Self { term, ..Self::default() };
         for lease in leases {
@@ -117,7 +119,8 @@ impl LeaseDeadlines {
             }
             match state(id) {
                 None => self.forget(id),
-                // The lease was renewed through the log or its ID was reused, so track the new deadline.
+                // The deadline in the store has changed, because the lease was renewed or its ID was reused. Track the
+                // new deadline.
                 Some(lease) if !self.leases.get(&id).is_some_and(|kept| kept.is_of(&lease)) => {
                     self.keep(&lease, lease.deadline);
                 }
