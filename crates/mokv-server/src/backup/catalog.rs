@@ -33,7 +33,7 @@ pub struct End {
     pub index: u64,
     /// Store revision after the last log entry.
     pub revision: u64,
-    /// Unix time in milliseconds at which the last write was proposed.
+    /// Timestamp of the last write, in Unix milliseconds. The leader assigns it when proposing the write.
     pub time_ms: u64,
 }
 
@@ -146,7 +146,7 @@ impl Catalog {
         let mut spans = Vec::<Span>::new();
         for base in self.bases.keys() {
             match spans.last_mut() {
-                // Skip this snapshot, because the previous span already covers it.
+                // Skip this snapshot, because it falls within the previous restorable time range.
                 Some(span) if base.index <= span.until.index => {}
                 _ => spans.push(Span { from_ms: base.time_ms, until: self.end_of(*base) }),
             }
@@ -165,10 +165,11 @@ impl Catalog {
         self.bases.keys().filter(is_before).rev().copied().collect()
     }
 
-    /// Returns the objects that can be deleted while keeping the last `keep_ms` restorable.
+    /// Returns the backup objects that are not needed to restore any point in the last `keep_ms` milliseconds.
     ///
-    /// A snapshot expires once its successor is older than `keep_ms` plus one day, measured from the newest snapshot.
-    /// The two newest snapshots and the snapshot used by the last test restore are always kept.
+    /// The cutoff is the time of the newest snapshot, minus `keep_ms`, minus one extra day. A snapshot expires if the
+    /// next snapshot was also taken before the cutoff. The two newest snapshots and the snapshot used by the last test
+    /// restore are always kept.
     pub fn expired(&self, keep_ms: u64) -> Expired {
         let bases: Vec<BaseName> = self.bases.keys().copied().collect();
         let Some(newest) = bases.last() else { return Expired::default() };

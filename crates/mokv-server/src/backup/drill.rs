@@ -1,4 +1,5 @@
-//! Daily backup verification. A follower restores the backup into memory and records the success in the backup.
+//! Verifies the backup once a day with a test restore. A follower loads the backup into memory and, if that succeeds,
+//! uploads a marker object to record the result.
 
 use std::time::Duration;
 

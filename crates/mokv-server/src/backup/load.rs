@@ -31,7 +31,7 @@ pub struct Restored {
     pub store: Store,
     /// ID of the cluster that wrote the backup.
     pub cluster_id: String,
-    /// Unix time in milliseconds at which the last replayed write was proposed, or 0 if no writes followed the
+    /// The leader's timestamp for the last restored write, in Unix milliseconds. It is 0 if all data came from a
     /// snapshot.
     pub time_ms: u64,
 }
@@ -45,13 +45,14 @@ enum Stop {
     After(u64),
     /// Stop after the first entry that brings the store to this revision or beyond.
     At(u64),
-    /// `Within(index, revision)` stops partway through the entry at `index`, as soon as the store reaches `revision`.
+    /// Stop partway through a log entry that contains several writes. The fields are the entry's index and the revision
+    /// to stop at.
     Within(u64, u64),
 }
 
 /// The position at which a log replay stopped.
 struct End {
-    /// Unix time in milliseconds at which the last replayed write was proposed.
+    /// The leader's timestamp for the last replayed write, in Unix milliseconds.
     time_ms: u64,
     /// Index of the last applied entry.
     index: u64,
@@ -72,8 +73,8 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
         Moment::Newest => restoring.load(moment, Stop::Never).await.map(|(restored, _)| restored),
         Moment::Time(limit) => {
             let (restored, end) = restoring.load(moment, Stop::After(limit)).await?;
-            // If the log ran out before reaching a later snapshot, the requested time may fall into a gap in the
-            // backup.
+            // Check for a gap in the backup. If the log ends here but a newer snapshot exists, the entries in between
+            // are missing. They may include writes made before the requested time.
             let is_cut = restoring.has_later_snapshot(end.index) && restoring.catalog.after(end.index).is_empty();
             if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
         }
@@ -91,7 +92,7 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
     }
 }
 
-/// The source and catalog of a restore in progress.
+/// A restore in progress. Holds the backup's location and the list of objects stored there.
 struct Restoring<'a> {
     target: &'a dyn Target,
     folder: &'a str,
@@ -178,8 +179,10 @@ impl Restoring<'_> {
     }
 }
 
-/// Applies an entry's commands one at a time until the store reaches `revision`. Each command gets a synthetic log
-/// index, because the store applies each index only once.
+/// Applies a log entry's commands one at a time until the store reaches `revision`.
+///
+/// The store applies each log index only once, so each command is given its own index, counting up from the entry's
+/// index.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
     let (cluster_time, commands) = batch.decode().map_err(io::Error::other)?;
     for (index, command) in (entry.log_id.index..).zip(&commands) {

@@ -102,8 +102,8 @@ pub enum BackupError {
 /// Backup progress, as seen by this node.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
-    /// Time since which applied writes have been waiting to be uploaded. `None` if the backup is up to date or this
-    /// node is not the leader.
+    /// When the backup started to lag behind the store. `None` if the backup is up to date or this node is not the
+    /// leader.
     behind_since: Option<Instant>,
     /// Unix time in milliseconds of the last successful test restore. Initially set to this node's start time.
     proven_ms: u64,
@@ -232,8 +232,8 @@ pub async fn read_catalog(target: &dyn Target, folder: &str) -> Result<Catalog, 
     Ok(Catalog::new(&logs, &parts, &proofs))
 }
 
-/// Builds a catalog without the log objects that precede the newest snapshot. There can be hundreds of thousands of
-/// those, so this is much faster than a full listing.
+/// Lists the backup's snapshots and the log objects that follow the newest snapshot. This is much faster than a full
+/// listing, which can include hundreds of thousands of older log objects.
 async fn read_newest(target: &dyn Target, folder: &str) -> Result<Catalog, BackupError> {
     let parts = target.list(&format!("{folder}base"), "").await?;
     let Some(base) = Catalog::new(&[], &parts, &[]).newest_base() else { return Ok(Catalog::default()) };

@@ -20,7 +20,7 @@ pub struct LogName {
     pub first: u64,
     /// Store revision after the last entry, or 0 if unknown.
     pub revision: u64,
-    /// Unix time in milliseconds at which the object's last write was proposed.
+    /// The leader's timestamp for the last write in this object, in Unix milliseconds.
     pub time_ms: u64,
     /// Random suffix that keeps the name unique if two leaders upload the same entries.
     pub random: u32,

@@ -26,7 +26,7 @@ const PART_BYTES: usize = 8 << 20;
 /// The decoded contents of a log object in the backup.
 pub(super) struct LogObject {
     pub(super) entries: Vec<Entry>,
-    /// State hash after the last entry, if the leader recorded one.
+    /// Hash of the store's contents after the last entry was applied, if the leader recorded one.
     pub(super) state_hash: Option<StateHash>,
 }
 

@@ -13,14 +13,15 @@ use crate::store::{ChunkLimit, KeyRange, Pair};
 pub struct Past {
     /// Store revision at which the range was read.
     pub revision: u64,
-    /// Unix time in milliseconds at which the last replayed write was proposed, or 0 if no writes followed the
+    /// The leader's timestamp for the last restored write, in Unix milliseconds. It is 0 if all data came from a
     /// snapshot.
     pub time_ms: u64,
     /// The key-value pairs, sorted by key.
     pub pairs: Vec<Pair>,
 }
 
-/// Maximum time to wait for the leader to upload recent changes, in addition to the backup interval.
+/// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload
+/// interval.
 const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(200);

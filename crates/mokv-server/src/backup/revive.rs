@@ -33,8 +33,8 @@ const POLL: Duration = Duration::from_millis(100);
 /// Timeout for writing one batch of restored data.
 const WRITE_MAX: Duration = Duration::from_secs(10);
 
-/// Number of revisions to skip on restore, so that no revision is reused. It must exceed the number of writes that the
-/// old cluster made after its last upload.
+/// Amount by which a restore advances the revision counter, so that clients never see a revision number reused. It must
+/// exceed the number of writes that the old cluster made after its last backup upload.
 const REVISIONS_SKIPPED: u64 = 1_000_000_000;
 
 /// Maximum number and total size of the key-value pairs written in one batch.

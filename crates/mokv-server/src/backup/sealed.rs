@@ -98,8 +98,8 @@ impl Sealed {
     }
 }
 
-/// Returns the part of an object's name that is authenticated, such as `log/1`. The cluster folder is excluded, so that
-/// a backup can still be decrypted after it is moved.
+/// Returns the last two segments of an object's path, such as `log/1`. Encryption binds the object to this name. The
+/// cluster's folder is left out, so that a backup can still be decrypted after it is moved.
 fn proven_name(name: &str) -> &str {
     name.rmatch_indices('/').nth(1).map_or(name, |(at, _)| &name[at + 1..])
 }

@@ -29,8 +29,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// Maximum time between snapshot uploads (one day).
 const BASE_INTERVAL_MS: u64 = 86_400_000;
 
-/// Minimum log growth that triggers an early snapshot upload. The log must also have grown by more than the size of the
-/// latest snapshot.
+/// A snapshot is uploaded ahead of schedule once the log has grown by this many bytes, or by the size of the latest
+/// snapshot if that is larger.
 const BASE_LOG_BYTES_MIN: u64 = 64 << 20;
 
 /// Polling interval while waiting for a snapshot to finish or for a new cluster to have data.
@@ -111,7 +111,8 @@ impl Backup {
             self.add_base(&folder, stored).await?;
             self.remove_expired(&folder).await?;
         }
-        // Read the statistics after the snapshot upload, so that entries applied in the meantime are uploaded too.
+        // Read the store's position only now, so that the log upload includes any entries applied during the snapshot
+        // upload.
         let stats = node.store().stats();
         let is_quiet = |(at, then): &(Instant, Stats)| {
             let content = |stats: &Stats| (stats.revision, stats.keys, stats.sessions, stats.leases);
@@ -121,7 +122,7 @@ impl Backup {
             self.add_log(&folder, stored, &stats).await?;
             stored.at = Some((began, stats));
         }
-        // Report the backup as up to date. Writes applied during this upload count towards the next cycle.
+        // Report the backup as up to date. Any writes that arrived during this upload are left for the next one.
         self.inner.progress.send_modify(|progress| progress.behind_since = None);
         Ok(())
     }
@@ -133,8 +134,8 @@ impl Backup {
         let Some(base) = catalog.newest_base() else {
             return Ok(Stored { base: None, end: 0, last: None, at: None });
         };
-        // Read one object to verify the encryption key. If the key is missing, this fails before any plaintext is added
-        // to an encrypted backup.
+        // Download one object to check that this node can decrypt the backup. Otherwise a node without the encryption
+        // key would add unencrypted objects to an encrypted backup.
         if let Some(last) = catalog.after(base.index).last() {
             target.get(&log_path(folder, last)).await?;
         }

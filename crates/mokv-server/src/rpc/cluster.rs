@@ -157,8 +157,8 @@ impl Cluster for ClusterService {
         let unavailable = |reason: &str| failed(RequestError::Unavailable { reason: reason.into() });
         let permit = self.saves.clone().try_acquire_owned();
         let permit = permit.map_err(|_| unavailable("two snapshots are already being saved; try another node"))?;
-        // The client's deadline covers the whole download and can be very long. Limit the initial wait for an
-        // up-to-date state to the normal request timeout.
+        // Before taking the snapshot, this node must catch up with the leader. Limit that wait to the normal request
+        // timeout, because the client's deadline covers the whole download and can be very long.
         let limit = Instant::now() + self.node.limits().request_timeout;
         let deadline = deadline::of_caller(request.metadata()).map_or(limit, |deadline| deadline.min(limit));
         self.node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;

@@ -206,8 +206,8 @@ impl Edge {
         Box::pin(async move { handler.await.unwrap_or_else(|_| Ok(status::deadline_exceeded().into_http())) })
     }
 
-    /// Waits until this node has the latest access rules, then authorizes the request again and handles it if it is
-    /// allowed.
+    /// Waits for this node to receive the latest access rules, then checks the caller's permissions again. Handles the
+    /// request if the check passes.
     fn after_news(&self, mut request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         let mut edge = self.clone();
         Box::pin(async move {
@@ -242,7 +242,8 @@ impl Edge {
     }
 }
 
-/// Future that produces the response to a call: a routed handler, an immediate rejection, or a boxed handler.
+/// Future that produces the response to a gRPC call. It is either the router's future, an immediate error response, or
+/// a boxed future for all other cases.
 type Handler =
     Either<<Routes as Service<Request<Body>>>::Future, Either<Refused, BoxFuture<Response<Body>, Infallible>>>;
 
@@ -285,8 +286,8 @@ impl Future for Answering {
         }
         let call = self.call.take().expect("response future polled after completion");
         let audited = self.audited.take();
-        // Write the audit log entry before the status is converted for etcd clients. The conversion turns a missing
-        // login into `INVALID_ARGUMENT`, which is not audited.
+        // Write the audit log entry while the error still has its original code. For etcd clients, a "not logged in"
+        // error is later converted to `INVALID_ARGUMENT`, which the audit log ignores.
         if let Some(audited) = &audited {
             audited.ended(Status::from_header_map(response.headers()).as_ref());
         }

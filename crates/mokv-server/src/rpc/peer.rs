@@ -1,11 +1,12 @@
 //! The gRPC client and server for [`Peer`] calls between nodes.
 //!
-//! Each request carries an [`Envelope`] in its metadata, which the receiver checks before decoding the message. Each
-//! response carries the responder's incarnation, which changes every time that node restarts.
+//! Each request carries an [`Envelope`] in its metadata, which identifies the sender and the recipient. The receiver
+//! checks it before decoding the message. Each response carries the responder's incarnation, a counter that increases
+//! every time that node starts.
 //!
-//! A stream is checked only when it opens, because its connection cannot survive a restart of either node. If a node
-//! later learns that the peer's incarnation is outdated, the next call fails. That happens no later than the next
-//! heartbeat.
+//! A stream is checked only when it opens, because restarting either node closes the connection. If the peer's
+//! incarnation later turns out to be outdated, the next call to that peer fails. Heartbeats ensure that such a call
+//! happens soon.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -44,11 +45,11 @@ use crate::raft::types::NodeId;
 const CLUSTER: &str = "mokv-cluster";
 const FROM: &str = "mokv-from";
 const TO: &str = "mokv-to";
-/// Metadata key for the sender's [`IncarnationHistory`]. The value is the incarnation in decimal, followed by the
-/// history's numbers in hexadecimal.
+/// Metadata key for the sender's restart history ([`IncarnationHistory`]). The value is the number of times the node
+/// has started (decimal), followed by a random ID for each recent start (hexadecimal).
 const START: &str = "mokv-start";
-/// Metadata key for the receiver's latest incarnation ([`Start`]), as known to the sender. The value has the same
-/// format as `mokv-start`.
+/// Metadata key that tells the receiving node which of its restarts ([`Start`]) the sender saw last. The value has the
+/// same format as `mokv-start`.
 const KNOWN: &str = "mokv-known";
 
 /// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
@@ -70,8 +71,8 @@ const WINDOW_BYTES: u32 = 8 << 20;
 
 /// Connects to other nodes over gRPC.
 ///
-/// There is one shared connection per address and connection class. Connections are opened on first use and reopened
-/// after a failure. The host name is resolved again on every connection attempt.
+/// There is one shared connection per address for each kind of traffic, such as heartbeats or snapshots. Connections
+/// are opened on first use and reopened after a failure. The host name is resolved again on every connection attempt.
 pub struct GrpcNetwork {
     connect: Box<Connect>,
     channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
@@ -134,7 +135,7 @@ impl PeerNetwork for GrpcNetwork {
 /// A gRPC client for one remote node, using a single connection.
 struct GrpcPeer {
     caller: Caller,
-    /// The local node's incarnation history, encoded once for use in request metadata.
+    /// This node's restart history, which is sent in the request metadata. It is encoded once and reused.
     start: String,
     to: Option<u64>,
     /// The remote node's address, used in log messages.
@@ -178,8 +179,8 @@ impl GrpcPeer {
         Ok(request)
     }
 
-    /// Extracts the message from a peer's response. Fails if the response comes from an outdated incarnation of the
-    /// peer.
+    /// Extracts the message from a peer's response. Fails if the peer's restart history is outdated, for example
+    /// because it was started from an old copy of its data directory.
     fn answer<T>(&self, answered: Result<Response<T>, Status>) -> Result<T, Status> {
         let response = answered.inspect_err(|status| {
             log_failed_call(&self.rpc_addr, status);
@@ -312,7 +313,7 @@ pub fn peer_service(node: Node) -> Checked {
 #[derive(Clone)]
 pub struct Checked {
     node: Node,
-    /// This node's encoded incarnation history, sent with every response.
+    /// This node's restart history, encoded as a header value and sent with every response.
     start: String,
     inner: PeerServer<Answering>,
 }
@@ -369,7 +370,7 @@ fn envelope(headers: &http::HeaderMap) -> Result<Envelope, Status> {
     }
 }
 
-/// Parses the responding node's incarnation history from the response metadata.
+/// Parses the remote node's restart history from the response metadata.
 fn answering_start(metadata: &MetadataMap) -> Option<IncarnationHistory> {
     incarnations_from_text(metadata.get(START)?.to_str().ok()?)
 }
@@ -405,8 +406,10 @@ fn unbroken<T>(stream: impl Stream<Item = Result<T, Status>>) -> impl Stream<Ite
         .filter_map(|message| std::future::ready(message.ok()))
 }
 
-/// Excludes the request's connection from the ones that graceful shutdown waits for. The leader keeps its replication
-/// streams open until Raft stops on this node, which is the last step of the shutdown.
+/// Tells graceful shutdown not to wait for this request's connection to close.
+///
+/// The leader keeps its replication streams open until Raft stops on this node. Raft stops last, so waiting for those
+/// streams would stall the shutdown.
 fn do_not_wait_for<T>(request: &Request<T>) {
     if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
         connection.do_not_wait();

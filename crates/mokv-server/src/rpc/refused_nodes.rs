@@ -50,7 +50,7 @@ pub(super) fn logged(request: &Request<Body>, refusal: &Status) -> Status {
         let peer = address.map_or_else(|| "an unknown address".into(), |address| address.ip().to_string());
         let reason = refusal.message();
         if LOGGED.is_due(&peer, reason, Instant::now()) {
-            tracing::warn!("refused a node that called from {peer}: {reason}");
+            tracing::warn!("rejected a request from the node at {peer}: {reason}");
         }
     }
     refusal.clone()

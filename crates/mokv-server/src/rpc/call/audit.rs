@@ -25,8 +25,10 @@ impl Client {
         Self { asker, address: connection.and_then(ConnectionInfo::address) }
     }
 
-    /// Creates the audit identity for a login attempt. Names containing whitespace are quoted, so that a client cannot
-    /// pose as a node in the log by using the name "(a node)".
+    /// Identifies a client by the user name that it is trying to log in with.
+    ///
+    /// The audit log shows cluster members as `(a node)`. Names containing whitespace are quoted, so that a client
+    /// cannot imitate that label.
     pub(in crate::rpc) fn of_login(name: &str, connection: Option<&ConnectionInfo>) -> Self {
         let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
         Self::new(Asker::User { name, password: 0 }, connection)
@@ -61,8 +63,9 @@ pub(in crate::rpc) struct Audited {
 }
 
 impl Audited {
-    /// Writes an audit log entry if the call was denied or was a successful administrative call. `status` is `None` if
-    /// the call succeeded or started a response stream.
+    /// Records a finished call in the audit log. Only denied calls and successful administrative calls are recorded.
+    ///
+    /// `status` is `None` if the call succeeded or started a response stream.
     pub(in crate::rpc) fn ended(&self, status: Option<&Status>) {
         match status {
             Some(status) if status.code() != Code::Ok => self.refused(status),

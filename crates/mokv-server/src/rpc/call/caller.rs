@@ -112,7 +112,7 @@ impl Admission {
 pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bool) -> Admission {
     let speaker = request.extensions().get::<ConnectionInfo>().and_then(ConnectionInfo::speaker);
     let store = node.store();
-    // Fast path: without TLS and permissions, every request is allowed. This is typical of local development clusters.
+    // Fast path: allow every request when neither TLS nor permissions are in use, as is typical in local development.
     if speaker.is_none() && !store.has_permissions() && !node.options().begins_with_permissions {
         return Admission::Admitted(Asker::Plain);
     }
@@ -152,7 +152,8 @@ pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bo
     }
 }
 
-/// Identifies the caller on a TLS connection. The returned flag is true if newer access rules could change the result.
+/// Identifies the caller on a TLS connection. Also returns whether the result could be wrong if this node's copy of the
+/// access rules is out of date.
 ///
 /// A token takes precedence over the client certificate. If the token is invalid, the caller is unauthenticated even
 /// with a valid certificate.

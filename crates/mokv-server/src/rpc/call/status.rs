@@ -131,8 +131,8 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::KeyNotFound => {
             plain(Code::NotFound, "NOT_FOUND", "cannot keep the current value because the key does not exist")
         }
-        // Clients should never see these rejections. The node handles `AccessChanged` itself by checking permissions
-        // again.
+        // Neither rejection should ever reach a client. `AccessChanged` means that the access rules changed during the
+        // write, and the node handles it by checking permissions again.
         Rejection::AccessChanged | Rejection::Unspecified => {
             internal("the state machine refused the write without a reason")
         }

@@ -81,16 +81,16 @@ impl Cluster for Etcd {
             return Err(taken());
         }
         let added = match membership.add_member(address.to_owned(), is_learner, deadline).await {
-            // The new node is not running yet. Register it as an expected member, unless its address is already
-            // registered.
+            // The new node is not running yet, so register its address and let it join later. Fail if the address is
+            // already registered.
             Err(RequestError::Unavailable { .. }) if is_taken(membership.members_and_expected()) => return Err(taken()),
             Err(RequestError::Unavailable { .. }) => {
                 membership.expect_member(address_of(url).ok_or_else(invalid_urls)?.to_owned(), deadline).await
             }
             added => added,
         };
-        // Report the requested role rather than the current one. Every new member is a learner until its node starts,
-        // and `etcdctl` would wrongly print that it was added as a learner.
+        // Echo the request's `is_learner` flag. Internally, every new member is a learner until its node starts.
+        // Reporting that would make `etcdctl` print "added as learner" even when the user added a voter.
         let member = Some(Member { is_learner, ..self.member(added.map_err(failed)?) });
         Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members: self.members() }))
     }

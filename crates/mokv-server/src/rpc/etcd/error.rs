@@ -54,7 +54,8 @@ pub(super) fn view(error: &ViewError) -> Status {
 pub(super) fn status(failure: &RequestError) -> Status {
     match failure {
         RequestError::NoLeader { .. } => error(Code::Unavailable, "no leader"),
-        // Report these errors as timeouts, because etcd clients do not automatically retry a write that timed out.
+        // Report these errors as timeouts, which etcd clients do not retry automatically for writes. Retrying a write
+        // whose outcome is unknown could apply it twice.
         RequestError::OutcomeUnknown { .. }
         | RequestError::ReadTimeout { .. }
         | RequestError::RevisionNotReached { .. } => timed_out(),

@@ -55,7 +55,8 @@ fn not_leader() -> Status {
 }
 
 impl Etcd {
-    /// Runs `op` only if `leader` is still the election's leader, and returns the resulting revision.
+    /// Runs `op` on behalf of an election's winner and returns the resulting revision. Fails if that client is no
+    /// longer the leader.
     async fn as_leader(
         &self,
         asker: &Asker,
@@ -129,7 +130,8 @@ impl Election for Etcd {
         self.let_in(&asker, || Needs::read(members(&name)))?;
         let watch = self.node.watches().watch(members(&name), self.node.store().revision());
         let watch = watch.map_err(|_| error::error(Code::ResourceExhausted, "too many requests"))?;
-        // Track the key and revision of the last leader sent to the client, so that duplicates are skipped.
+        // Remember which leader was last reported to the client, by key and revision, to avoid sending the same update
+        // twice.
         let observing = (self.clone(), asker, name, watch, None::<(Bytes, i64)>);
         let answers = stream::try_unfold(observing, |(etcd, asker, name, mut watch, mut told)| async move {
             loop {

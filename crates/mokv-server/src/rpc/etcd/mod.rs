@@ -89,7 +89,7 @@ impl Etcd {
         if self.known.is_ready.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // Box this rarely needed future, to keep the future of every request small.
+        // Box the slow path, which rarely runs. Otherwise its state would increase the size of every request's future.
         Box::pin(self.become_ready(deadline)).await
     }
 

@@ -1,8 +1,9 @@
 //! Implements etcd's `RangeStream` call, which returns a range in chunks so that neither side has to buffer the whole
 //! result.
 //!
-//! Each chunk is read from a new view of the same revision, so a slow client does not pin memory in the store. If that
-//! revision is compacted in the meantime, the stream fails and the client must start over.
+//! All chunks are read at the same revision. No read view is held open between chunks, so a slow client cannot force
+//! the store to keep old values in memory. If the revision is compacted in the meantime, the stream fails and the
+//! client must start over.
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};

@@ -37,8 +37,10 @@ pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::T
     Ok(txn)
 }
 
-/// Converts a transaction recursively. `parts` limits the number of comparisons and the number of operations per
-/// branch. Nested transactions get whatever remains of that limit.
+/// Converts an etcd transaction and its nested transactions to the internal format.
+///
+/// The `compare`, `success` and `failure` lists may each have up to `parts` items. For nested transactions, the limit
+/// is reduced by the length of the longest list.
 fn translate(request: &TxnRequest, limits: &Limits, parts: usize, depth: usize) -> Result<internal::Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = parts.checked_sub(longest).filter(|_| depth > 0) else {
@@ -70,8 +72,8 @@ fn operation(op: &RequestOp, limits: &Limits, left: usize, depth: usize) -> Resu
     Ok(internal::TxnOp { op: Some(op) })
 }
 
-/// Converts a `Range` request within a transaction to a scan. A read at a past revision becomes an empty scan, because
-/// it is served outside the state machine.
+/// Converts a `Range` request within a transaction to a scan. Reads at past revisions are served separately, outside
+/// the state machine, so they get an empty scan as a placeholder.
 fn scan(request: &RangeRequest) -> Result<internal::Scan, Status> {
     super::range::check(request)?;
     let (start, end) = match request.revision {
@@ -79,7 +81,7 @@ fn scan(request: &RangeRequest) -> Result<internal::Scan, Status> {
         _ => (request.key.clone(), request.key.clone()),
     };
     let limit = if request.count_only { 1 } else { looked_at(request) };
-    // Fetch values even for a keys-only request if it has a custom sort target, because it may sort by value.
+    // A keys-only request can skip the values only if it sorts by key. Otherwise the values may be needed for sorting.
     let keys_only = request.count_only || (request.keys_only && request.sort_target == 0);
     Ok(internal::Scan { start, end, limit, keys_only, reverse: false, count: true })
 }
@@ -101,7 +103,8 @@ fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {
             u64::MAX
         })
     };
-    // If the operand's type does not match the comparison target, use zero or an empty value instead.
+    // A request can supply the wrong kind of operand, such as a lease ID in a version comparison. In that case, compare
+    // with zero or an empty value.
     let target = match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => Target::Version(number(*version)),
         (Ok(CompareTarget::Version), _) => Target::Version(0),
@@ -128,8 +131,9 @@ fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {
 /// The keys written by one transaction branch, used to detect duplicate writes. A branch may not put a key twice, or
 /// both put and delete it.
 ///
-/// Like etcd, the check ignores two cases: a nested delete that follows a nested put, and a range delete with no upper
-/// bound.
+/// Like etcd, the check ignores two cases:
+/// - One nested transaction puts a key and a later one deletes it.
+/// - The delete covers a range with no upper bound.
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a Bytes>,
@@ -177,14 +181,16 @@ impl<'a> Writes<'a> {
 pub(super) struct Past {
     /// The read results of both branches, in request order.
     found: VecDeque<RangeResponse>,
-    /// Set if a branch reads an unavailable revision. Holds the branch (`true` for the success branch) and the error to
-    /// return if that branch is taken.
+    /// The branch that tried to read an unavailable revision, if any, and the resulting error. `true` means the success
+    /// branch. The error is returned only if the transaction takes that branch.
     missing: Option<(bool, Status)>,
 }
 
 impl Past {
-    /// Runs the transaction's reads at past revisions. If a branch reads an unavailable revision, its operations are
-    /// removed from `txn` so that it has no effect.
+    /// Performs the transaction's historical reads (those that specify a revision) before the transaction runs.
+    ///
+    /// If a requested revision is unavailable, the branch that reads it must fail without writing anything. That
+    /// branch's operations are therefore removed from `txn`.
     pub(super) async fn read(
         etcd: &Etcd,
         asker: &Asker,
@@ -211,7 +217,8 @@ impl Past {
         Ok(Self { found: then.into_iter().chain(otherwise).collect(), missing })
     }
 
-    /// Returns the read results, or an error if the branch that was taken reads an unavailable revision.
+    /// Returns the results of the transaction's historical reads. Fails if the executed branch requested an unavailable
+    /// revision.
     pub(super) fn of_list_done(self, succeeded: bool) -> Result<VecDeque<RangeResponse>, Status> {
         match self.missing {
             Some((list, error)) if list == succeeded => Err(error),

@@ -103,7 +103,8 @@ enum Update {
     },
     /// The watch has no further events up to this revision.
     Idle(u64),
-    /// The watch's revision, in reply to a progress request. `None` if the watch has delivered only part of a revision.
+    /// Reply to a progress request: all events up to this revision have been delivered. `None` if the watch is partway
+    /// through the events of one revision.
     Asked(Option<u64>),
     Compacted(Compacted),
     Refused(Status),
@@ -221,8 +222,8 @@ impl Watches {
             }
             id => id,
         };
-        // Report the current revision in the "created" response. A client that did not specify a start revision resumes
-        // from it after a reconnect.
+        // Include the current revision in the response that confirms the new watch. A client that gave no start
+        // revision needs this to know where to resume after a reconnect.
         let header = Some(self.etcd.header(newest));
         self.ready.push_back(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
         match watcher {
@@ -375,7 +376,8 @@ impl One {
         (self, news)
     }
 
-    /// Returns the key's value before `revision`, taken from an earlier buffered event of that revision.
+    /// Returns the value that `key` had before the transaction at `revision`. A transaction can write a key more than
+    /// once, so the value is taken from the first buffered event for that key and revision.
     fn before(&self, key: &Bytes, revision: u64) -> Option<KeyValue> {
         let is_meant = |kv: &KeyValue| kv.key == key && kv.mod_revision == revision.cast_signed();
         self.parts.iter().find(|event| event.kv.as_ref().is_some_and(is_meant))?.prev_kv.clone()

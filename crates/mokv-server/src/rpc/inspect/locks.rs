@@ -52,8 +52,11 @@ pub(super) async fn locks(
     Ok(ListLocksResponse { locks, more })
 }
 
-/// Returns up to [`PLACES_MAX`] queue entries for each lock, keyed by lock name. A key is a queue entry if it ends with
-/// the ID of its own lease (see `queue.rs` in `mokv-client`).
+/// Returns the clients that hold or wait for each lock, keyed by lock name. At most [`PLACES_MAX`] clients are returned
+/// per lock.
+///
+/// Each such client has a key named `<lock>/<lease ID>` that is attached to that lease (see `queue.rs` in
+/// `mokv-client`).
 async fn places(node: &Node, prefix: &str, deadline: Instant) -> Result<BTreeMap<String, Vec<Place>>, Status> {
     let store = node.store();
     let mut locks = BTreeMap::<String, Vec<Place>>::new();

@@ -38,8 +38,8 @@ pub(super) async fn usage(
     let limit = if limit == 0 { LIMIT } else { limit.min(LIMIT_MAX) } as usize;
     let view = node.store().view(0).map_err(|error| status::no_view(&error))?;
     let mut largest = Largest { limit, heap: BinaryHeap::new() };
-    // Count keys that are not in a subfolder separately in `direct`, because they are interleaved with the subfolders
-    // in key order.
+    // `group` counts the keys of the current subfolder, and `direct` counts the keys outside any subfolder. Those need
+    // their own counter, because they can sort between subfolders: `b` comes between `a/1` and `c/1`.
     let (mut direct, mut group) = (Group::new(prefix.into_bytes().into()), None::<Group>);
     let mut left = Some(range.clone());
     while let Some(range) = left {

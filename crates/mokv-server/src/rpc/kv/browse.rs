@@ -24,7 +24,8 @@ const COUNTED_MAX: u64 = 10_000;
 /// Maximum number of keys to count across all folders on one page.
 const COUNTED_BY_PAGE_MAX: u64 = 1_000_000;
 
-/// Number of keys to read per scan. This is small because the rest of a chunk is discarded whenever a folder is found.
+/// Number of keys to read at a time. It is small because the listing jumps past each folder that it finds, discarding
+/// any keys that it has read ahead.
 const CHUNK_KEYS: usize = 16;
 
 impl Operations {
@@ -88,7 +89,7 @@ struct Page {
     delimiter: Vec<u8>,
     /// Number of entries that can still be added to the page.
     room: usize,
-    /// Remaining budget for counting the keys in this page's folders.
+    /// Number of keys that may still be counted when computing the folder sizes for this page.
     countable: u64,
     answer: BrowseResponse,
 }
@@ -110,7 +111,8 @@ impl Page {
             return Some(range);
         }
         let end = match self.folder_of(&last) {
-            // If the folder's range has no upper bound, no key can follow it, so return `None`.
+            // Skip past all keys in the folder. If the folder extends to the end of the key space, nothing is left to
+            // list.
             Some(folder) => KeyRange::prefix(folder).end()?.clone(),
             None => [&last[..], &[0]].concat().into(),
         };

@@ -58,8 +58,8 @@ pub(in crate::rpc) fn set(request: api::SetRequest, limits: &Limits) -> Result<C
     Ok(command::with_id(id, Op::Set(internal::Set { condition, ..set_op(request, limits)? })))
 }
 
-/// Validates and converts a `Set` request, ignoring its request ID and condition. Those fields apply only outside
-/// transactions.
+/// Validates and converts the fields of a `Set` request that are shared by standalone writes and transactions. The
+/// caller handles the request ID and the condition, which only standalone writes may have.
 pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<internal::Set, Invalid> {
     let api::SetRequest { key, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, .. } = request;
     check_key(&key, limits)?;
@@ -76,13 +76,13 @@ pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<intern
         return Err(Invalid::new("ttl_ms", "set ttl_ms or lease_id, not both"));
     }
     if keep_ttl && (ttl_ms > 0 || lease_id > 0) {
-        return Err(Invalid::new("keep_ttl", "cannot be combined with ttl_ms or lease_id"));
+        return Err(Invalid::new("keep_ttl", "keeping the current TTL cannot be combined with ttl_ms or lease_id"));
     }
     if keep_value && keep_ttl {
-        return Err(Invalid::new("keep_value", "cannot be combined with keep_ttl, because nothing would change"));
+        return Err(Invalid::new("keep_value", "setting both keep_value and keep_ttl would change nothing"));
     }
     if keep_value && !value.is_empty() {
-        return Err(Invalid::new("value", "must be empty when keep_value is set"));
+        return Err(Invalid::new("value", "the value must be empty when keep_value is set"));
     }
     let key = key.into();
     Ok(internal::Set { key, value, ttl_ms, lease_id, condition: None, return_previous, keep_ttl, keep_value })
@@ -94,8 +94,8 @@ pub(in crate::rpc) fn delete(request: api::DeleteRequest, limits: &Limits) -> Re
     Ok(command::with_id(id, Op::Delete(internal::Delete { condition, ..delete_op(request, limits)? })))
 }
 
-/// Validates and converts a `Delete` request, ignoring its request ID and condition. Those fields apply only outside
-/// transactions.
+/// Validates and converts the fields of a `Delete` request that are shared by standalone deletes and transactions. The
+/// caller handles the request ID and the condition, which only standalone deletes may have.
 pub(super) fn delete_op(request: api::DeleteRequest, limits: &Limits) -> Result<internal::Delete, Invalid> {
     check_key(&request.key, limits)?;
     let return_previous = request.return_previous;
@@ -107,8 +107,8 @@ pub(in crate::rpc) fn delete_range(request: api::DeleteRangeRequest, limits: &Li
     Ok(command::with_id(id, Op::DeleteRange(delete_range_op(request, limits)?)))
 }
 
-/// Validates and converts a `DeleteRange` request, ignoring its request ID. That field applies only outside
-/// transactions.
+/// Validates and converts a `DeleteRange` request. The caller handles the request ID, which is not allowed on
+/// operations inside a transaction.
 pub(super) fn delete_range_op(
     request: api::DeleteRangeRequest,
     limits: &Limits,
@@ -117,9 +117,11 @@ pub(super) fn delete_range_op(
     let bounded = !(prefix.is_empty() && start.is_empty() && end.is_empty());
     match (all, bounded) {
         (false, false) => {
-            return Err(Invalid::new("all", "set this to delete every key, or give a prefix, start or end"));
+            return Err(Invalid::new("all", "specify prefix, start or end, or set all=true to delete every key"));
         }
-        (true, true) => return Err(Invalid::new("all", "cannot be combined with prefix, start or end")),
+        (true, true) => {
+            return Err(Invalid::new("all", "deleting all keys cannot be combined with prefix, start or end"));
+        }
         _ => {}
     }
     let (start, end) = range(prefix, start, end, limits)?.to_bounds();
@@ -238,7 +240,7 @@ fn check_ttl(ttl_ms: u64) -> Result<(), Invalid> {
 pub(in crate::rpc) fn id(id: Option<api::RequestId>) -> Result<Option<RequestId>, Invalid> {
     let Some(api::RequestId { client_id, sequence, first_unanswered }) = id else { return Ok(None) };
     if client_id == 0 {
-        return Err(Invalid::new("request_id.client_id", "must be a nonzero ID returned by OpenSession"));
+        return Err(Invalid::new("request_id.client_id", "the client ID must not be 0; call OpenSession to get one"));
     }
     if sequence == 0 {
         return Err(Invalid::new("request_id.sequence", "sequences start at 1"));
@@ -259,8 +261,18 @@ fn condition(condition: Option<api::Condition>) -> Result<Option<internal::Condi
         Some(Asked::Absent(true) | Asked::ModRevision(0)) => Is::Absent(true),
         Some(Asked::Present(true)) => Is::Present(true),
         Some(Asked::ModRevision(revision)) => Is::ModRevision(revision),
-        Some(Asked::Absent(false)) => return Err(Invalid::new("condition.absent", "must be true if it is set")),
-        Some(Asked::Present(false)) => return Err(Invalid::new("condition.present", "must be true if it is set")),
+        Some(Asked::Absent(false)) => {
+            return Err(Invalid::new(
+                "condition.absent",
+                "false is not allowed; use present=true to require an existing key",
+            ));
+        }
+        Some(Asked::Present(false)) => {
+            return Err(Invalid::new(
+                "condition.present",
+                "false is not allowed; use absent=true to require a missing key",
+            ));
+        }
         None => return Err(Invalid::new("condition", "the condition is empty or unsupported")),
     };
     Ok(Some(internal::Condition { is: Some(is) }))
@@ -365,8 +377,8 @@ pub(super) fn increment_response(outcome: internal::IncrementOutcome) -> api::In
     api::IncrementResponse { value, revision, create_revision, version }
 }
 
-/// Returns the key as a string if it is valid UTF-8, or as bytes otherwise. The other tuple element is empty. Non-UTF-8
-/// keys can only be written through the etcd API.
+/// Returns `(key, empty)` if the key is valid UTF-8, and `("", key)` otherwise. Non-UTF-8 keys can only be written
+/// through the etcd API.
 pub(in crate::rpc) fn text(key: bytes::Bytes) -> (String, bytes::Bytes) {
     match String::from_utf8(key.into()) {
         Ok(text) => (text, bytes::Bytes::new()),

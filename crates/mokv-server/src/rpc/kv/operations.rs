@@ -104,7 +104,8 @@ impl Operations {
                 let written = self.node.write(asker, command, deadline).await;
                 self.told_of(kind, written)
             }
-            // Box the futures of these rare operations to keep the future small for common ones.
+            // Box these rare operations. Otherwise their state would increase the size of the future for every get and
+            // write.
             Request::Count(count) => Box::pin(self.count(asker, count, deadline)).await.map(OperationResult::Count),
             Request::GetLease(get) => {
                 Box::pin(self.get_lease(asker, get, deadline)).await.map(OperationResult::GetLease)
@@ -151,8 +152,8 @@ impl Operations {
                     deleted: revoked.deleted,
                 })
             }
-            // The outcome has the wrong type, so the client reused a request ID and got the cached result of a
-            // different write.
+            // The result belongs to a different kind of write. This happens when a client reuses a request ID: the
+            // write is treated as a retry and gets the earlier write's cached result.
             _ => {
                 let description =
                     "this sequence number was already used for another write; use a new one for each write";
@@ -179,7 +180,8 @@ impl Operations {
         Ok(convert::freshness_at(revision, convert::freshness(consistency, min_revision, max_staleness_ms)?))
     }
 
-    /// Serves a `Get` from the local store. The caller must have waited for the read barrier.
+    /// Serves a `Get` from the local store. The caller must first wait until the store is up to date enough for the
+    /// requested consistency level.
     pub(in crate::rpc) fn look_up(
         &self,
         asker: &Asker,

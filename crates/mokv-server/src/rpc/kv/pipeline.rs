@@ -63,7 +63,7 @@ struct Ticket {
     place: Option<PendingOperation>,
 }
 
-/// A `Get` at the latest revision that can be served as soon as its read barrier completes.
+/// A `Get` for a key's latest value. It is served as soon as this node is known to be sufficiently up to date.
 #[derive(Debug)]
 struct Read {
     ticket: Ticket,
@@ -75,7 +75,7 @@ enum Finished {
     Operation(Ticket, Result<OperationResult, Status>),
     /// A batch of writes that were proposed together, and the result of each write.
     Writes(Vec<(Ticket, WriteKind)>, Vec<Result<Outcome, RequestError>>),
-    /// A batch of reads and the result of their shared read barrier.
+    /// A batch of reads that waited together for this node to be up to date, and the result of that wait.
     Barrier(Vec<Read>, Result<Consistency, Status>),
 }
 
@@ -105,7 +105,8 @@ struct Pipeline {
     client: Client,
     requests: BoxStream<'static, Result<api::PipelineRequest, Status>>,
     order: Order,
-    /// Channels for waking operations that are blocked by earlier conflicting operations, keyed by ticket.
+    /// A wake-up channel for each operation that is waiting for an earlier, conflicting one. Keyed by the waiting
+    /// operation's sequence number.
     turns: BTreeMap<u64, oneshot::Sender<()>>,
     running: FuturesUnordered<BoxFuture<'static, Finished>>,
     ready: VecDeque<Ready>,
@@ -346,8 +347,8 @@ impl Pipeline {
         }
     }
 
-    /// Marks an operation as finished and wakes the operations that were waiting for it. Returns the client's number
-    /// for the operation.
+    /// Marks an operation as finished and wakes the operations that were waiting for it. Returns the number that the
+    /// client uses to match the response to its request.
     fn leave(&mut self, ticket: Ticket) -> u64 {
         self.bytes_in_flight -= ticket.bytes;
         if let Some(place) = ticket.place {
@@ -404,7 +405,8 @@ impl Pipeline {
     }
 }
 
-/// The reads in one request message, grouped by consistency level and timeout. Each group shares one read barrier.
+/// The reads in one request message, grouped by consistency level and timeout. The node checks that it is up to date
+/// once per group instead of once per read.
 #[derive(Default)]
 struct Barriers(Vec<(Freshness, u32, Vec<Read>)>);
 

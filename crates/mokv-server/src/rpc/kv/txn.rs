@@ -200,9 +200,10 @@ fn refuse_freshness(consistency: i32, min_revision: u64, max_staleness_ms: u64, 
         ("revision", revision != 0),
     ];
     match given.into_iter().find(|(_, given)| *given) {
-        Some((field, _)) => {
-            Err(Invalid::new(field, "not allowed in a transaction, which always reads the current state"))
-        }
+        Some((field, _)) => Err(Invalid::new(
+            field,
+            "this option is not allowed in a transaction, which always reads the current state",
+        )),
         None => Ok(()),
     }
 }
@@ -215,8 +216,10 @@ struct Writes<'a> {
     deletes: Vec<Deleted<'a>>,
 }
 
-/// The deleted key range `[start, end)`. If `end` is `None`, only `start` is deleted. An empty `end` means no upper
-/// bound.
+/// The keys removed by one delete operation, depending on `end`:
+/// - `None`: only the key `start`.
+/// - Empty: all keys from `start` onward.
+/// - Otherwise: the range `[start, end)`.
 #[derive(Clone, Copy)]
 struct Deleted<'a> {
     start: &'a Bytes,
@@ -293,8 +296,8 @@ pub(super) fn txn_response(
     Ok(api::TxnResponse { succeeded, revision, results: results.collect::<Result<_, _>>()?, truncated })
 }
 
-/// Omits the largest values until the response fits in `bytes_max`. This is needed because the state machine can exceed
-/// its own size limit by one key-value pair.
+/// Removes values from the response, largest first, until it fits in `bytes_max`. The state machine also limits the
+/// response size, but it can overshoot by one key-value pair.
 pub(super) fn shorten(answer: &mut api::TxnResponse, bytes_max: usize) {
     while answer.encoded_len() > bytes_max {
         let largest = pairs(answer).into_iter().max_by_key(|pair| pair.value.len());

@@ -3,8 +3,9 @@
 //! A watch has no task or queue of its own. Each poll reads the next changes from the store's history, so nothing is
 //! buffered for a slow client. If the client falls too far behind, the next poll detects that.
 //!
-//! The optional initial list works the same way. Each chunk is read from a new view of the start revision. That
-//! revision stays readable until the changes after it are compacted, at which point the watch would fail anyway.
+//! A client can ask for the existing keys first. These are also read on demand, one chunk at a time, at the watch's
+//! start revision. Compaction can make that revision unreadable, but the watch would then have missed changes and
+//! failed anyway.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +46,8 @@ pub(in crate::rpc) async fn watch(
     let range = range(&request, node.limits())?;
     let shape = Shape::of(&request, node.limits())?;
     let freshness = convert::freshness(request.consistency, 0, 0)?;
-    // A linearizable watch with progress notifications requires a leader. Without one, the node cannot confirm that
-    // nothing has changed in the cluster.
+    // On a linearizable watch, a progress notification promises that the client has not missed any change in the
+    // cluster. A node cannot confirm that without a leader, so such a watch requires one.
     let follows_cluster = shape.progress_interval.is_some() && freshness.consistency == Consistency::Linearizable;
     let leaderless = follows_cluster.then(|| node.leaderless());
     if leaderless.as_ref().is_some_and(|leaderless| *leaderless.borrow()) {
@@ -109,7 +110,7 @@ struct Shape {
 impl Shape {
     fn of(request: &WatchRequest, limits: &Limits) -> Result<Self, Status> {
         if request.list_first && request.start_revision > 0 {
-            return Err(status::invalid("list_first", "cannot be combined with start_revision"));
+            return Err(status::invalid("list_first", "set list_first or start_revision, not both"));
         }
         if request.no_puts && request.no_deletes {
             return Err(status::invalid(
@@ -292,8 +293,8 @@ impl Answers {
         let (revision, more) = (changes.next.revision(), changes.next.is_within());
         let wanted = changes.changes.into_iter().filter(|change| self.shape.wants(change));
         let events = wanted.map(|change| self.event(change)).collect();
-        // If the previous response had `more` set, the client is waiting for the end of that revision. Send the final
-        // response even if it has no events.
+        // The events of one revision can span several responses, and the client waits for a final one with
+        // `more = false`. Send that final response even if it has no events.
         let is_awaited = self.goes_on && !more;
         let answer = WatchResponse { revision: revision + u64::from(more), events, pairs: Vec::new(), more };
         (is_awaited || !answer.events.is_empty()).then_some(answer)

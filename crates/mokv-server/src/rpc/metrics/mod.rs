@@ -175,7 +175,7 @@ fn cluster_time_seconds(status: &NodeStatus) -> f64 {
 fn write_watches(page: &mut Page, status: &NodeStatus) {
     let help = "Size of the change history kept for watches and for reads at past revisions.";
     page.gauge("mokv_history_bytes", help, status.history.bytes);
-    let help = "The oldest revision that can be read; watches can begin after it.";
+    let help = "The oldest revision that can still be read. A watch must start at a later revision.";
     page.gauge("mokv_history_oldest_revision", help, status.history.oldest);
     page.gauge("mokv_watch_watchers", "Number of active watches.", status.watches.watchers);
     let help = "Number of watches that have been lagging for over a second because the client reads too slowly.";

@@ -36,12 +36,12 @@ const PRIORITY: u8 = 0x20;
 /// Maximum size of the client's HPACK dynamic table. This is the protocol default, which the server does not override.
 const TABLE_BYTES_MAX: usize = 4096;
 
-/// Size at which the filter truncates a header list. Nothing is lost, because `h2` closes the connection if a list
-/// exceeds this size.
+/// Maximum decoded size of a request's headers, beyond which further headers are dropped. This is harmless, because the
+/// `h2` crate closes the connection on such a request anyway.
 const LIST_BYTES_MAX: usize = 4 * HEADER_BYTES_MAX as usize;
 
-/// Maximum total size of the frames in one header block. Any header list that `h2` accepts fits within this limit,
-/// unless its encoding is deliberately inflated.
+/// Maximum total size of the frames that carry one request's headers. Headers that the `h2` crate would accept always
+/// fit, unless the client deliberately uses a wasteful encoding.
 const BLOCK_BYTES_MAX: usize = LIST_BYTES_MAX;
 
 /// Per-field overhead that RFC 7541 adds when calculating the size of a header list.
@@ -144,13 +144,14 @@ impl AuthorityFilter {
         }
     }
 
-    /// Disables the filter. Called when the first `:authority` is valid, or when the input is malformed and `h2` will
-    /// close the connection.
+    /// Stops filtering this connection. This happens in two cases:
+    /// - The first request has a valid `:authority` header, so there is nothing to fix.
+    /// - The input is malformed, so `h2` will close the connection.
     fn give_up(&mut self, output: &mut BytesMut) {
         let block = self.block.split();
         if self.stage == Stage::Removing {
-            // Send an undecodable block to make `h2` close the connection. The original block could be misinterpreted,
-            // because it may refer to HPACK table entries that `h2` never saw.
+            // Make `h2` close the connection by passing it invalid headers. Forwarding the client's headers would be
+            // unsafe: earlier headers were rewritten, so `h2`'s HPACK table no longer matches the client's.
             let stream = FrameHead::read(&block).map_or(1, |head| head.stream);
             HeaderBlock { stream, flags: 0, priority: Vec::new(), fragments: Vec::new() }.write(UNDECODABLE, output);
         } else {

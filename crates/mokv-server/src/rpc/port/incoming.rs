@@ -175,7 +175,8 @@ pub(in crate::rpc) struct Connection<I> {
     preface: Option<Preface>,
     /// The `:authority` filter and its buffers. `None` once filtering is no longer needed.
     filtered: Option<Box<Filtered>>,
-    /// Timeout for the first request on a connection reserved for nodes. `None` once a node has sent a request.
+    /// Closes a connection that uses a slot reserved for cluster members, unless a member sends a request in time.
+    /// `None` once such a request has arrived.
     node_timeout: Option<Pin<Box<Sleep>>>,
     /// Signals that this connection has been evicted because there are too many unauthenticated connections. `None`
     /// once the client has authenticated (see [`Strangers`]).
@@ -232,8 +233,10 @@ impl Filtered {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
-    /// Wraps an accepted socket. `closed` signals that the connection has been evicted. It is `None` for connections
-    /// reserved for nodes.
+    /// Wraps an accepted socket.
+    ///
+    /// `closed` fires if the connection must close to make room for a newer one. Pass `None` if the connection uses one
+    /// of the slots reserved for cluster members.
     fn new(
         io: I,
         tls: Option<Tls>,
@@ -301,7 +304,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
         }
     }
 
-    /// Returns `true` if this connection is reserved for nodes and no node has sent a request before the timeout.
+    /// Returns `true` if this connection should be closed because it uses a slot reserved for cluster members and no
+    /// member has sent a request in time.
     fn poll_is_refused(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.open.info().is_for_nodes() {
             self.node_timeout = None;

@@ -50,7 +50,7 @@ impl Drop for OpenConnection {
     }
 }
 
-/// The identity of a connection's client on a server that has TLS enabled.
+/// The identity of a connected client. Used only when the server has TLS enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::rpc) enum Speaker {
     /// A TLS client, identified by its certificate.
@@ -65,8 +65,8 @@ pub(in crate::rpc) enum Speaker {
 pub(in crate::rpc) struct ConnectionInfo {
     open: OpenConnections,
     is_counted: Arc<AtomicBool>,
-    /// Whether the connection uses a slot reserved for nodes because all client slots are taken. Cleared when a node
-    /// sends a request on the connection.
+    /// Whether only cluster members may use this connection. Set if the connection was accepted after the client
+    /// connection limit was reached. Cleared as soon as a member sends a request on it.
     is_for_nodes: Arc<AtomicBool>,
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: Arc<OnceLock<Speaker>>,
@@ -78,7 +78,7 @@ pub(in crate::rpc) struct ConnectionInfo {
 impl ConnectionInfo {
     /// Records the client's identity. Called before the first request is read.
     pub(super) fn identify(&self, speaker: Speaker) {
-        // Ignore the result, because each connection is identified only once.
+        // `set` fails only if it is called twice, and each connection is identified only once.
         drop(self.speaker.set(speaker));
     }
 

@@ -40,8 +40,10 @@ impl Strangers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a connection, evicting the oldest one if the registry is full. The returned receiver yields `Ok` if
-    /// the new connection is later evicted, or an error if it is unregistered.
+    /// Registers an unauthenticated connection, evicting the oldest one if the registry is full.
+    ///
+    /// The returned receiver yields `Ok` if this connection is later evicted. It yields an error if the client
+    /// authenticates or disconnects first.
     pub(in crate::rpc) fn add(&self) -> (Stranger, oneshot::Receiver<()>) {
         let (close, closed) = oneshot::channel();
         let mut registry = self.lock();

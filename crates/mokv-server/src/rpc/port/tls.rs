@@ -96,7 +96,8 @@ enum State<I> {
 struct Secure<I> {
     stream: Accepted<Begun<I>>,
     tls: Tls,
-    /// Value of the server's certificate reload counter when the client's certificate was last verified.
+    /// Number of times the server had reloaded its certificates when it last verified this client. If the count
+    /// changes, the client's certificate is verified again.
     reloads: u64,
 }
 

@@ -14,8 +14,8 @@ use super::parameters::{Parameters, key_of_path};
 use super::problem::Problem;
 use super::{Services, Web, json, respond};
 
-/// Progress interval of the watch that reads the history. It is short because a progress notification may be the only
-/// sign that there are no more changes.
+/// Interval between progress notifications while a key's history is read through a watch. A notification may be the
+/// only sign that the history is complete, so a long interval would delay the response.
 const SILENCE_MS: u64 = 100;
 
 /// Default limit on the number of changes in a response.

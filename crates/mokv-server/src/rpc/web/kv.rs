@@ -23,8 +23,8 @@ const VERSION: HeaderName = HeaderName::from_static("mokv-version");
 const LEASE: HeaderName = HeaderName::from_static("mokv-lease");
 const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
 
-/// Header with the request ID that makes a retried write idempotent. The format is `CLIENT/SEQUENCE/FIRST`, matching
-/// the fields of `RequestId`.
+/// Header with the request ID that makes a write safe to retry. The value consists of the three fields of `RequestId`:
+/// `client_id/sequence/first_unanswered`.
 const REQUEST: HeaderName = HeaderName::from_static("mokv-request");
 
 pub(super) async fn answer<S: Services>(

@@ -52,8 +52,10 @@ use super::etcd::gateway;
 use super::metrics::http::Pages;
 use crate::node::Node;
 
-/// The content type prefix that identifies gRPC requests. They need no origin check, because this content type triggers
-/// a CORS preflight, which the server rejects.
+/// The content type prefix that identifies gRPC requests.
+///
+/// gRPC requests skip the `Origin` check, because a page on another site cannot send them. The browser would first send
+/// a CORS preflight request, which the server rejects.
 const GRPC: &[u8] = b"application/grpc";
 
 /// The plain-text list of endpoints that is served at `/`.

@@ -66,7 +66,7 @@ impl Parameters {
     pub(super) fn millis(&self, name: &str) -> Result<u64, Problem> {
         let Some(text) = self.text(name)? else { return Ok(0) };
         match parse_duration(text) {
-            Ok(Duration::ZERO) => Err(Problem::invalid(format!("{name} must be longer than 0"))),
+            Ok(Duration::ZERO) => Err(Problem::invalid(format!("{name} must be a duration greater than zero"))),
             Ok(duration) => Ok(millis(duration).max(1)),
             Err(error) => Err(Problem::invalid(format!("{name}: {error}"))),
         }

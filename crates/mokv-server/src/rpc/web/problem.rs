@@ -22,7 +22,8 @@ pub(super) struct Problem {
     detail: String,
     /// Metadata from the gRPC error, such as the oldest available revision.
     figures: BTreeMap<String, String>,
-    /// The effect of a failed write, either `none` or `unknown`. Omitted for reads.
+    /// Whether a failed write was applied: `none` if it definitely was not, or `unknown` if it may have been. Omitted
+    /// for reads.
     effect: Option<&'static str>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }

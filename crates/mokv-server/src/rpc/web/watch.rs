@@ -163,7 +163,8 @@ impl<S: Services> Watch<S> {
 /// true until the initial list is complete.
 fn messages(answer: &WatchResponse, with_values: bool, newest: u64, needs_list: bool) -> String {
     let mut text = String::new();
-    // Omit the event ID for a partial revision or list, so that it is resent in full after a reconnect.
+    // Set the event ID only on the last part of a revision or key list. Browsers resume after the last ID they saw, so
+    // a client that disconnects midway receives all parts again.
     let id = (!answer.more).then_some(answer.revision);
     let has_list = !answer.pairs.is_empty() || (needs_list && answer.events.is_empty());
     if has_list {

@@ -48,7 +48,7 @@ impl PendingOperation {
 pub(super) struct Order {
     last_ticket: u64,
     queues: BTreeMap<Bytes, Queue>,
-    /// Ticket of the running multi-key operation, if any. No other operation can run at the same time.
+    /// Sequence number of the running multi-key operation, if any. No other operation can run at the same time.
     everything: Option<u64>,
     /// Multi-key operations that cannot start yet, and all operations waiting behind a multi-key operation.
     held: VecDeque<(u64, Touches)>,
@@ -63,8 +63,8 @@ struct Queue {
 }
 
 impl Order {
-    /// Registers an operation and returns whether it can start immediately. If it cannot, a later call to
-    /// [`Order::leave`] returns its ticket when it can.
+    /// Registers an operation and returns whether it can start immediately. If it has to wait, a later call to
+    /// [`Order::leave`] reports when it is ready.
     pub(super) fn arrive(&mut self, touches: Touches) -> (PendingOperation, bool) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -78,7 +78,8 @@ impl Order {
         (place, runs)
     }
 
-    /// Removes an operation that has finished or timed out. Returns the tickets of the operations that can now start.
+    /// Removes an operation that has finished or timed out. Returns the sequence numbers of the operations that can now
+    /// start.
     pub(super) fn leave(&mut self, place: PendingOperation) -> Vec<u64> {
         let mut started = Vec::new();
         if let Ok(at) = self.held.binary_search_by_key(&place.ticket, |(ticket, _)| *ticket) {
@@ -134,8 +135,8 @@ impl Order {
         }
     }
 
-    /// Schedules the held operations that are no longer blocked, and appends the tickets of any that start to
-    /// `started`.
+    /// Schedules operations from the front of the `held` queue until one is still blocked. If an operation can start
+    /// immediately, its sequence number is appended to `started`.
     fn release(&mut self, started: &mut Vec<u64>) {
         while self.everything.is_none() && self.held.front().is_some_and(|(_, touches)| self.admits(touches)) {
             let Some((ticket, touches)) = self.held.pop_front() else { break };
@@ -147,7 +148,8 @@ impl Order {
 }
 
 impl Queue {
-    /// Starts the first waiting operation, unless it conflicts with a running one. Returns its ticket.
+    /// Starts the first waiting operation and returns its sequence number. Returns `None` if the queue is empty or that
+    /// operation conflicts with a running one.
     fn start_next(&mut self) -> Option<u64> {
         let (ticket, access) = *self.waiting.front()?;
         match access {
