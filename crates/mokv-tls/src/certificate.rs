@@ -7,7 +7,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// A renewal warning is shown once less than `1 / RENEWED_PART` of a certificate's lifetime remains.
+/// Warn that a certificate needs renewal when less than a fifth of its lifetime remains.
 const RENEWED_PART: u64 = 5;
 
 /// The certificate fields needed for messages and authorization. Parsing does not verify the certificate, so the values

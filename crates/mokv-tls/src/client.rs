@@ -25,8 +25,8 @@ use crate::words::{self, Authorities};
 /// The identity that a server's certificate must prove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
-    /// Accept a certificate for the dialed host, or any node certificate. The latter allows connecting through a load
-    /// balancer or port-forward.
+    /// Accept a certificate that matches the host name or belongs to any cluster node. Accepting node certificates lets
+    /// clients connect through a load balancer or a forwarded port, where the host name would not match.
     Server,
     /// Accept only a node certificate, regardless of the dialed address.
     Node,

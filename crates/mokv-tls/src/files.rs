@@ -132,8 +132,10 @@ impl Files {
             if lists.iter().any(|newer| newer.follows(&list)) {
                 continue;
             }
-            // Do not report a missing revocation list if its CA has been replaced. Still keep the list, because the old
-            // CA remains trusted for a while.
+            // This revocation list has disappeared from the file. That is expected after its CA was replaced, so report
+            // it only if the CA is still configured or if no lists are left.
+            //
+            // Keep enforcing the list either way, because a replaced CA remains trusted for a while.
             if lists.is_empty() || list.is_of(&contents.authorities) || list.is_of(contents.authorities_of_nodes()) {
                 missing.push(format!("{:?}", list.issuer_name));
             }

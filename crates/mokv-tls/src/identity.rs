@@ -14,8 +14,8 @@ use crate::files::TlsError;
 use crate::revocation::{RevocationList, Revocations};
 use crate::words::{self, Authorities};
 
-/// Maximum number of verification attempts for a chain. Each certificate that is outside its validity period may need
-/// another attempt.
+/// Maximum number of attempts to verify a certificate chain. To apply the grace period, verification is retried with an
+/// adjusted time whenever a certificate is expired or not yet valid.
 const CHAIN_MAX: usize = 4;
 
 /// The identity of a client, as established by its TLS certificate.
@@ -82,8 +82,8 @@ impl Trust {
             Ok(certificate) => certificate,
             Err(reason) => return anonymous(format!("your certificate is not accepted: {reason}")),
         };
-        // A certificate with the node DNS name must verify as a node certificate. It is never accepted as a user
-        // certificate instead.
+        // Node certificates are recognized by a DNS name that all nodes share. If such a certificate fails
+        // verification, reject it rather than trying it as a user certificate.
         let is_node = certificate.has_name(&self.node_name);
         let identified = match is_node {
             true => self.verify_node(chain, now).map(|is_out_of_date| Identity::Node { is_out_of_date }),
@@ -149,11 +149,11 @@ fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCer
         .map_err(|error| wrong(&error))
 }
 
-/// Runs `verify`, tolerating certificates that are outside their validity period by at most `grace`. Returns true if
-/// the grace period was needed.
+/// Runs `verify` with a grace period for certificates that are expired or not yet valid. Returns true if the grace
+/// period was needed.
 ///
-/// If a certificate in the chain is expired or not yet valid, verification is retried as of the nearest time at which
-/// that certificate is valid.
+/// For example, if a certificate expired less than `grace` ago, `verify` is called again with the last time at which
+/// that certificate was valid.
 pub(crate) fn verify_overlooking(
     now: UnixTime,
     grace: Duration,

@@ -22,8 +22,8 @@ const ENCRYPTED: &str = "Proc-Type: 4,ENCRYPTED";
 /// PEM label of OpenSSL's own certificate format, which rustls cannot read.
 const TRUSTED: &str = "TRUSTED CERTIFICATE";
 
-/// Minimum length for a line outside any PEM block to be treated as stray base64 data. Full PEM lines have 64 or 76
-/// characters.
+/// Minimum line length for detecting base64 data outside a PEM block, which indicates a damaged file. Full lines of PEM
+/// data have 64 or 76 characters.
 const BASE64_LINE_CHARS_MIN: usize = 60;
 
 /// The ASN.1 SEQUENCE tag, which is the first byte of every DER certificate, key and revocation list.
@@ -133,7 +133,8 @@ pub fn decode_text(bytes: &[u8]) -> String {
     text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Splits PEM text into blocks. Error messages are worded to follow the file name.
+/// Splits PEM text into blocks. On failure, returns a phrase such as "is damaged at line 3", which the caller appends
+/// to the file name.
 fn blocks(text: &str) -> Result<Vec<Block>, String> {
     let (mut blocks, mut open) = (Vec::new(), None::<Block>);
     for (index, line) in text.lines().enumerate() {

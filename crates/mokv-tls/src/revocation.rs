@@ -1,10 +1,12 @@
 //! Checks certificates against certificate revocation lists (CRLs).
 //!
-//! A CRL applies to a certificate if the same key signed both. We do not use the CRL support in rustls, because it
-//! matches by issuer name and rejects valid certificates if two CAs share a name.
+//! A CRL applies to a certificate if both were signed by the same key. We do not use the CRL support in rustls, because
+//! it matches by issuer name and rejects valid certificates if two CAs share a name.
 //!
-//! A CRL stays in effect after its `nextUpdate` time. Its scope is ignored, because serial numbers are unique per
-//! issuer.
+//! An expired CRL (one past its `nextUpdate` time) stays in effect.
+//!
+//! A CRL may declare that it covers only some of a CA's certificates. This restriction is safe to ignore, because a CA
+//! never uses the same serial number twice.
 
 use std::collections::BTreeSet;
 

@@ -43,13 +43,13 @@ impl Former {
 /// startup.
 #[derive(Debug)]
 pub(crate) struct Rotation {
-    /// The version of the TLS files whose certificate is currently presented to peers.
+    /// The certificate that this node currently presents to peers, and the other TLS files loaded with it.
     presented: Arc<Contents>,
     /// The latest version of the TLS files and the time it was loaded.
     newest: (Arc<Contents>, Duration),
     former_of_users: Former,
-    /// Recently removed node CAs. They are tracked separately, because a user CA must never be trusted to issue node
-    /// certificates.
+    /// CAs for node certificates that were recently removed but are still trusted. They are kept apart from the CAs for
+    /// users, which must not gain the right to issue node certificates.
     former_of_nodes: Former,
 }
 
@@ -65,8 +65,10 @@ impl Rotation {
         *self.newest.0 == *contents
     }
 
-    /// Records newly loaded TLS files. If `is_known` is true, an already trusted CA issued the new certificate, so it
-    /// is presented immediately.
+    /// Records newly loaded TLS files.
+    ///
+    /// Set `is_known` if the new certificate comes from a CA that was already trusted. The node then starts using the
+    /// certificate immediately instead of after a delay.
     pub(crate) fn take(&mut self, contents: Contents, is_known: bool, now: Duration) {
         let (before, contents) = (self.newest.0.clone(), Arc::new(contents));
         self.former_of_users.take(&before.authorities, &contents.authorities, now);

@@ -34,8 +34,8 @@ impl Authorities {
         Self { file, named: named.collect() }
     }
 
-    /// Explains why `certificate` does not chain to any of these CAs. The text is worded to follow the certificate's
-    /// name.
+    /// Explains why `certificate` cannot be traced to a trusted CA. Returns a phrase such as "was not issued by any CA
+    /// in ca.crt", which the caller appends to the certificate's name.
     fn none_signed(&self, certificate: &Certificate) -> String {
         let (file, issuer) = (self.file, &certificate.issuer);
         let mut same_name = self.named.iter().filter(|named| named.name == *issuer).peekable();
@@ -53,8 +53,8 @@ impl Authorities {
     }
 }
 
-/// Explains why a certificate was rejected. The text is worded to follow the certificate's name, for example "was
-/// revoked".
+/// Explains why a certificate was rejected. Returns a phrase such as "was revoked", which the caller appends to the
+/// certificate's name.
 pub(crate) fn refusal(certificate: &Certificate, error: &Error, authorities: &Authorities, now: UnixTime) -> String {
     let Error::InvalidCertificate(reason) = error else { return format!("is not accepted: {error}") };
     match reason {

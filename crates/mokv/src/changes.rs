@@ -36,7 +36,7 @@ struct Deletion<'a> {
     previous: Option<Found>,
 }
 
-/// JSON output that marks the end of a watch's listing of existing keys.
+/// The JSON line that `mokv watch` prints after the existing keys and before any live changes.
 #[derive(Debug, Serialize)]
 struct Listed {
     kind: &'static str,
@@ -97,7 +97,7 @@ impl Lines {
         shown.unwrap_or_default()
     }
 
-    /// Formats the `listed` marker, which separates the listing of existing keys from subsequent changes.
+    /// Formats the `listed` line, which `mokv watch` prints after the existing keys and before any live changes.
     pub(crate) fn listed(self, revision: u64, count: usize, again: bool) -> io::Result<Vec<u8>> {
         Ok(match self.format {
             TableFormat::Json => json(&Listed { kind: "listed", revision, count, again })?,

@@ -33,10 +33,10 @@ const GRACE: Duration = Duration::from_secs(10);
 /// already hold the lock.
 const LOST_GRACE: Duration = Duration::from_secs(1);
 
-/// The child process receives SIGTERM when its lease has only `ttl / TERM_DIVISOR` left.
+/// Send SIGTERM to the child process when only a third of the lease's TTL remains.
 const TERM_DIVISOR: u32 = 3;
 
-/// The child process receives SIGKILL when its lease has only `ttl / KILL_DIVISOR` left.
+/// Send SIGKILL to the child process when only a tenth of the lease's TTL remains.
 const KILL_DIVISOR: u32 = 10;
 
 /// Interval between checks for whether a process group has exited.
@@ -47,8 +47,8 @@ const POLL: Duration = Duration::from_millis(20);
 pub(crate) const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
-/// Signal listeners for supervising child processes. One instance is reused for all children, so that no signal is
-/// missed between two of them.
+/// Signal listeners for supervising child processes. The listeners are reused, so that no signal is lost after one
+/// child exits and before the next one starts.
 pub(crate) struct ChildSignals {
     forwarded: Signals,
     stops: Signals,
@@ -133,9 +133,9 @@ impl Run<'_> {
         ended
     }
 
-    /// Runs the command for as long as the lock or leadership `held` is valid.
+    /// Runs the command while this process holds a lock or is the leader of an election.
     ///
-    /// If the lease is about to expire, the command is terminated before the expiry and `None` is returned.
+    /// If the underlying lease is about to expire, terminates the command early and returns `None`.
     pub(crate) async fn while_held(
         self,
         held: &impl Held,
@@ -172,7 +172,7 @@ impl Run<'_> {
         Ok(None)
     }
 
-    /// Spawns the child process in a stopped state. Call [`Running::begin`] to let it execute the command.
+    /// Spawns the child process, which stays suspended until [`Running::begin`] is called.
     async fn launch(self, signals: &mut ChildSignals) -> Result<Running<'_>, Failure> {
         let cannot = |error: io::Error| Failure::error(format!("can't start a process for the command: {error}"));
         let mut command = Command::new(own_program().map_err(cannot)?);
@@ -188,8 +188,8 @@ impl Run<'_> {
             .and_then(Pid::from_raw)
             .ok_or_else(|| Failure::error("the child process has no valid process ID"))?;
         let guard = Guard::start().await?;
-        // Wait for the child to stop itself, which signals that it is ready. If the child exits instead, `NOWAIT`
-        // leaves the exit status for `Running::ended` to collect.
+        // Wait until the child is ready, which it indicates by suspending itself. The child might exit instead, so pass
+        // `NOWAIT` to keep its exit status available for `Running::ended`.
         waitid(WaitId::Pid(group), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)
             .map_err(|error| cannot(error.into()))?;
         Ok(Running { group, guard, terminal: Terminal::default(), signals })
@@ -206,7 +206,8 @@ struct Running<'a> {
 }
 
 impl Running<'_> {
-    /// Resumes the stopped child so that it executes the command. `time` is the time limit passed to [`Guard::allow`].
+    /// Resumes the suspended child so that it executes the command. If `time` is set, the watchdog process kills the
+    /// command after that time, unless [`Guard::allow`] extends the limit.
     fn begin(&mut self, time: Option<Duration>) {
         self.guard.allow(self.group, time);
         signal_group(self.group, Signal::CONT);
@@ -257,11 +258,12 @@ impl Running<'_> {
         self.guard.end();
     }
 
-    /// Handles job control when the child is stopped by a signal.
+    /// Handles a child process that was suspended by a signal.
     ///
-    /// If the child needs the terminal and `mokv` is in the foreground, the child is given the terminal and resumed.
-    /// Otherwise `mokv` suspends itself too, so that the shell sees a stopped job. If there is no parent shell, the
-    /// child is left stopped.
+    /// - If the child needs the terminal and `mokv` is in the foreground, hands over the terminal and resumes the
+    ///   child.
+    /// - Otherwise, if `mokv` was started from a shell, suspends `mokv` too, so that the shell sees a stopped job.
+    /// - If there is no shell, leaves the child suspended.
     fn stopped(&mut self, status: WaitStatus) {
         let wants_terminal =
             [Signal::TTIN, Signal::TTOU].map(|signal| Some(signal.as_raw())).contains(&status.stopping_signal());
@@ -282,8 +284,8 @@ impl Running<'_> {
 /// Suspends this process until the shell resumes it. Does nothing if the parent is not a shell.
 fn stop() {
     if has_shell() {
-        // This call blocks until the process is resumed, because a signal sent to the calling process is delivered
-        // before `kill` returns.
+        // Suspend this process. The signal takes effect before `kill` returns, so the call blocks until the shell
+        // resumes the process.
         kill_process(getpid(), Signal::STOP).unwrap_or_default();
     }
 }

@@ -11,8 +11,10 @@ use crate::typography::DASHES;
 /// Options shared by all client commands. They may also be given before the subcommand.
 const COMMON: [&str; 2] = ["--endpoints", "--timeout"];
 
-/// Subcommands that modify data. For these, a command line like `mokv set KEY --help` is an error. Printing help and
-/// exiting with 0 would make a script assume that the value was written.
+/// Subcommands that modify data, and therefore reject `--help` after a key.
+///
+/// A script might run `mokv set KEY "$value"` where the value happens to be `--help`. If that printed help and exited
+/// with 0, the script would assume that the value was written.
 const WRITES: [&str; 4] = ["set", "delete", "incr", "ttl"];
 
 /// Maps command names from other key-value stores and from Unix shells to their `mokv` equivalents.
@@ -106,8 +108,8 @@ pub(crate) fn not_understood(mut error: clap::Error, args: &[OsString], cli: &Co
         }
         _ => {}
     }
-    // Show the command's general usage line. The line in clap's error presents every option that is set as required,
-    // even options set through environment variables.
+    // Replace the error's usage line with the command's standard one. By default, clap shows every option that the user
+    // supplied as if it were required, including those from environment variables.
     if error.get(ContextKind::Usage).is_some() {
         error.insert(ContextKind::Usage, ContextValue::StyledStr(command.clone().render_usage()));
     }

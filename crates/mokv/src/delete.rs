@@ -12,7 +12,7 @@ use crate::output::{self, ResultOutput, TableFormat, note};
 use crate::pair::{for_stdout, line_key_of};
 use crate::range_args::RangeArgs;
 
-/// Maximum number of deleted keys to scan when checking whether a prefix matched more than intended.
+/// Maximum number of deleted keys to scan for accidental prefix matches, such as `users/10` for the prefix `users/1`.
 const SCANNED_KEYS_MAX: u64 = 1000;
 
 const EXAMPLES: &str = "\
@@ -66,7 +66,8 @@ pub(crate) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(crate) async fn run(mut self) -> Result<(), Failure> {
-        // Use at-most-once mode, so that the cluster does not have to track a client session for a single write.
+        // Do not retry if the response is lost. Safe retries need a session on the cluster, which is not worth opening
+        // for a single write.
         let client = self.cluster.client()?.at_most_once();
         if self.key.is_none() && self.range.is_all() && !self.all {
             return Err(Failure::usage("specify the keys to delete with KEY, --prefix, --start, --end or --all"));

@@ -83,8 +83,8 @@ impl ElectArgs {
         match self.value.take() {
             Some(value) => {
                 let ended = self.lead(&election, value::read(value)?).await;
-                // Wait for the client's background cleanup, but for at most one TTL. By then, the lease has expired
-                // anyway.
+                // Before exiting, let the client finish withdrawing from the election in the background. Wait for at
+                // most one TTL, because the candidate's lease expires by then anyway.
                 drop(timeout(self.ttl, client.settled()).await);
                 ended
             }

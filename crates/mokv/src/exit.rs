@@ -73,8 +73,8 @@ impl Failure {
         Self { code: 4, message, hint: Some(hint) }
     }
 
-    /// Replaces the hint to run `mokv status` with a hint to add endpoints. Used when a status command itself has
-    /// failed.
+    /// Adapts the hint for diagnostic commands such as `mokv status`. The usual advice to run `mokv status` would not
+    /// help there, so the hint suggests listing more nodes in `--endpoints`.
     pub(crate) fn of_status(self) -> Self {
         Self { hint: self.hint.map(|hint| if hint == LOOK { ASK_OTHERS } else { hint }), ..self }
     }

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::pair::{Key, Pair, millis};
 
-/// One line of an export file, for serialization.
+/// The JSON object that `mokv export` writes for each key.
 #[derive(Debug, Serialize)]
 struct Written {
     #[serde(flatten)]

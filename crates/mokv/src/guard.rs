@@ -34,8 +34,10 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Spawns the watchdog and waits until it is ready. Start the user's command only afterwards, or the command would
-    /// keep running if `mokv` were killed.
+    /// Spawns the watchdog process and waits until it is ready.
+    ///
+    /// Call this before starting the user's command. Without the watchdog, killing `mokv` would leave the command
+    /// running.
     pub(crate) async fn start() -> Result<Self, Failure> {
         let cannot =
             |error: io::Error| Failure::error(format!("can't start the watchdog process for the command: {error}"));

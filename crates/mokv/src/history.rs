@@ -10,8 +10,10 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{ResultOutput, note};
 
-/// Idle timeout for the history watch. A short timeout makes the node send progress updates sooner, so the end of the
-/// history is detected quickly.
+/// Idle timeout for the watch that replays a key's history.
+///
+/// With a short timeout, the node reports its current revision more often. `mokv history` uses these reports to detect
+/// that it has received all past changes.
 const SILENCE: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\

@@ -43,7 +43,8 @@ pub(crate) struct IncrArgs {
 
 impl IncrArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // Use at-most-once mode, so that the cluster does not have to track a client session for a single write.
+        // Do not retry if the response is lost. Safe retries need a session on the cluster, which is not worth opening
+        // for a single write.
         let client = self.cluster.client()?.at_most_once();
         let mut increment = client.increment(&self.key, self.delta);
         if let Some(ttl) = self.ttl {

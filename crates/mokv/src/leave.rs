@@ -57,7 +57,8 @@ impl LeaveArgs {
         if !self.yes && io::stdin().is_terminal() && !confirm("Permanently remove this node from the cluster?")? {
             return Err(Failure::error("cancelled: the node is still a member"));
         }
-        // Identify the member by ID, because another node may have taken over its name in the meantime.
+        // Remove the member by ID rather than by name. A new node may have joined under the same name since the member
+        // list was fetched.
         client.leave(&member.node_id.to_string()).await?;
         Ok(output::line(format_args!("{} has left", member.name))?)
     }

@@ -65,7 +65,8 @@ impl LockArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.lasting_client().await?;
         let ended = self.hold(&client).await;
-        // Wait for the client's background cleanup, but for at most one TTL. By then, the lease has expired anyway.
+        // Before exiting, let the client finish releasing the lock in the background. Wait for at most one TTL, because
+        // the lock's lease expires by then anyway.
         drop(timeout(self.ttl, client.settled()).await);
         ended
     }

@@ -38,7 +38,8 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Spawns the writer thread. `report` formats a warning from the total number of dropped lines.
+    /// Spawns the writer thread. If log lines are dropped, the thread calls `report` with their total count to build a
+    /// warning message.
     pub(crate) fn start(out: impl Write + Send + 'static, report: fn(u64) -> String) -> io::Result<Self> {
         let (waiting, messages) = sync_channel(WAITING_MAX);
         let dropped = Arc::new(AtomicU64::new(0));

@@ -1,5 +1,6 @@
-//! Combines Raft membership and gossip state into the table printed by `mokv member list`. Also provides the `mokv
-//! members` command for compatibility with release `ccf250a`.
+//! Builds the `mokv member list` table, which shows each node's Raft role and gossip state.
+//!
+//! Also implements `mokv members`, which is kept for compatibility with the older release `ccf250a`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -126,7 +126,8 @@ fn printable(value: &[u8]) -> String {
     text
 }
 
-/// Escapes control characters and bidirectional overrides, unless `is_kept` returns `true` for them.
+/// Escapes control characters and Unicode characters that change the text direction. Characters that match `is_kept`
+/// are left unchanged.
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
     let turns = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let escape = |c: char| if c.is_control() { c.escape_debug().collect() } else { c.escape_unicode().collect() };

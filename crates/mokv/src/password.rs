@@ -41,8 +41,8 @@ fn first_line(input: &mut impl BufRead) -> Result<String, Failure> {
     let text = decode_text(line.strip_suffix(b"\n").unwrap_or(&line));
     match text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
         true => Err(Failure::usage("the password is not valid UTF-8: save the password file as UTF-8")),
-        // Split into lines again, because input with CR-only line endings is read as one line and normalized by
-        // `decode_text`.
+        // Keep only the first line. `text` can contain several lines if the input uses CR line endings, because
+        // `read_until` stops only at LF.
         false => Ok(text.lines().next().unwrap_or_default().to_owned()),
     }
 }

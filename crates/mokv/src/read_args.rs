@@ -8,7 +8,8 @@ use mokv_server::server::config::parse_duration;
 
 use crate::exit::Failure;
 
-/// Consistency level of a read. `lease` is kept for scripts written for release `ccf250a`.
+/// Consistency level of a read. The deprecated `lease` level is still accepted, so that scripts written for the older
+/// release `ccf250a` keep working.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Level {
     /// Includes every write that was acknowledged before the request

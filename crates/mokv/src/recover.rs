@@ -40,7 +40,7 @@ pub(crate) struct RecoverArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
-    /// Increase the revision by this number, so that clients cannot mistake new writes for lost ones
+    /// Amount to add to the revision, so that new writes do not reuse the revision numbers of lost writes
     #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
     bump_revision: u64,
 

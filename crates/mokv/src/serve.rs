@@ -25,8 +25,8 @@ use crate::telemetry;
 use crate::text;
 use crate::typography::yaml_hint;
 
-/// The system-wide data directory, as used in the container image. Its parent directory must be created when mökv is
-/// installed.
+/// The system-wide data directory, which the container image uses. It is a possible default only if `/var/lib/mokv` was
+/// created during installation.
 const SHARED_STATE_DIR: &str = "/var/lib/mokv/data";
 
 const EXAMPLES: &str = "\
@@ -183,8 +183,10 @@ fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure>
     Ok(layers)
 }
 
-/// Canonicalizes a candidate path for a setting, or returns `None` if the path does not exist. A `data-dir` must also
-/// contain an identity file, to rule out unrelated directories with the same name.
+/// Returns the canonical form of `path`, or `None` if the path does not exist.
+///
+/// For the `data-dir` setting, the directory must also contain the file that stores the node's ID. This rules out
+/// unrelated directories that happen to have the same name.
 fn find(setting: &Setting, path: &Path) -> Option<PathBuf> {
     let is_there = setting.name != "data-dir" || path.join(identity::FILE).exists();
     if is_there { path.canonicalize().ok() } else { None }

@@ -1,4 +1,5 @@
-//! The deprecated `mokv servers` command, kept for scripts written for release `ccf250a`.
+//! The deprecated `mokv servers` command. It remains so that scripts written for the older release `ccf250a` keep
+//! working.
 
 use clap::Args;
 use serde::Serialize;

@@ -81,7 +81,8 @@ struct SetOptions {
 
 impl SetArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // Use at-most-once mode, so that the cluster does not have to track a client session for a single write.
+        // Do not retry if the response is lost. Safe retries need a session on the cluster, which is not worth opening
+        // for a single write.
         let client = self.cluster.client()?.at_most_once();
         let Self { key, value, options, output, .. } = self;
         let written = options.apply(client.set(&key, value.read()?)).await.map_err(Failure::of_write)?;

@@ -12,7 +12,7 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput};
 
-/// Number of characters of the state hash to show in the table.
+/// Number of characters to show in the HASH column, which contains a checksum of each node's data.
 const HASH_CHARS: usize = 12;
 
 const EXAMPLES: &str = "\
@@ -50,7 +50,7 @@ struct Report {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Node {
     address: String,
-    /// The member's ID and name. `None` for an address from `--endpoints`, where the node is not known in advance.
+    /// The node's ID and name from the member list. `None` if only its address is known, from `--endpoints`.
     member: Option<(u64, String)>,
 }
 
@@ -78,7 +78,8 @@ impl StatusArgs {
             return Err(Failure::unavailable("no node responded"));
         }
         let (answered, all) = (reports.iter().filter(|report| report.status.is_ok()).count(), reports.len());
-        // Do not report an outage with `routing=single`, because nodes that were not queried may still be serving.
+        // Skip the outage check if the user limited the query to specific nodes with `routing=single`. The other nodes
+        // may still be serving requests.
         if !self.cluster.is_single() && is_out_of_service(&reports) {
             let text = format!("the cluster is unavailable: {answered} of {all} nodes responded, but none is ready");
             return Err(Failure::unavailable(text));
@@ -90,15 +91,16 @@ impl StatusArgs {
 /// Returns `true` if some cluster members responded but no node is ready. This usually means that quorum is lost.
 fn is_out_of_service(reports: &[Report]) -> bool {
     let mut statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
-    // Require at least one cluster member, because nodes that are still waiting to join do not indicate an outage.
+    // A node without a cluster ID is still waiting to join, so it is not expected to be ready. Report an outage only if
+    // at least one responding node belongs to a cluster.
     statuses.clone().any(|status| !status.cluster_id.is_empty()) && statuses.all(|status| !status.ready)
 }
 
 /// Requests the status of every member and every configured endpoint concurrently. Endpoints are included because a
 /// member may be reachable only through a forwarded port.
 async fn ask_all(cluster: &ClusterArgs) -> Result<Vec<Report>, Failure> {
-    // Use the member list only if every member has an address. The first node of a restored cluster has none until
-    // shortly after startup.
+    // Use the member list only if every member has an address. After a restore from backup, the first node is briefly
+    // listed without an address.
     let is_complete =
         |members: &[Member]| !members.is_empty() && members.iter().all(|member| !member.rpc_addr.is_empty());
     let members = if cluster.is_single() { Ok(Vec::new()) } else { cluster.client()?.members().await };
@@ -128,8 +130,10 @@ fn nodes(members: Vec<Member>, endpoints: Vec<String>) -> Vec<Node> {
     nodes
 }
 
-/// Builds one report per member, or one per endpoint if no members are known. If a member is unreachable at its own
-/// address but responded through an endpoint, that response is used.
+/// Builds one status report per cluster member. If no members are known, builds one per `--endpoints` address.
+///
+/// A member may be unreachable at its advertised address but respond at an `--endpoints` address, such as a forwarded
+/// port. Its report then uses that response.
 fn reports(answers: Vec<(Node, Answer)>) -> Vec<Report> {
     let report = |(node, status): (Node, Answer)| {
         let name = node.member.map(|(_, name)| name).unwrap_or_default();
@@ -198,7 +202,7 @@ fn row(report: &Report, all: &[Report]) -> [String; 11] {
     ]
 }
 
-/// Finds two nodes with the same applied index but different state hashes, and returns their names.
+/// Returns the names of two nodes whose data differs even though they have applied the same log entries.
 fn divergence(reports: &[Report]) -> Option<(&str, &str)> {
     let mut seen: BTreeMap<(&str, u64), (&str, &str)> = BTreeMap::new();
     for status in reports.iter().filter_map(|report| report.status.as_ref().ok()) {
@@ -216,7 +220,7 @@ fn divergence(reports: &[Report]) -> Option<(&str, &str)> {
 #[derive(Debug, Serialize)]
 struct Entry<'a> {
     address: &'a str,
-    /// The node's name, set only if the node is unreachable. For reachable nodes, `status` contains the name.
+    /// The name of an unreachable node. `None` if the node responded, because `status` then includes the name.
     #[serde(rename = "name", skip_serializing_if = "Option::is_none")]
     silent: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -16,7 +16,7 @@ use crate::output;
 use crate::table::Table;
 use crate::terminal;
 
-/// Maximum number of lines in each of the findings and events sections.
+/// Maximum number of problems that `mokv top` shows. The same limit applies to recent events.
 const LINES_MAX: usize = 8;
 
 /// Show a live view of nodes, problems and recent events

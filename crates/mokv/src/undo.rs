@@ -81,8 +81,8 @@ impl UndoArgs {
                 return Err(Failure::usage("specify the restore point with --at TIME or --revision NUMBER"));
             }
         };
-        // Read the backup before listing the current keys. Reading the backup can take minutes, and any key modified
-        // after the listing is not restored.
+        // Read the backup first, because this can take minutes. The current keys should be listed as late as possible,
+        // since the restore skips any key that changes after it was listed.
         let past = client.read_past(&self.prefix, at).await.map_err(|error| match self.at {
             Some(time_ms) => {
                 Failure::from(error).and(format_args!("--at was interpreted as {} local time", moment(time_ms)))

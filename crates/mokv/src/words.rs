@@ -1,7 +1,8 @@
-//! Splits a line into words using shell-like quoting. Escapes in double quotes can represent any byte.
+//! Splits a line into words using shell-like quoting. Inside double quotes, escapes such as `\xff` can represent any
+//! byte.
 //!
-//! Words that start with a typographic quote are rejected. Word processors substitute such quotes for `"` and `'`, so
-//! it is unclear whether the quote is meant as part of the word.
+//! A word that starts with a curly quote (`“`) is rejected as ambiguous. The quote could be part of the word, or a word
+//! processor could have substituted it for `"` or `'`.
 
 use std::iter::Peekable;
 use std::str::Chars;

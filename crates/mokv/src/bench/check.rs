@@ -1,4 +1,4 @@
-//! `--check`: callers that compare what they read with what they wrote.
+//! Implements `mokv bench --check`, which verifies that clients read back the values they wrote.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,14 +11,15 @@ use super::{PREFIX, key};
 
 const COUNTERS: u64 = 8;
 
-/// Keys to which all callers add, and the number of acknowledged additions to each.
+/// Expected values of the counter keys that all benchmark clients increment. Only acknowledged increments are counted.
 #[derive(Default)]
 pub(super) struct Counters {
     added: [AtomicU64; COUNTERS as usize],
 }
 
 impl Counters {
-    /// Finds a counter whose value is not the number of acknowledged additions.
+    /// Checks that each counter equals its number of acknowledged increments. Returns a description of the first
+    /// mismatch.
     pub(super) async fn find_wrong(&self, client: &Client) -> Result<Option<String>, Error> {
         for (counter, added) in self.added.iter().enumerate() {
             let found = client.get(counter_key(counter as u64)).await?;
@@ -41,7 +42,8 @@ pub(super) struct Checked {
     client: Client,
     caller: u64,
     value: String,
-    /// The last value of each of its keys. `None` if nothing was written, or if the result of the last write is unknown.
+    /// The last value that this client wrote to each key. An entry is `None` if the key has not been written yet, or if
+    /// the outcome of the last write is unknown.
     written: Vec<Option<u64>>,
     counters: Arc<Counters>,
 }
@@ -52,7 +54,8 @@ impl Checked {
         Self { client, caller, value: "x".repeat(value_size), written, counters }
     }
 
-    /// Reads a key, writes it, or adds to a counter. Returns what is wrong with the value that it read.
+    /// Performs one read, write or counter increment. If a read does not return the last written value, returns a
+    /// description of the mismatch.
     pub(super) async fn call(
         &mut self,
         is_read: bool,

@@ -88,7 +88,7 @@ impl Connection {
         self.call("/etcdserverpb.KV/DeleteRange", &request).await.map(drop)
     }
 
-    /// Watches all keys from `start` to `end`. Returns when the watch has begun.
+    /// Starts watching the key range `start..end`, and waits for the server to confirm the watch.
     pub(super) async fn watch(&mut self, start: &str, end: &str) -> Result<Watch, Status> {
         let (key, range_end) = (start.to_owned().into(), end.to_owned().into());
         let create = WatchCreateRequest { key, range_end, ..Default::default() };
@@ -102,7 +102,7 @@ impl Connection {
         Ok(watch)
     }
 
-    /// Makes a call with one request and one response.
+    /// Makes a unary gRPC call (one request, one response).
     async fn call(&mut self, path: &'static str, request: &impl Message) -> Result<Bytes, Status> {
         let (response, mut body) = self.begin(path).await?;
         body.send_data(framed(request), true).map_err(broken)?;

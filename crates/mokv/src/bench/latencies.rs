@@ -1,10 +1,10 @@
-//! Latencies of a benchmark, as histograms over time.
+//! Records benchmark latencies, using one histogram per time interval.
 
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-/// Number of histograms that a run is divided into.
+/// Number of time intervals to divide a benchmark run into. Each interval has its own latency histogram.
 const SLICES: u32 = 100;
 
 /// Minimum length of time that a histogram covers.
@@ -50,7 +50,7 @@ impl Latencies {
     pub(super) fn total(&self) -> Percentiles {
         let mut total = Histogram::<u32>::new(3).expect("three digits are valid");
         for slice in &self.slices {
-            // This can't fail: the total grows as needed.
+            // Merging cannot fail, because the `total` histogram resizes automatically.
             total.add(slice).unwrap_or_default();
         }
         Percentiles::of(&total)

@@ -26,7 +26,7 @@ pub(super) enum Workload {
     Get,
     /// Transactions that read one key and set another one
     Txn,
-    /// Writes that are sent to all watchers. The latency is the time from a write to its arrival at a watcher
+    /// Writes to watched keys. Measures how long each write takes to reach the watchers
     Watch,
 }
 
@@ -85,7 +85,7 @@ impl Tally {
     }
 }
 
-/// One of many concurrent callers. It makes one call at a time.
+/// A simulated client that sends one request at a time. The benchmark runs many of them concurrently.
 pub(super) struct Caller {
     pub(super) connection: Connection,
     pub(super) number: u64,
@@ -103,7 +103,8 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    /// Makes calls until the run is over. Returns a description of the first wrong value that `--check` found.
+    /// Sends requests until the benchmark ends. If `--check` detects an incorrect value, stops early and returns a
+    /// description of the mismatch.
     pub(super) async fn run(mut self) -> Option<String> {
         while self.tally.start.elapsed() < self.duration && !self.tally.is_over.load(Ordering::Relaxed) {
             let due = self.pace.next().await?;

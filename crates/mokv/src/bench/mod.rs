@@ -42,11 +42,11 @@ use crate::signals::Signals;
 const EXAMPLES: &str = "\
 Keys begin with mokv-bench/ and are deleted at the end. SIGINT or SIGTERM ends the run early and prints the report.
 
-Without --rate, each caller waits for a response before it sends the next request. A stall then delays only a few \
+Without --rate, each client waits for a response before it sends the next request. A stall then delays only a few \
 requests, so the latencies look too good (coordinated omission). With --rate, requests follow a fixed schedule, and \
 latency is measured from the scheduled time.
 
-With --check, callers verify that they read what they wrote, and that counters match the acknowledged increments. You can \
+With --check, clients verify that they read what they wrote, and that counters match the acknowledged increments. You can \
 kill nodes during the run: no call fails if a new leader is elected within --timeout.
 
 Examples:
@@ -72,7 +72,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
 
-    /// Number of concurrent callers, each with one request at a time
+    /// Number of concurrent clients to simulate. Each client sends one request at a time
     #[arg(long, value_name = "NUMBER", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=65536))]
     clients: u64,
 
@@ -80,7 +80,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "NAME", default_value = "mixed")]
     workload: Workload,
 
-    /// Percentage of requests that are reads, with --workload mixed
+    /// Percentage of requests that are reads. Applies only to --workload mixed
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     reads: u32,
 
@@ -88,11 +88,11 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
 
-    /// Number of watchers, with --workload watch
+    /// Number of watchers. Applies only to --workload watch
     #[arg(long, value_name = "NUMBER", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=65536))]
     watchers: u64,
 
-    /// Number of keys per caller
+    /// Number of keys per client
     #[arg(long, value_name = "NUMBER", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
 
@@ -104,7 +104,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "NAME", default_value = "mokv")]
     api: Api,
 
-    /// Number of connections that the callers share, with --api etcd
+    /// Number of connections shared by all clients. Applies only to --api etcd
     #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=65536))]
     connections: u64,
 
@@ -112,11 +112,12 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
 
-    /// Use the existing keys (mokv-bench/CALLER/NUMBER): do not create them first or delete them afterwards
+    /// Reuse existing keys instead of creating them before the run and deleting them afterwards. The keys are named
+    /// mokv-bench/CLIENT/NUMBER
     #[arg(long, conflicts_with = "check")]
     keep_keys: bool,
 
-    /// Check every value that is read, and that no write is lost or repeated
+    /// Verify that reads return the latest value and that no write is lost or applied twice
     #[arg(long)]
     check: bool,
 
@@ -137,7 +138,7 @@ impl BenchArgs {
             AtomicFile::open(path, 0o666).map(|file| (path, file)).map_err(|error| write_failure(path, &error))
         });
         let plot = plot.transpose()?;
-        // A wrong address is reported at once, not after the timeout.
+        // Test the connection first, so that the user learns about a wrong address without waiting for the timeout.
         if self.api == Api::Mokv
             && let Err(error) = self.cluster.client()?.servers().await
         {
@@ -181,7 +182,7 @@ impl BenchArgs {
         match (wrong.or(missing), tally.first_failure()) {
             (Some(wrong), _) => Err(Failure::error(wrong)),
             (None, Some(error)) => {
-                Err(Failure::error(format!("{} calls failed, the first one: {error}", report.failed)))
+                Err(Failure::error(format!("{} calls failed. The first error was: {error}", report.failed)))
             }
             (None, None) => deleted,
         }
@@ -235,7 +236,8 @@ impl BenchArgs {
         Ok(watchers)
     }
 
-    /// Runs a caller on each connection. Returns a description of the first wrong value that `--check` found.
+    /// Runs one simulated client per connection. If `--check` detects an incorrect value, returns a description of the
+    /// first mismatch.
     async fn call(
         &self,
         connections: Vec<Connection>,
@@ -284,7 +286,7 @@ impl BenchArgs {
     }
 }
 
-/// Returns one of the keys of a caller.
+/// Builds a benchmark key of the form `mokv-bench/CLIENT/INDEX`. Each simulated client has its own keys.
 fn key(caller: u64, index: u64) -> String {
     format!("{PREFIX}{caller}/{index}")
 }

@@ -19,17 +19,18 @@ pub(super) enum Pace {
     Fixed(Arc<Schedule>),
 }
 
-/// Due times of calls at a fixed rate.
+/// A schedule for sending requests at a fixed rate.
 pub(super) struct Schedule {
     start: Instant,
     per_second: f64,
-    /// Number of calls that are due and have not begun.
+    /// Holds one permit for each request that is due but has not been sent yet.
     due: Semaphore,
     begun: AtomicU64,
 }
 
 impl Pace {
-    /// Starts a schedule with this many calls per second, which ends after `duration`. Without a rate, callers don't wait.
+    /// Schedules `per_second` requests per second for `duration`. If `per_second` is `None`, requests are sent as fast
+    /// as possible.
     pub(super) fn new(per_second: Option<u64>, start: Instant, duration: Duration) -> Self {
         let Some(per_second) = per_second else { return Self::Closed };
         let schedule =
@@ -50,7 +51,7 @@ impl Pace {
         Some(schedule.start + Duration::from_secs_f64(number as f64 / schedule.per_second))
     }
 
-    /// Number of calls that were due and did not begin, because all callers were busy until the end.
+    /// Returns the number of scheduled requests that were never sent because the clients could not keep up.
     pub(super) fn not_begun(&self) -> u64 {
         match self {
             Self::Closed => 0,

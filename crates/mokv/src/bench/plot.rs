@@ -1,4 +1,4 @@
-//! A picture of latencies over time, as SVG.
+//! Renders an SVG chart of latency over time.
 
 use std::fmt::Write;
 
@@ -21,7 +21,8 @@ const LINES: [Line; 4] = [
     ("median", "#1e8449", |latency| latency.p50),
 ];
 
-/// Draws `latencies`, pairs of seconds and percentiles. The vertical axis is logarithmic.
+/// Renders an SVG latency chart with a logarithmic y-axis. Each entry in `latencies` contains the elapsed time in
+/// seconds and the percentiles at that time.
 pub(super) fn draw(title: &str, latencies: &[(f64, Percentiles)]) -> String {
     let values = || latencies.iter().flat_map(|(_, latency)| [latency.p50, latency.max]).filter(|micros| *micros > 0);
     // Whole powers of ten around all values.

@@ -10,7 +10,7 @@ use super::stream::{self, Stream};
 use crate::cluster_args::Login;
 use crate::exit::Failure;
 
-/// Maximum number of keys in one command that deletes keys.
+/// Maximum number of keys to delete with a single Redis command.
 const DELETE_MAX: usize = 1000;
 
 /// The channel to which written values are published for watchers.
@@ -54,12 +54,13 @@ impl Connection {
         self.call(&commands).await.map(drop)
     }
 
-    /// Sets a key and sends its value to the watchers.
+    /// Writes a key and publishes the new value to the Redis channel that the watchers subscribe to.
     pub(super) async fn publish(&mut self, key: &str, value: &[u8]) -> Result<(), String> {
         self.call(&[&[b"SET", key.as_bytes(), value], &[b"PUBLISH", CHANNEL.as_bytes(), value]]).await.map(drop)
     }
 
-    /// Subscribes to published values. The connection can only receive afterwards.
+    /// Subscribes to the benchmark's Redis channel. After this call, the connection can only be used to receive
+    /// messages.
     pub(super) async fn watch(&mut self) -> Result<(), String> {
         self.call(&[&[b"SUBSCRIBE", CHANNEL.as_bytes()]]).await.map(drop)
     }
@@ -78,7 +79,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends commands together. Returns the reply to the last one.
+    /// Sends `commands` as one pipelined batch and returns the reply to the last command.
     async fn call(&mut self, commands: &[&[&[u8]]]) -> Result<Vec<Bytes>, String> {
         self.request.clear();
         for command in commands {
@@ -92,7 +93,8 @@ impl Connection {
         self.stream.write_all(&self.request).await.map_err(|error| error.to_string())?;
         self.stream.flush().await.map_err(|error| error.to_string())?;
         let (mut last, mut failure) = (Vec::new(), None);
-        // Even after an error, each command has a reply.
+        // Read every reply, even after an error. Redis sends one reply per command, and an unread reply would be
+        // mistaken for the response to the next request.
         for _ in commands {
             match self.reply().await {
                 Ok(reply) => last = reply,

@@ -10,14 +10,14 @@ use super::{PREFIX, PREFIX_END, etcd, key, redis};
 use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 
-/// The API through which a store is called.
+/// The API that the benchmark uses to send requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Api {
-    /// The Rust client of mökv, shared by all callers
+    /// mökv's native API. All simulated clients share one instance of the Rust client
     Mokv,
     /// etcd's gRPC API, served by both etcd and mökv
     Etcd,
-    /// Redis: each caller has a connection
+    /// The Redis protocol. Each simulated client has its own connection
     Redis,
 }
 
@@ -25,7 +25,7 @@ pub(super) enum Api {
 pub(super) enum Call {
     Get(String),
     Set(String, Bytes),
-    /// Reads a key and sets another one in one transaction.
+    /// A transaction that reads one key and writes another.
     Txn {
         read: String,
         set: String,
@@ -41,7 +41,8 @@ pub(super) enum Connection {
 }
 
 impl Connection {
-    /// Returns one connection handle per caller. With etcd's API, the handles share `connections` HTTP/2 connections.
+    /// Returns a connection handle for each simulated client. With the etcd API, the handles share a pool of HTTP/2
+    /// connections, and `connections` is the pool size.
     pub(super) async fn open(
         api: Api,
         cluster: &ClusterArgs,
@@ -98,7 +99,7 @@ impl Connection {
         }
     }
 
-    /// Sets a key. Its watchers receive the value.
+    /// Writes a key and notifies the benchmark's watchers of the new value.
     pub(super) async fn publish(&mut self, key: String, value: Bytes) -> Result<(), String> {
         match self {
             Self::Redis(connection) => connection.publish(&key, &value).await,

@@ -1,4 +1,4 @@
-//! Watchers of a benchmark: each receives all values that the callers write.
+//! Watchers for `mokv bench --workload watch`. Each watcher receives every value written during the benchmark.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,7 +42,7 @@ impl Watchers {
         Self { tasks, tally: tally.clone() }
     }
 
-    /// Waits until each watcher has received each write. Fails if that takes longer than `limit`.
+    /// Waits until all writes have been delivered to every watcher. Fails if this takes longer than `limit`.
     pub(super) async fn finish(self, limit: Duration) -> Result<(), String> {
         let expected = self.tally.writes.load(Ordering::Relaxed) * self.tasks.len() as u64;
         let received = || self.tally.events.load(Ordering::Relaxed);

@@ -230,7 +230,7 @@ fn count(nodes: usize) -> String {
     if nodes == 1 { "1 node".to_owned() } else { format!("{nodes} nodes") }
 }
 
-/// Waits for the first supervisor task to finish. Before shutdown, a supervisor finishes only if it fails.
+/// Waits until one of the tasks that supervise the nodes fails. These tasks otherwise run until shutdown.
 async fn first_failure(supervisors: &mut JoinSet<Result<(), Failure>>) -> Result<(), Failure> {
     match supervisors.join_next().await {
         Some(ended) => ended.map_err(Failure::error)?,
@@ -270,7 +270,8 @@ async fn look(plan: &[NodePlan], clients: &[Client]) -> Result<Vec<Member>, Erro
     if let Some(node) = plan.iter().find(is_missing) {
         return Err(Error::Unavailable(format!("{} has not joined the cluster yet", node.name)));
     }
-    // A fully formed cluster has an odd number of voters, so an even count means that a promotion is still pending.
+    // Wait until the number of voting members is odd. The cluster aims for an odd number, so an even number means that
+    // another node is about to become a voter.
     let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
     if voters % 2 == 0 {
         return Err(Error::Unavailable(format!("only {voters} of {} members are voters so far", members.len())));

@@ -11,7 +11,7 @@ use crate::exit::Failure;
 
 /// Port offset between consecutive nodes. Each node needs two adjacent ports, and steps of ten are easy to remember.
 const PORT_STEP: u16 = 10;
-/// Port offset between attempts when searching for free ports to suggest for a second cluster.
+/// Step size of the search for free ports. If a port is in use, `mokv dev` searches for alternatives to suggest.
 const PORT_SEARCH_STEP: u16 = 100;
 /// Maximum number of port ranges to try when searching for free ports.
 const PORT_SEARCH_ATTEMPTS: u16 = 50;
@@ -126,7 +126,8 @@ fn command_beside(plan: &[NodePlan], dir: &Path, is_secure: bool) -> Option<Stri
 struct Record {
     nodes: u16,
     rpc_port: u16,
-    /// Whether TLS and access control are enabled. `None` in files written by releases `ccf250a` and `52e01bc`.
+    /// Whether TLS and access control are enabled. Optional because older releases (`ccf250a` and `52e01bc`) did not
+    /// write this field.
     is_secure: Option<bool>,
 }
 
@@ -135,10 +136,12 @@ pub(super) fn certs_dir(dir: &Path) -> PathBuf {
     dir.join("certs")
 }
 
-/// Creates the data directory and records the cluster's settings in it.
+/// Creates the data directory and saves the cluster's settings in it.
 ///
-/// Fails if the directory already contains a cluster with more nodes or a different gRPC port. Returns `true` if
-/// `secure` is set or was set on an earlier run.
+/// Returns whether the cluster uses TLS and access control. Once enabled with `secure`, they stay enabled on later
+/// runs.
+///
+/// Fails if the directory already contains a cluster with more nodes or a different gRPC port.
 pub(super) fn claim(dir: &Path, plan: &[NodePlan], secure: bool) -> Result<bool, Failure> {
     let cannot = |error: io::Error| Failure::error(format!("can't use {}: {error}", dir.display()));
     fs::create_dir_all(dir).map_err(cannot)?;

@@ -67,8 +67,8 @@ impl Copy {
         }
     }
 
-    /// Copies the source cluster's current revision and returns it. Returns `None` if the revision is compacted before
-    /// the copy finishes.
+    /// Copies all keys as of the source cluster's current revision, and returns that revision. Returns `None` if the
+    /// source discards the revision through compaction before the copy finishes.
     async fn copy_one_revision(&mut self, done: &'static str) -> Result<Option<i64>, Failure> {
         let no_end = Bytes::from_static(&[0]);
         let first = self.from.read(no_end.clone(), no_end.clone(), 0, 1).await;

@@ -45,8 +45,10 @@ impl Leases {
         Self { copied, _keep_alive: keep_alive }
     }
 
-    /// Returns the lease ID to use on the target cluster, or 0 (no lease) if the lease has already ended on the source.
-    /// Keys of an ended lease are about to be deleted anyway.
+    /// Returns the lease ID to attach to a key that is copied to the target cluster.
+    ///
+    /// Returns 0 (no lease) if the lease has already ended on the source. This is safe because the source deletes the
+    /// lease's keys, and those deletions are mirrored too.
     pub(super) fn at_target(&self, lease: i64) -> i64 {
         if self.copied.lock().contains(&lease) { lease } else { 0 }
     }

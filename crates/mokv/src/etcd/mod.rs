@@ -17,8 +17,10 @@ pub(crate) use self::remote::Remote;
 use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 
-/// TLS and login options for connecting to etcd. Each option requires the address argument, whose ID is `etcd`. The
-/// explicit conflict with `file` is needed because clap does not enforce `requires = "etcd"` when `file` is given.
+/// TLS and login options for connecting to etcd.
+///
+/// These options require `--from-etcd` or `--to-etcd`, which both have the clap ID `etcd`. If a file is given, clap
+/// skips that check, so each option also declares a conflict with `file`.
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
     /// Directory containing etcd's ca.crt, plus tls.crt and tls.key if etcd requires a client certificate

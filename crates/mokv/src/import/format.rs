@@ -55,8 +55,8 @@ impl Format {
                     continue;
                 }
                 Some(b'/') if line.starts_with(b"//") => continue,
-                // The preceding lines looked like a spreadsheet title, but no CSV header followed. Fall back to JSON
-                // Lines.
+                // Stop looking for a CSV header and fall back to JSON Lines. The lines so far could have been a
+                // spreadsheet's title, but no header followed them.
                 _ if titles > 0 && (titles > table::LINES_ABOVE_MAX || !is_above_header(line)) => Self::Jsonl,
                 Some(b'[' | b'/') if titles == 0 => Self::Json,
                 Some(b'{') if titles == 0 => {
@@ -80,7 +80,8 @@ impl Format {
         let is_cut_off = match serde_json::from_slice::<Value>(line) {
             Ok(Value::Object(fields)) if fields.contains_key("kvs") => return Ok(Self::Json),
             Ok(Value::Object(fields)) if !json::is_pair_or_answer(&fields) => false,
-            // A `kvs` field identifies an etcd response, even if the line was truncated at the length limit.
+            // An etcd response can be a single line that is too long to read in full. Recognize it by its `kvs` field,
+            // even though the JSON is incomplete.
             Err(error) if error.is_eof() && line.windows(5).any(|part| part == b"\"kvs\"") => return Ok(Self::Json),
             Err(error) if error.is_eof() => true,
             _ => return Ok(Self::Jsonl),
@@ -88,8 +89,9 @@ impl Format {
         let begin = read.len();
         while read[begin..].trim_ascii().is_empty() && read_line(text, read)? > 0 {}
         let next = read[begin..].trim_ascii();
-        // If the first line is a complete object, any further content means JSON Lines. If the first line is
-        // incomplete, assume JSON Lines only if the second line is a valid pair.
+        // Use the second line to distinguish JSON from JSON Lines.
+        // - After an incomplete object, assume JSON Lines only if the second line is a valid record on its own.
+        // - After a complete object, assume JSON Lines if there is a second line at all.
         let is_jsonl = if is_cut_off { Exported::parse(next).is_ok() } else { !next.is_empty() };
         Ok(if is_jsonl { Self::Jsonl } else { Self::Json })
     }

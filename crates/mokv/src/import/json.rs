@@ -50,8 +50,8 @@ pub(super) fn read(text: impl BufRead, sink: &mut impl Sink) {
     while !is_over {
         let mut members = None;
         let mut take_item = |item: Value, is_in_array: bool| match item {
-            // Save this object for later. If it is the only value in the input, its fields are imported as key-value
-            // pairs.
+            // An object like `{"a": "1", "b": "2"}` is imported as one key per field, but only if nothing follows it.
+            // Keep the object until we know whether the input ends here.
             Value::Object(fields) if is_first && !is_in_array && !is_pair_or_answer(&fields) => {
                 members = Some(fields);
                 true
@@ -84,7 +84,8 @@ pub(super) fn read(text: impl BufRead, sink: &mut impl Sink) {
     }
 }
 
-/// Returns a hint for a syntax error if the last character read is a common mistake, such as a single quote.
+/// Returns a hint about the character that caused a JSON syntax error. Only common mistakes, such as single quotes,
+/// have a hint.
 fn unexpected(text: &mut Counted<impl Read>) -> Option<String> {
     // The parser consumed only the character's first byte. Read up to three more bytes to complete the UTF-8 sequence.
     let mut character = vec![text.last];

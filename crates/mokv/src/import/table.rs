@@ -107,8 +107,8 @@ pub(super) fn read(mut text: impl BufRead, sink: &mut impl Sink) {
             return;
         }
     };
-    // Correct the line numbers for CRLF files. The `csv` crate records a row's position before consuming the previous
-    // LF, so its count is one too low.
+    // Add one to the line numbers in CRLF files. The `csv` crate records a row's position before it reads the LF that
+    // ends the previous row, so it reports the previous line.
     let lag = u64::from(header.ends_with(b"\r\n"));
     let mut rows =
         ReaderBuilder::new().delimiter(columns.delimiter).has_headers(false).flexible(true).from_reader(text);

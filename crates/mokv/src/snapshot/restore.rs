@@ -67,8 +67,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
-    /// Increase the revision by this amount, so that clients cannot mistake new writes for old ones. Must exceed the
-    /// number of revisions written since the backup. Use 0 to keep the original revision when inspecting old data
+    /// Amount to add to the revision, so that new writes do not reuse revision numbers that clients have already seen.
+    /// Must exceed the number of revisions written since the backup. Use 0 if you only want to inspect old data
     #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
     bump_revision: u64,
 

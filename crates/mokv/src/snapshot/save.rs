@@ -105,6 +105,7 @@ async fn receive(
         size += piece.len() as u64;
     }
     decoder.finish().map_err(broken)?;
-    // `facts` is always set here, because the decoder rejects snapshots without a header.
+    // `facts` cannot be `None` here. It is read from the snapshot's header, and `finish` fails if the header is
+    // missing.
     Ok(facts.unwrap_or_default().bytes("size", size))
 }

@@ -78,8 +78,8 @@ impl TxnArgs {
         let answer = client.txn(txn.map_err(Failure::usage)?).await.map_err(Failure::of_write)?;
         let succeeded = answer.succeeded;
         let is_incomplete = answer.truncated;
-        // A truncated list is not an error, because its `more` flag is shown in the output. Any other truncation means
-        // that values are missing.
+        // Treat a truncated response as an error, because values are missing. The exception is a truncated key listing,
+        // whose `more` flag already shows the user that it is incomplete.
         let lacks_values =
             is_incomplete && !answer.results.iter().any(|done| matches!(done, TxnResult::List { more: true, .. }));
         if is_incomplete {
