@@ -51,7 +51,8 @@ pub enum Answer {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// Response to a set or delete whose condition failed. Also returned for a `keep_value` set on a missing key.
+    /// The set or delete had no effect, because its condition failed. Also returned if a set tried to keep the value of
+    /// a missing key.
     Unmet {
         /// The revision at which the condition was evaluated.
         revision: u64,

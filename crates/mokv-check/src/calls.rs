@@ -36,7 +36,7 @@ pub enum Malformed {
         call: u64,
     },
     /// A call's return time is earlier than its start time.
-    #[error("call {call} returned before it was made")]
+    #[error("the return time of call {call} is earlier than its start time")]
     ReturnedEarly {
         /// ID of the call with inconsistent timestamps.
         call: u64,
@@ -58,7 +58,7 @@ pub enum Malformed {
         second: u64,
     },
     /// One branch of a transaction writes the same key twice.
-    #[error("the transaction of call {call} writes {key:?} twice")]
+    #[error("the transaction in call {call} writes key {key:?} twice")]
     WrittenTwice {
         /// ID of the call that contains the transaction.
         call: u64,

@@ -144,8 +144,8 @@ struct Register<'a> {
 struct State<'a> {
     /// Index of the first successful call that has not been linearized yet.
     first: usize,
-    /// Bitset of the linearized calls, starting at index `first`. It stays small, because only calls that overlap
-    /// `first` in time can be ordered before it.
+    /// Bitset of the calls that have been linearized. Bit 0 stands for the call at index `first`. The bitset stays
+    /// small, because a later call can only be ordered before that call if the two ran concurrently.
     window: Vec<u64>,
     /// Bitset of the calls with an unknown outcome that are assumed to have taken effect.
     unknown: Vec<u64>,
@@ -193,7 +193,8 @@ fn is_plain(op: &Op) -> bool {
     match op {
         Op::Set(Set { condition, .. }) | Op::Delete(Delete { condition, .. }) => condition.is_none(),
         Op::Txn(_) => false,
-        // Other complex writes need no handling here, because `Calls::is_special` already excludes their keys.
+        // Writes such as increments and range deletes need no handling here, because the checker already skips their
+        // keys (see `Calls::is_special`).
         _ => true,
     }
 }
@@ -224,10 +225,10 @@ fn is_fresh(read: Read) -> bool {
 }
 
 impl<'a> Register<'a> {
-    /// Discards writes with an unknown outcome whose value was never observed. Each one would double the search space
-    /// without affecting the verdict.
+    /// Discards each write with an unknown outcome if no call ever saw its value. Every such write would double the
+    /// search space without affecting the result.
     ///
-    /// Nothing is discarded if any delete found the key, because that delete may have observed one of these writes.
+    /// If any delete reported that the key existed, all writes are kept, because one of them may have created the key.
     fn drop_unseen(&mut self) {
         let seen: HashSet<&str> = self.answered.iter().filter_map(|step| step.action.seen()).collect();
         let found = self.answered.iter().any(|step| step.action == Action::Delete(Some(true)));
@@ -256,8 +257,8 @@ impl<'a> Register<'a> {
                 best = (ordered, state.clone());
             }
             let next = self.successors(&state);
-            // Push in reverse, so that successful calls are tried first, by start time. Calls with an unknown outcome
-            // are tried last.
+            // Push the states in reverse, because `open` is a stack. The search then tries successful calls first, in
+            // order of start time, and calls with an unknown outcome last.
             open.extend(next.into_iter().rev().filter(|state| seen.insert(state.clone())));
         }
         let (ordered, state) = best;
@@ -278,8 +279,8 @@ impl<'a> Register<'a> {
         }
         let deadline = self.deadline(state);
         for (place, step) in self.unknown.iter().enumerate().take_while(|(_, step)| step.from <= deadline) {
-            // Skip an unknown write that would not change the value, because that is equivalent to it never being
-            // applied.
+            // This write may or may not have been applied. If it would leave the value unchanged, both cases are
+            // equivalent, so skip it.
             let changed = step.action.apply(state.value).filter(|value| *value != state.value);
             if let Some(value) = changed.filter(|_| !bit(&state.unknown, place)) {
                 let mut state = state.clone();

@@ -49,15 +49,16 @@ pub enum Watched {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seen {
-    /// The revision up to which all events have been delivered. If `more` is set, this revision itself is still
-    /// incomplete.
+    /// The watch has delivered all events up to and including this revision. However, if `more` is set, the rest of
+    /// this revision's events are still to come.
     pub revision: u64,
     /// The events in this response, in revision order.
     pub events: Vec<WatchEvent>,
     /// The key-value pairs that existed when the watch started, if `list_first` was set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pairs: Vec<Pair>,
-    /// Whether the current revision or the initial list continues in the next response.
+    /// True if a revision's events or the initial key listing did not fit into this response. The next response
+    /// continues where this one ends.
     #[serde(default, skip_serializing_if = "is_false")]
     pub more: bool,
 }

@@ -147,8 +147,8 @@ impl Client {
     }
 
     async fn step(&mut self) {
-        // Skip the random draw if extra lease calls are disabled, so that the option doesn't affect the random sequence
-        // of other seeds.
+        // Only draw a random number if extra lease calls are enabled. An unnecessary draw would shift the random
+        // sequence, and so change the runs that don't use this option.
         if self.load.lease_calls > 0 && self.draw(self.load.lease_calls) {
             match self.leases.is_empty() {
                 true => {
@@ -286,8 +286,8 @@ impl Client {
     fn any_txn(&mut self, may_nest: bool) -> Txn {
         let compare = (0..self.rng.random_range(0..3)).map(|_| self.any_compare()).collect();
         let then = self.any_ops(may_nest);
-        // Leave a nested transaction's `otherwise` branch empty, because the duplicate key check counts both of its
-        // branches.
+        // Leave the `otherwise` branch of a nested transaction empty. If both of its branches wrote the same key, that
+        // would be rejected as a duplicate write, even though only one branch runs.
         let otherwise = if may_nest { self.any_ops(false) } else { Vec::new() };
         Txn { compare, then, otherwise }
     }

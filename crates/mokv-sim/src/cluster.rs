@@ -90,7 +90,8 @@ struct Host {
     /// Number of times a node has been started on this host. Also used to ignore events from earlier processes.
     starts: u64,
     state: State,
-    /// An injected fault that allows the node to exit or fail to start without violating an invariant.
+    /// The injected fault, if any, that may cause this node to exit or fail to start. While this is set, such a failure
+    /// is expected and doesn't fail the test.
     excuse: Option<Excuse>,
     /// Whether the host is permanently shut down.
     is_gone: bool,
@@ -594,8 +595,10 @@ impl Cluster {
         true
     }
 
-    /// Removes a member through the admin API, retrying until the deadline. Does nothing with gossip discovery, where a
-    /// replacement node displaces the old member automatically.
+    /// Removes a member through the admin API, retrying until the deadline.
+    ///
+    /// Does nothing if the nodes discover each other through gossip. Such a cluster removes the old member
+    /// automatically when its replacement joins.
     pub async fn remove(&self, node_id: NodeId, deadline: Instant) -> bool {
         if self.inner.plan.discovery != Discovery::Operator {
             return true;
@@ -695,7 +698,8 @@ impl Cluster {
         self.inner.is_formed.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `true` once all nodes have joined the cluster. Before that, a node may hold the only copy of some data.
+    /// Returns `true` once all nodes have joined the cluster. Disks must not be damaged before then, because one node
+    /// may hold the only copy of some data.
     pub fn is_formed(&self) -> bool {
         self.inner.is_formed.load(Ordering::Relaxed)
     }

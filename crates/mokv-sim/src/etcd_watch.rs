@@ -70,8 +70,8 @@ fn bounds(keys: &Watched) -> (Bytes, Bytes) {
 
 /// Converts an etcd watch response for the history checker.
 ///
-/// The initial "created" response is skipped, unless `begins` indicates a watch from the latest revision. In that case,
-/// the response provides the starting revision.
+/// etcd's initial "created" response is normally skipped. If the watch starts at the latest revision (`begins` is
+/// `true`), the response is kept, because it reports which revision that is.
 fn seen(answer: WatchResponse, begins: bool) -> Result<Option<Seen>, Status> {
     if answer.canceled {
         return Err(match answer.compact_revision {

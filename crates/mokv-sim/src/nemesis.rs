@@ -218,7 +218,8 @@ impl Nemesis {
     fn fill(&mut self, host: usize) {
         let disk = self.cluster.disk(host);
         let left = *[0, 700, 5_000, 40_000].choose(&mut self.rng).expect("not empty");
-        // Allow the node to exit, because the writes already in flight may not fit into the log's reserved space.
+        // Don't fail the test if the node exits. The log reserves some disk space in advance, but that may not be
+        // enough for the writes already in flight.
         self.cluster.excuse(host, Excuse::FullDisk);
         disk.set_capacity(Some(disk.used() + left));
         self.later(move |cluster| cluster.disk(host).set_capacity(None));

@@ -253,7 +253,8 @@ impl Net {
         self.state().snapshot_chunks_max = Some(1);
     }
 
-    /// Returns the chunk at which to interrupt the current snapshot transfer, and increments it for the next transfer.
+    /// Returns the number of chunks after which to interrupt this snapshot transfer. Each call raises the limit by one,
+    /// so that the next transfer gets further.
     fn take_snapshot_chunks_max(&self) -> Option<u64> {
         let mut state = self.state();
         let now = state.snapshot_chunks_max;
@@ -490,7 +491,8 @@ impl Drop for Cancellation {
         }
         let (way, callee) = (self.way.clone(), self.at_callee.clone());
         harness(async move {
-            // Ignore the result, because a broken connection also cancels the remote handler.
+            // Wait for the cancellation to cross the network. Ignore errors, because the remote handler must also be
+            // aborted if the connection breaks.
             drop(way.travel().await);
             callee.abort();
         });
@@ -582,8 +584,8 @@ impl SimPeer {
         Ok(service)
     }
 
-    /// Like [`SimPeer::service`], but for streaming RPCs. Also validates the remote node's incarnation immediately,
-    /// without simulating a network delay.
+    /// Returns the remote node's service for a streaming RPC, like [`SimPeer::service`]. Also checks that the remote
+    /// node isn't running on an old copy of its data directory. This check has no simulated network delay.
     fn streamed(&self, way: &Way) -> Result<PeerService, Status> {
         let service = self.service(way, false).inspect_err(|status| self.caller.note_refusal(status))?;
         self.caller.admit_answer(self.to()?, service.node().starts().own())?;

@@ -141,8 +141,9 @@ impl Observer {
         Self { trace, recorder, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Registers a started node and checks that it still has the entries that it acknowledged. The check is skipped if
-    /// `is_old` marks the disk as a deliberately stale copy.
+    /// Registers a node that has just started, and checks that it still has all log entries that it acknowledged
+    /// earlier. The check is skipped if `is_old` is `true`, which means that the test deliberately gave the node a
+    /// stale disk.
     pub fn started(&self, node: &Node, host: usize, disk: &SimDisk, is_old: bool) {
         let machine = Machine {
             disk: disk.clone(),
@@ -252,8 +253,8 @@ impl Observer {
             machine.without_power()
         };
         let asked = vote_from_proto(asked);
-        // Also accept a committed vote for the same term. The voter may have learned of the term's leader since it
-        // voted, which also prevents it from voting again.
+        // The vote on disk must prevent the node from voting again in this term. A committed vote, which names the
+        // term's elected leader, also does that. The node may have stored one since it voted, so accept that too.
         let is_bound = |vote: Vote| {
             let same_term = vote.leader_id.term == asked.leader_id.term;
             vote.leader_id >= asked.leader_id || same_term && vote.committed
@@ -282,8 +283,8 @@ impl Observer {
             let Some(applied) = reference.applied.get(index) else { return };
             let settled = reference.membership.log_id().map_or(0, |id| id.index);
             let configs = reference.membership.membership().get_joint_config();
-            // Skip the check around membership changes, because the observer can't tell which quorum applied to the
-            // write.
+            // Skip the check if the membership is changing or has changed since the write. It is then unclear which
+            // voters had to persist the write.
             let last_sent = state.memberships_sent.last_key_value().map_or(0, |((index, _), _)| *index);
             if configs.len() != 1 || last_sent > settled || settled > *index {
                 return;
@@ -423,7 +424,8 @@ impl Observer {
             }
             return;
         }
-        // The reference must apply entries in order, so skip this entry if earlier ones are still missing.
+        // The reference state machine must apply log entries in order, so skip this entry if earlier ones are still
+        // missing.
         if state.reference.next() != index {
             return;
         }

@@ -175,7 +175,8 @@ pub struct Load {
     pub in_session: u32,
     /// Percentage of reads that use local consistency and may return stale data.
     pub local: u32,
-    /// Percentage of calls that renew or query a lease, in addition to the few lease calls in the normal mix.
+    /// Percentage of calls that are set aside for renewing or querying a lease. Even at 0, the regular workload
+    /// includes a few lease calls.
     pub lease_calls: u32,
     /// Range of TTLs for keys and leases, in milliseconds.
     pub lives_ms: Range<u64>,
@@ -222,8 +223,8 @@ impl Plan {
             backup: false,
         };
         if plan.memory_quota.is_some() || plan.faults.contains(&Fault::FullDisk) {
-            // Force retries by using sessions and frequent kills. This tests the case where a retry is rejected for
-            // lack of space although an earlier attempt took effect.
+            // Use sessions and kill nodes frequently, so that clients retry their writes. This tests a tricky case: the
+            // first attempt takes effect, but the retry is rejected because the cluster has run out of space.
             plan.load.in_session = 100;
             plan.fault_interval = plan.fault_interval.min(Duration::from_millis(700));
             plan.faults.push(Fault::Kill);

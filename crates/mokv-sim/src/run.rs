@@ -36,8 +36,8 @@ const ATTEMPTS_MAX: u64 = 100;
 /// Polling interval while waiting for the cluster to recover.
 const POLL: Duration = Duration::from_millis(50);
 
-/// Maximum number of states that the value-based checker explores per key. If it gives up, the revision-based checker
-/// still covers the key.
+/// Maximum number of states that the linearizability search explores per key. A key that exceeds this limit is still
+/// verified by the separate check of revision numbers.
 const VALUE_STEPS_MAX: u64 = 20_000;
 
 /// Maximum simulated duration of a run. A longer run is considered stuck.
@@ -252,7 +252,7 @@ impl World {
         }
         match self.cluster.observer().voters().len() {
             1 => Ok(()),
-            configs => Err(format!("expected one voter set, found {configs}")),
+            configs => Err(format!("membership change is incomplete: expected one set of voters, found {configs}")),
         }
     }
 

@@ -87,7 +87,8 @@ impl Watcher {
     async fn watch_at(&mut self, host: usize, keys: &Watched, stop: &mut tokio_watch::Receiver<bool>) {
         let Some(running) = self.cluster.running(host) else { return };
         let begins = self.next == 0;
-        // Avoid the etcd API while the store is at revision 0, because using it would trigger an initial write.
+        // Don't use the etcd API while the store is at revision 0. etcd's revisions start at 1, so the server would
+        // make a write of its own to advance the revision.
         let is_etcds = self.rng.random_bool(0.3) && running.node.store().revision() > 0;
         let asked = Watch {
             keys: keys.clone(),

@@ -1,8 +1,7 @@
-//! Assigns unattributed revisions to calls with an unknown outcome.
+//! Works out which call created a revision when the history does not record it.
 //!
-//! If no response or commit event identifies the call behind a revision, it must have been a call whose outcome is
-//! unknown. Any assignment that gives each such revision a different call is valid, because no client observed which
-//! call it really was.
+//! Such a revision must come from a call with an unknown outcome, such as a write that timed out. No client saw which
+//! call it really was, so it is enough to find a different plausible call for each revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,15 +14,16 @@ use super::violation::{Violation, describe};
 use crate::calls::{Call, Calls, Changes, Fate};
 use crate::op::{Op, Set};
 
-/// Returns the revisions that no response accounts for (gaps), in ascending order. Fails if calls with an unknown
-/// outcome cannot explain all of them.
+/// Returns the gaps in the history, in ascending order. A gap is a revision with no known write. Fails unless each gap
+/// can be matched to its own call with an unknown outcome, such as a write that timed out.
 ///
-/// A call can fill any gap above the highest revision acknowledged before the call started. A call that fits one gap
-/// therefore fits all later gaps. By Hall's theorem, an assignment exists if and only if at least n calls fit the n-th
-/// gap, for every n.
+/// A call is a candidate for every gap above the highest revision that was acknowledged before the call started.
+/// Candidates for one gap are thus also candidates for all later gaps. It is therefore enough to check that the first
+/// gap has at least one candidate, the second at least two, and so on (Hall's theorem).
 pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> Result<Vec<u64>, Violation> {
     let mut loose: Vec<u64> = ledger.loose(calls).into_iter().map(|place| floors[place].revision).collect();
-    // Each write with a TTL or lease can explain one more revision, created when the key expires.
+    // Count each write with a TTL or lease as a possible cause of one more revision, because the key's expiry also
+    // creates a revision.
     for (call, floor) in calls.list.iter().zip(floors).filter(|(call, _)| !matches!(call.fate, Fate::Failed)) {
         loose.extend(std::iter::repeat_n(floor.revision, call.expiring_writes()));
     }
@@ -38,12 +38,15 @@ pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> 
     Ok(gaps)
 }
 
-/// Assigns each unattributed commit to a call with an unknown outcome that could have produced it. These commits have
-/// no unique value to identify the call: they are deletes, increments or `keep_value` sets.
+/// Finds a plausible call for each commit whose origin is unknown. The candidates are the calls with an unknown
+/// outcome, such as writes that timed out.
 ///
-/// Plain deletes can be assigned greedily in revision order, because a delete that fits one commit also fits all later
-/// deletions of that key. Whether a transaction fits depends on the state, so an earlier choice may have to be revised.
-/// Bipartite matching with augmenting paths finds an assignment whenever one exists.
+/// Most commits can be traced to their call by the unique value they wrote. Deletes, increments and writes with
+/// `keep_value` have no such value, so they are matched here.
+///
+/// Taking the first free candidate would work for plain deletes, which also match every later deletion of their key. A
+/// transaction's effect depends on the state, however, so an earlier choice may have to be undone. This function
+/// therefore uses bipartite matching with augmenting paths, which finds a solution whenever one exists.
 pub(super) fn adopt<'a>(
     calls: &Calls<'a>,
     floors: &[Floor],
@@ -89,8 +92,8 @@ fn may_be<'a>(
 ) -> bool {
     match (effect(call, timeline, Some(lives), revision), call.op) {
         (Some(effect), _) => effect == *found,
-        // A key's lease is unknown if its last write is unattributed. Accept the revocation if each deleted key could
-        // have been attached to this lease.
+        // The keys attached to this lease are not known exactly, because some writes have not been traced to a call.
+        // Accept the revocation as a match if each deleted key could have been attached to the lease.
         (None, Op::RevokeLease { lease }) => {
             found.iter().all(|(key, value)| value.is_none() && may_have(calls, key, *lease))
         }
@@ -104,17 +107,18 @@ fn may_have(calls: &Calls<'_>, key: &str, lease: u64) -> bool {
     calls.list.iter().any(|call| call.sets().into_iter().any(is_it))
 }
 
-/// A bipartite matching between unattributed commits ("orphans") and calls, built one commit at a time.
+/// Pairs each commit of unknown origin with a call that could have produced it. This is a bipartite matching, built one
+/// commit at a time.
 struct Matching {
-    /// For each unattributed commit, the calls that could have produced it.
+    /// For each commit to be matched, the indices of the calls that could have produced it.
     fitting: Vec<Vec<usize>>,
     /// Maps each assigned call to the index of its commit.
     taken: BTreeMap<usize, usize>,
 }
 
 impl Matching {
-    /// Assigns a call to the unattributed commit `orphan`, reassigning other commits if no candidate is free. Returns
-    /// `false` if that is impossible.
+    /// Finds a call for the commit at index `orphan`. If all candidate calls are taken, tries to free one by matching
+    /// its commit with a different call. Returns `false` if no call can be freed.
     fn place(&mut self, orphan: usize, tried: &mut BTreeSet<usize>) -> bool {
         let free = self.fitting[orphan].iter().find(|call| !self.taken.contains_key(call));
         if let Some(&call) = free {

@@ -12,8 +12,8 @@ use crate::answer::{Answer, Pair, TxnDone, TxnResult};
 use crate::calls::{Answered, Call, Calls, Changes};
 use crate::op::{Condition, List, Op, Range, Txn, TxnOp};
 
-/// Checks every response against the reconstructed state. Also checks the changes of each write whose response does not
-/// fully describe them.
+/// Checks every response against the reconstructed state of the store. If a write's response does not reveal exactly
+/// what changed, this also checks that the write made the expected changes.
 pub(super) fn check<'a>(
     calls: &Calls<'a>,
     ledger: &Ledger<'a>,
@@ -65,7 +65,8 @@ impl<'a> Judge<'_, 'a> {
             }
             (Op::Set(set), Answer::Unmet { mod_revision, .. }) => {
                 self.check_mod_revision(at, &scene, &set.key, *mod_revision)?;
-                // A `keep_value` set on a missing key fails regardless of its condition, so skip the condition check.
+                // Skip the condition check if the write tried to keep the value of a missing key. Such a write fails
+                // even if its condition is true.
                 let condition = if set.keep_value && *mod_revision == 0 { None } else { set.condition };
                 self.check_condition(at, &scene, &set.key, condition, false)
             }
@@ -178,8 +179,8 @@ impl<'a> Judge<'_, 'a> {
             let possible = view.may_be_absent();
             return if possible { Ok(()) } else { Err(at.mismatch(key, Fact::Value, expected, "none")) };
         };
-        // The key must have a known value here. Every value that a read returned is added to the timeline, so an
-        // unobserved write cannot explain a mismatch.
+        // The read returned a value, so report a violation if the key has no known value at this revision. An unknown
+        // write cannot be the cause, because every write that a read observed is already known.
         let (Some(touch), Some(written)) = (view.last, view.written()) else {
             return Err(self.wrong_value(at, pair, "none".to_owned()));
         };
@@ -233,8 +234,8 @@ impl<'a> Judge<'_, 'a> {
             }
         }
         if list.keys_only && !self.timeline.complete {
-            // Without commit events, only values can identify a write. For a keys-only list, just check that the values
-            // are empty.
+            // This history does not include the nodes' commits, so writes can only be identified by their values. A
+            // keys-only list has no values to go by, so just check that it really omits them.
             let valued = pairs.into_iter().find(|pair| !pair.value.is_empty());
             return valued.map_or(Ok(()), |pair| Err(phantom(at.call, pair)));
         }
@@ -307,8 +308,8 @@ impl<'a> Judge<'_, 'a> {
         Ok(())
     }
 
-    /// Checks that a transaction with an unknown outcome took the correct branch. Without commit events, the branch is
-    /// inferred from the values that reads observed.
+    /// Checks that a transaction took the correct branch, even though its client never learned the outcome. If the
+    /// nodes' commits were not recorded, the branch is inferred from the values that later reads returned.
     fn check_branch_of_unknown(&self, call: &Call<'a>, revision: u64, found: &Changes<'_>) -> Result<(), Violation> {
         let Some(expected) = effect(call, self.timeline, None, revision) else { return Ok(()) };
         let sets = |changes: &Changes<'_>| {

@@ -16,11 +16,13 @@ use crate::op::{Delete, Op, Set, Txn, TxnOp};
 
 /// The write that created one revision.
 pub(super) struct Write<'a> {
-    /// The changes made at this revision, taken from the commit event or else from the response. For a transaction with
-    /// neither, this lists every key that its branch may have changed.
+    /// The changes made at this revision. They come from the node's commit event if there is one, and otherwise from
+    /// the response to the client.
+    ///
+    /// If both are missing for a transaction, this lists every key that the executed branch may have changed.
     pub(super) changes: Changes<'a>,
-    /// Index of the call that made the write. `None` for an expiry, or for a commit that [`super::adoption`] has not
-    /// yet assigned to a call.
+    /// Index of the call that made the write. `None` if the write is an expiry, or if the call has not been identified
+    /// yet (see [`super::adoption`]).
     pub(super) call: Option<usize>,
     /// Whether this revision was created by a key or lease expiring. See [`super::lives`].
     pub(super) by_time: bool,
@@ -35,7 +37,8 @@ pub(super) struct Ledger<'a> {
     revisions: Vec<Option<u64>>,
     /// The highest revision that was written or read.
     pub(super) highest: u64,
-    /// Whether the history has commit events, in which case every revision is known.
+    /// Whether the history includes the writes that the nodes committed. If so, the write behind every revision is
+    /// known.
     pub(super) complete: bool,
 }
 
@@ -94,8 +97,8 @@ impl<'a> Ledger<'a> {
 
     fn take_answers(&mut self, calls: &Calls<'a>, claims: &BTreeMap<u64, usize>) -> Result<(), Violation> {
         for (&revision, &place) in claims {
-            // If the response does not identify the changed keys, record no changes. Such keys are not checked without
-            // commit events.
+            // Some responses, such as those to range deletes, do not list the changed keys. Record no changes for them.
+            // This is safe, because those keys are only checked in histories that include the nodes' commits.
             let changes = calls.list[place].answered().and_then(|answered| answered.changes.clone());
             self.add(calls, revision, changes.unwrap_or_default(), place)?;
         }
@@ -114,8 +117,8 @@ impl<'a> Ledger<'a> {
                 let Some(token) = token else { return Err(phantom(call.id, pair)) };
                 let writer = &calls.list[token.call];
                 if !writer.is_unknown() {
-                    // The write's outcome is known, so only check that it agrees with this revision. The rest of the
-                    // pair is verified later.
+                    // The outcome of the write is already known, so there is no revision to infer. Only check that the
+                    // outcome agrees with the `mod_revision` that was read. The pair's other fields are checked later.
                     refuse_effect(calls, token.call, pair.mod_revision)?;
                     continue;
                 }
@@ -165,8 +168,8 @@ impl<'a> Ledger<'a> {
             if let Some(other) = write.call.filter(|other| *other != place) {
                 return Err(Violation::RevisionReused { revision, first: calls.list[other].id, second: call.id });
             }
-            // Compare the changes only if the response fully describes them. The `judge` module checks all other
-            // writes.
+            // If the response reveals exactly what the write changed, compare that with what the node committed. The
+            // `judge` module checks all other writes.
             let said = call.answered().and_then(|answered| answered.changes.as_ref());
             if let Some(said) = said.filter(|said| **said != write.changes) {
                 let (expected, found) = (describe(said), describe(&write.changes));
@@ -185,8 +188,8 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Finds the call behind a commit, using the recorded call ID or else a unique value that it wrote. Returns `None`
-    /// if neither identifies a call.
+    /// Returns the index of the call that caused a commit, or `None` if it cannot be identified. Uses the recorded call
+    /// ID if there is one. Otherwise, looks the call up by the unique value that it wrote.
     fn writer(
         &self,
         calls: &Calls<'a>,
@@ -199,13 +202,13 @@ impl<'a> Ledger<'a> {
         }
         let values = || changes.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
         if let Some((key, token)) = values().find_map(|(key, value)| Some((key, calls.token(value)?))) {
-            // Attribute only the first commit of a value to the call that wrote it. A later `keep_value` set commits
-            // the same value again.
+            // The same value can be committed twice: first by the call that wrote it, and later by a `keep_value` write
+            // that only updates the TTL or lease. Only the first commit belongs to the original call.
             let is_kept = calls.is_special(key) && self.revisions[token.call].is_some_and(|first| first < revision);
             return Ok((!is_kept).then_some(token.call));
         }
-        // No set wrote these values. That is only valid for keys whose values can be computed, for example by an
-        // increment.
+        // No client sent any of the committed values. This is a violation unless the store could have computed them
+        // itself, as it does for an increment.
         match values().find(|(key, _)| !calls.is_special(key)) {
             Some(_) => Err(Violation::Nobody { revision, changes: describe(changes) }),
             None => Ok(None),
@@ -220,7 +223,8 @@ impl<'a> Ledger<'a> {
         if let Some(other) =
             self.writes.insert(revision, Write { changes, call: Some(place), by_time: false, is_guess: false })
         {
-            // Each revision has only one commit, so the existing entry must belong to another call.
+            // Another call has already claimed this revision. This cannot be a repeated report of the same commit,
+            // because commits were deduplicated by revision.
             let first = other.call.map_or(call, |other| calls.list[other].id);
             return Err(Violation::RevisionReused { revision, first, second: call });
         }
@@ -336,8 +340,8 @@ pub(super) fn phantom(call: u64, pair: &Pair) -> Violation {
     Violation::Phantom { call, key: pair.key.clone(), value: pair.value.clone() }
 }
 
-/// Returns the changes that `op` makes if it takes `branch`, omitting those that depend on the previous state. A delete
-/// is included whether or not the key existed.
+/// Returns the changes that can be predicted from the request `op` alone, without knowing the store's state. For a
+/// transaction, `branch` selects the branch that ran. Deletes are included even if the key did not exist.
 fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
     let put = |set: &'a Set| (set.key.as_str(), Some(Cow::Borrowed(set.value.as_str())));
     match op {
@@ -346,8 +350,8 @@ fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
             let change = |op: &'a TxnOp| match op {
                 TxnOp::Set(set) => Some(put(set)),
                 TxnOp::Delete(Delete { key, .. }) => Some((key.as_str(), None)),
-                // Skip range deletes and nested transactions, because their keys are only checked when commit events
-                // are available.
+                // Skip range deletes and nested transactions. Their changes never need to be inferred, because their
+                // keys are only checked in histories that include the nodes' commits.
                 TxnOp::DeleteRange { .. } | TxnOp::Txn(_) => None,
                 TxnOp::Get { .. } | TxnOp::List(_) => None,
             };

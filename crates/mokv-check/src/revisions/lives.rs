@@ -21,7 +21,7 @@ pub(super) struct Life {
     lease: u64,
     /// The key's own TTL, if it has one.
     ttl: Option<Ttl>,
-    /// Whether the expiry settings are unknown because the write could not be attributed to a specific call.
+    /// True if the key's TTL and lease are unknown, because the checker cannot tell which call wrote the key.
     is_open: bool,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Lives<'a> {
 /// A guarantee, given by an acknowledged grant or keep-alive, that a lease will not expire before `until`.
 struct Promise {
     call: u64,
-    /// Start time of the grant or keep-alive call. Its response arrived at `answered`.
+    /// The times at which the lease grant or keep-alive call started (`from`) and returned (`answered`).
     from: u64,
     answered: u64,
     until: u64,
@@ -56,7 +56,7 @@ struct Expiry<'h> {
 }
 
 impl<'a> Lives<'a> {
-    /// Derives the expiry settings of every write in the ledger.
+    /// Determines the TTL and lease that each key has after each known write.
     pub(super) fn of(calls: &Calls<'a>, ledger: &Ledger<'a>, timeline: &Timeline<'a>) -> Self {
         let mut lives = Self { by_write: BTreeMap::new() };
         for (&revision, write) in &ledger.writes {
@@ -174,8 +174,8 @@ fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -
 
 fn check_lease(expiry: &Expiry<'_>, lease: u64, promises: &BTreeMap<u64, Vec<Promise>>) -> Result<(), Violation> {
     let promises = promises.get(&lease).map_or(&[][..], Vec::as_slice);
-    // If the lease ID was granted more than once, ignore calls that started after the expiry. They refer to the new
-    // lease.
+    // A lease ID can be reused after the lease expires. If this ID was granted more than once, ignore calls that
+    // started after the expiry, because they refer to the new lease.
     let is_of_another = |promise: &Promise| promise.from > expiry.at && grants(promises) > 1;
     let is_broken = |promise: &&Promise| promise.until > expiry.at && !is_of_another(promise);
     match promises.iter().find(is_broken) {

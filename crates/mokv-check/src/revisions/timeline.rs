@@ -54,16 +54,19 @@ pub(super) struct View<'t, 'a> {
 /// The reconstructed write history of every key.
 pub(super) struct Timeline<'a> {
     pub(super) keys: BTreeMap<&'a str, Vec<Touch<'a>>>,
-    /// Whether the history has commit events, in which case every write is known.
+    /// Whether the history includes the writes that the nodes committed. If so, every write is known.
     pub(super) complete: bool,
     gaps: Vec<u64>,
     loose: BTreeMap<&'a str, Loose>,
-    /// Keys that cannot be checked because the history has no commit events.
+    /// Keys to skip, because client responses alone do not reveal all changes to them. Empty if the history also
+    /// includes the nodes' commits.
     open: Special<'a>,
 }
 
-/// The revisions after which a call with an unknown outcome could have put or deleted a key. A field is `None` if there
-/// is no such call.
+/// Tracks when a key may have been changed by calls with an unknown outcome, such as writes that timed out.
+///
+/// The key may have been set at any revision after `put`, and deleted at any revision after `delete`. A field is `None`
+/// if there is no such call.
 #[derive(Default)]
 struct Loose {
     put: Option<u64>,
@@ -170,8 +173,8 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Checks a reported create revision and version that cannot be computed exactly. They are accepted if writes with
-    /// an unknown outcome could explain them.
+    /// Checks that the create revision and version in a response are plausible. This is used when the exact values
+    /// cannot be computed, because writes with an unknown outcome may have changed the key.
     fn check_witness(
         &self,
         key: &str,
@@ -186,8 +189,8 @@ impl<'a> Timeline<'a> {
         };
         let after = before.last.map_or(0, |touch| touch.revision);
         if create_revision > after {
-            // The key was created after its last known write, either by the current write or by one with an unknown
-            // outcome.
+            // The response claims that the key was created after its previous known write. The key must then have been
+            // absent, and been created either by this write or by a write with an unknown outcome.
             let absent = before.written().is_none() || before.may_delete;
             let loose = self.loose.get(key).and_then(|loose| loose.put);
             let by_loose = loose.is_some_and(|floor| create_revision > floor)
@@ -200,7 +203,8 @@ impl<'a> Timeline<'a> {
                     create_revision,
                 );
             }
-            // The version counts the write that created the key, the current write, and any unknown writes in between.
+            // Compute the range of possible versions. If this write created the key, the version is 1. Otherwise it is
+            // at least 2, and each unknown write since the key's creation may have added 1.
             let (least, most) = match create_revision == revision {
                 true => (1, 1),
                 false => (2, 1 + self.gaps_between(create_revision - 1, revision)),

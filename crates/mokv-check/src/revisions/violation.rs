@@ -38,7 +38,7 @@ pub enum Violation {
         second: u64,
     },
     /// No write in the history can account for a revision.
-    #[error("no write accounts for revision {revision}, although the history reaches revision {highest}")]
+    #[error("no recorded write could have created revision {revision} (the highest revision is {highest})")]
     Gap {
         /// The lowest revision without a matching write.
         revision: u64,
@@ -93,7 +93,7 @@ pub enum Violation {
         changes: String,
     },
     /// A write made different changes than were requested.
-    #[error("the write of call {call} at revision {revision} should have been [{expected}], but was [{found}]")]
+    #[error("call {call} made the wrong changes at revision {revision}: expected [{expected}], found [{found}]")]
     WrongChanges {
         /// ID of the call that made the write.
         call: u64,
@@ -114,7 +114,7 @@ pub enum Violation {
         /// The unexpected value.
         value: String,
     },
-    /// A stale read: it observed an older revision than a client had already received before the read started.
+    /// A read returned stale data. Some client had already seen a newer revision before the read started.
     #[error(
         "stale read: call {call} saw revision {revision}, but it started after call {by} had received revision {floor}"
     )]
@@ -215,13 +215,13 @@ pub enum Violation {
         until: u64,
     },
     /// A lease was reported as not found while it should still have been alive.
-    #[error("call {call} did not find lease {lease}, although the TTL from call {by} had not elapsed")]
+    #[error("lease {lease} ended early: call {call} did not find it, but the TTL set by call {by} had not elapsed")]
     LeaseMissing {
         /// ID of the call that received the "not found" response.
         call: u64,
         /// ID of the lease that was reported as not found.
         lease: u64,
-        /// ID of the acknowledged grant or keep-alive whose TTL had not yet elapsed.
+        /// ID of the successful grant or keep-alive call that should have kept the lease alive.
         by: u64,
     },
     /// A lease was reported as alive after it had expired or been revoked.
@@ -246,7 +246,8 @@ pub enum Violation {
         /// Description of the events that the watcher actually received.
         found: String,
     },
-    /// A watcher received revisions out of order, or an event newer than the response that contained it.
+    /// A watcher received revisions out of order. Also reported if an event has a higher revision than the response
+    /// that contains it.
     #[error("watch {watch} received revision {revision} out of order, after reaching revision {progress}")]
     WatchOutOfOrder {
         /// ID of the affected watch.
@@ -298,7 +299,7 @@ pub enum Fact {
     Lease,
     /// Whether the write's condition was met.
     Condition,
-    /// The number of keys in a range. The violation reports the range's start key.
+    /// The number of keys in a range. In the reported violation, `key` is the start of the range.
     Count,
 }
 

@@ -1,7 +1,7 @@
 //! Checks that each watcher receives every event for its keys exactly once and in order.
 //!
-//! A response normally completes all revisions up to its own. If `more` is set, its last revision or the initial list
-//! continues in the next response.
+//! A response with revision R normally means that all events up to R have been delivered. If `more` is set, the next
+//! response continues the events of R or the initial key listing.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use crate::calls::{Calls, Changes, Watching};
 use crate::op::{List, Range};
 use crate::watch::{Seen, Watch, WatchEvent, Watched};
 
-/// Checks every watch in the history. Without commit events, only the order of the responses is checked.
+/// Checks every watch in the history. If the nodes' commits were not recorded, the expected events are unknown, so only
+/// the order of the responses is checked.
 pub(super) fn check<'a>(
     calls: &Calls<'a>,
     ledger: &Ledger<'a>,
@@ -174,8 +175,8 @@ impl<'a> Watcher<'_, 'a> {
 
     fn check_highest(&self, revision: u64) -> Result<(), Violation> {
         let highest = self.ledger.highest;
-        // A watch that starts at a future revision may report progress up to just before that revision, even if the
-        // store has not reached it.
+        // Allow a watch that starts in the future to report a revision that the store has not reached. For example, a
+        // watch from revision 100 may report revision 99 while the store is still at 50.
         let begins_late = self.watching.watch.start_revision > revision;
         if self.ledger.complete && revision > highest && !begins_late {
             return Err(Violation::Future { call: self.watching.id, revision, highest });
