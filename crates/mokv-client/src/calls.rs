@@ -44,8 +44,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Number of consecutive timeouts after which a connection is dropped. A single timeout may only mean that the caller's
 /// deadline was too short.
 const UNANSWERED_MAX: u32 = 3;
-/// Maximum number of times that one attempt submits its operation if the pipeline stream keeps closing before the
-/// operation is sent.
+/// Maximum number of tries to queue an operation for one node. Another try is needed whenever the stream to the node
+/// closes before the operation is sent.
 const REOPENINGS_MAX: u32 = 3;
 
 /// A client's connections and routing state for the cluster's nodes. There is one instance per tokio runtime.
@@ -165,8 +165,10 @@ impl Attempt {
                 }
                 Err(Failed::NotOpened(status)) => Err(Failure::from_status(&status)),
                 Err(Failed::Lost(status)) => Err(match Failure::from_status(&status) {
-                    // Preserve these two errors. A node that is shutting down reports `NotReady` only after responding
-                    // to every operation it accepted, so this operation had no effect.
+                    // Report a broken stream as a lost connection, with two exceptions:
+                    // - `NotReady` proves that the operation had no effect. A node that is shutting down responds to
+                    //   all accepted operations before it sends this error.
+                    // - `TooManyPings` is kept so that the client slows down its keepalive pings.
                     told @ (Failure::NotReady(_) | Failure::TooManyPings(_)) => told,
                     _ => Failure::ConnectionLost(describe(&status)),
                 }),
@@ -241,7 +243,8 @@ impl Nodes {
         self.lock().rng.random()
     }
 
-    /// Executes an operation, retrying as needed. `numbered` is called to build the operation each time it is sent.
+    /// Executes an operation, retrying as needed. The `numbered` callback builds a fresh copy of the operation for each
+    /// send.
     pub(crate) async fn operate(
         self: &Arc<Self>,
         want: Destination,
@@ -431,8 +434,10 @@ impl Nodes {
         }
     }
 
-    /// Checks that a node responds before it is sent a write that can't be retried. A hung node may still accept
-    /// connections, and a write sent to it would have an unknown outcome.
+    /// Checks that a node is responsive before the client sends it a non-retryable write.
+    ///
+    /// A hung node may still accept connections. If the write went to such a node, the client couldn't tell whether it
+    /// was applied.
     async fn hear(&self, node: NodeRef, connection: &Connection, until: Instant) -> Result<(), Failure> {
         let asked = async { kv(&connection.operations).get_servers(()).await };
         match timeout_at(until, asked).await {
@@ -451,8 +456,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Sends a probe and records the result in the routing table. Returns `true` if the node identified itself or
-    /// returned a server list with a leader.
+    /// Requests a node's ID or server list and records the result in the routing table. Returns `true` if the response
+    /// contains the ID or names a leader.
     async fn run(&self, probe: Probe) -> bool {
         let (Probe::Ask(node) | Probe::Identify(node)) = probe;
         let connection = {
@@ -588,8 +593,8 @@ impl Source {
         self.nodes.spawn_probes(probes);
     }
 
-    /// Reports a stream error, so that the keepalive interval can be increased if necessary. This does not mark the
-    /// node as failed; use [`Source::avoid`] for that.
+    /// Checks whether a stream was closed because of too many keepalive pings, and if so, makes the client ping less
+    /// often. To mark the node as failed, use [`Source::avoid`].
     pub(crate) fn broke(&self, status: &Status) {
         self.nodes.heed(self.node, &Failure::from_status(status));
     }

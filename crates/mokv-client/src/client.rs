@@ -174,9 +174,10 @@ impl Client {
         Self { shared: Shared::new(self.shared.dialer.start_over()), token: None, ..self.clone() }
     }
 
-    /// Waits until the background cleanup of dropped locks, leaderships and cancelled lock attempts has finished.
+    /// Waits for all background cleanup to finish. A cleanup starts when a lock guard or leader guard is dropped, or
+    /// when a lock attempt is cancelled.
     ///
-    /// Call this before the process exits. Otherwise, other processes may have to wait for the leases to expire.
+    /// Call this before the process exits. Otherwise, a lock may stay held until its lease expires.
     pub async fn settled(&self) {
         // `wait_for` can't fail, because `self` keeps the sender alive.
         drop(self.shared.cleanups.subscribe().wait_for(|cleanups| *cleanups == 0).await);
@@ -229,13 +230,14 @@ impl Client {
         Limit::from_now(self.timeout)
     }
 
-    /// Returns the highest revision that the causal session has seen, or 0 if there is no session. Reads must reflect
-    /// at least this revision.
+    /// Returns the minimum revision that a read must reflect. In a read-your-writes session, this is the highest
+    /// revision seen so far. Without a session, it is 0.
     pub(crate) fn seen(&self) -> u64 {
         self.token.as_ref().map_or(0, |token| token.revision())
     }
 
-    /// Records a response's revision in the causal session, if there is one.
+    /// Records a response's revision, so that later reads don't return older data. Does nothing unless the client
+    /// belongs to a `CausalSession`.
     pub(crate) fn saw(&self, revision: u64) {
         if let Some(token) = &self.token {
             token.saw(revision);
@@ -287,7 +289,7 @@ impl Client {
     }
 }
 
-/// The highest revision that a causal session has seen.
+/// The highest revision that a read-your-writes session has seen.
 #[derive(Debug, Default)]
 pub(crate) struct Token(AtomicU64);
 

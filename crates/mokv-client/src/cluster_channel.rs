@@ -4,8 +4,8 @@
 //! revisions, sessions and leases are not valid there. Every request therefore carries the ID of the first cluster that
 //! the client reached, and nodes reject requests for other clusters.
 //!
-//! Nodes from early releases don't support this header. The client queries their cluster ID before each RPC instead. A
-//! pipeline stream counts as one RPC.
+//! Nodes from early releases ignore the cluster ID in a request. For those nodes, the client fetches and compares the
+//! ID itself before it starts a call or opens a stream.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -142,7 +142,8 @@ fn is_other_cluster(status: &Status) -> bool {
     matches!(Failure::from_status(status), Failure::OtherCluster(_))
 }
 
-/// Converts an error from the cluster ID check into a status that shows that the actual request was never sent.
+/// Converts a failed cluster ID lookup into an error for the caller. The error indicates that the caller's request was
+/// never sent.
 fn without_effect(status: Status) -> Status {
     match Failure::from_status(&status) {
         // Pass through connection errors and permanent errors, such as failed authentication. Both already imply that
@@ -166,7 +167,8 @@ impl Service<Request<Body>> for ClusterChannel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // Move the channel that was polled ready into the future and keep a clone, because a clone may not be ready.
+        // `poll_ready` was called on this channel, and a clone doesn't inherit its readiness. Use the original for this
+        // request, and keep the clone for the next one.
         let next = self.clone();
         let mut this = std::mem::replace(self, next);
         Box::pin(async move {

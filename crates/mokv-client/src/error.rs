@@ -139,14 +139,15 @@ pub(crate) enum Failure {
     TooManyPings(String),
     /// The attempt timed out. The request may have taken effect.
     TimedOut(String),
-    /// The session has expired. Neither this attempt nor any later attempt in the session takes effect.
+    /// The client's session has expired. The request had no effect, and retrying it in the same session will also fail.
     NoSession(String),
-    /// The session has reached its limit of cached responses. The request had no effect.
+    /// The server can't cache any more responses for this session, so it couldn't deduplicate a retry. The request had
+    /// no effect.
     SessionFull(String),
     /// The node belongs to a different cluster. The request had no effect.
     OtherCluster(String),
-    /// A permanent error that retrying on another node would not fix. The attempt had no effect, unless the wrapped
-    /// error indicates otherwise.
+    /// A permanent error that retrying on another node would not fix. See the wrapped `Error` for whether the request
+    /// may have taken effect.
     Final(Error),
 }
 
@@ -162,7 +163,8 @@ impl Failure {
         };
         match info.reason.as_str() {
             "NO_LEADER" | "UNAVAILABLE" | "READ_TIMEOUT" => Self::NotReady(message),
-            // Treat a wrong port like an unreachable node, because waiting for the node won't help.
+            // The client connected to the metrics port by mistake. Waiting won't fix that, so treat the node as
+            // unreachable.
             "WRONG_PORT" => Self::Unreachable(message),
             "REVISION_NOT_REACHED" | "LIST_TOO_SLOW" | "SAVE_TOO_SLOW" | "TOO_MANY_WATCHES" => {
                 Self::Unavailable(message)
@@ -206,7 +208,7 @@ impl Failure {
             Code::Unavailable => Self::ConnectionLost(message),
             // This is how tonic reports HTTP/2 `ENHANCE_YOUR_CALM`, which proxies send after too many pings.
             Code::ResourceExhausted if status.source().is_some() => Self::TooManyPings(describe(status)),
-            // Only transport errors have a source, so the connection must have failed during the call.
+            // A status only has an underlying error (`source`) if the transport failed, so report a lost connection.
             _ if status.source().is_some() => {
                 Self::ConnectionLost(format!("the connection was lost: {}", describe(status)))
             }
@@ -221,8 +223,8 @@ impl Failure {
 
 /// Returns `true` if the error occurred while connecting, which means that the request was never sent.
 fn is_of_connecting(status: &Status) -> bool {
-    // Recognize a connect timeout by its position in the error chain. It is an `io::Error` directly below the transport
-    // error, whereas a timeout on an established connection is wrapped in a hyper error.
+    // Only the error chain distinguishes a connect timeout from other timeouts. For a connect timeout, the second error
+    // in the chain is an `io::Error`. For a timeout on an open connection, it is a hyper error.
     let limit = causes(status).nth(1).and_then(|error| error.downcast_ref::<io::Error>());
     limit.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
         || causes(status).any(|error| error.is::<ConnectError>())

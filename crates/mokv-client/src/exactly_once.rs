@@ -1,8 +1,10 @@
 //! Exactly-once writes. Each write carries a session ID and a sequence number, so that the cluster can detect retries.
 //!
-//! The cluster caches a limited number of responses per session, starting at the oldest pending write. The client opens
-//! a new session if one stuck write lets that cache fill up, or if the cluster has evicted the idle session. A write
-//! moves to the new session only if it can't have taken effect in the old one.
+//! The cluster caches a limited number of responses per session. A response is kept until all earlier writes have
+//! finished, so one stuck write can fill the cache.
+//!
+//! The client opens a new session when the cache is full, or when the cluster has evicted the session for being idle. A
+//! write is only retried in the new session if it definitely had no effect in the old one.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -16,10 +18,11 @@ use crate::operation::{self, Answer, Operation, mismatch};
 use crate::retry::{Effect, Limit, RetryPolicy};
 use crate::routes::Destination;
 
-/// Maximum number of sequence numbers from a session's oldest pending write to its newest write. This is half the size
-/// of the server's per-session response cache.
+/// Maximum number of writes that a session tracks, counted from its oldest unfinished write. The server can cache
+/// responses for twice as many writes.
 const WINDOW: usize = 2048;
-/// Maximum number of sessions in which a single write is attempted.
+/// Maximum number of sessions to try for one write. The client switches to a new session when the current one is full
+/// or has expired.
 const SESSIONS_MAX: u32 = 4;
 
 /// Holds the client's current session for deduplicating writes. The session is opened on the first write.
@@ -98,8 +101,8 @@ impl ClusterSession {
     }
 
     async fn open(&self, nodes: &Arc<Nodes>, patience: RetryPolicy, limit: Limit) -> Result<u64, Error> {
-        // Box this future, which runs only once per session, so that it doesn't double the size of every write's
-        // future.
+        // Box this future, because it would otherwise double the size of every write's future. The allocation only
+        // happens when a session is opened.
         let opened = Box::pin(async {
             let _turn = nodes.opening_session.lock().await;
             match self.client_id.get() {
@@ -107,14 +110,15 @@ impl ClusterSession {
                 None => open(nodes, patience, limit).await.map(|opened| *self.client_id.get_or_init(|| opened)),
             }
         });
-        // Enforce our own deadline, because a write with a longer timeout may be holding the lock to open the session.
+        // Apply the deadline to the wait for the lock as well. Another write may be opening the session, and its
+        // timeout may be longer than ours.
         let late = || Error::Unavailable(format!("could not open a session within {:?}", limit.timeout));
         timeout_at(limit.deadline, opened).await.map_err(|_| late())?
     }
 }
 
-/// Opens a session and returns its client ID. Retrying is safe, because an unused duplicate session is eventually
-/// evicted.
+/// Opens a session and returns the ID that the cluster assigned to it. Retrying is safe. At worst, a retry leaves an
+/// unused session behind, which the cluster eventually evicts.
 async fn open(nodes: &Arc<Nodes>, patience: RetryPolicy, limit: Limit) -> Result<u64, Error> {
     let open = || Operation::OpenSession(OpenSessionRequest {});
     let opened = nodes.operate(Destination::Write, Effect::Harmless, patience, limit, open).await;
@@ -133,8 +137,8 @@ struct Ticket {
 }
 
 impl Ticket {
-    /// Builds the request ID for the next attempt. The ID is rebuilt each time, because `first_unanswered` advances as
-    /// other writes finish.
+    /// Builds the request ID for the next attempt. The ID includes the sequence number of the session's oldest
+    /// unfinished write, which can change between attempts.
     fn request_id(&self) -> RequestId {
         let first_unanswered = self.session.lock().first_unanswered();
         RequestId { client_id: self.client_id, sequence: self.sequence, first_unanswered }

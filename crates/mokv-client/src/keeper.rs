@@ -23,8 +23,8 @@ use crate::retry::{Limit, RetryPolicy};
 
 /// Number of renewals per TTL period. Renewing after a third of the TTL leaves time to retry on two other nodes.
 const RENEWALS_PER_TTL: u32 = 3;
-/// A renewal times out after the TTL divided by this number, and the client switches to another node. The timeout is
-/// shorter than the renewal interval, so that a lease survives two unresponsive nodes in a row.
+/// Divisor for the renewal timeout. If a node doesn't respond within a quarter of the TTL, the client tries another
+/// node. This is short enough for a lease to survive two unresponsive nodes in a row.
 const SILENCES_PER_TTL: u32 = 4;
 /// Upper bound on the timeout for a lease renewal, regardless of the TTL.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -73,8 +73,10 @@ impl State {
 }
 
 impl Keeper {
-    /// Registers a holder of a lease and starts renewing the lease. Returns a generation number to pass to
-    /// [`Keeper::release`], and a receiver for updates to the lease's lifetime.
+    /// Registers a new handle to a lease and starts renewing the lease.
+    ///
+    /// Returns a generation number and a receiver for the lease's expiry time. Pass the generation number to
+    /// [`Keeper::release`] when the handle is dropped.
     pub(crate) fn add(
         self: &Arc<Self>,
         nodes: &Arc<Nodes>,
@@ -84,8 +86,8 @@ impl Keeper {
     ) -> (u64, watch::Receiver<Life>) {
         let now = Instant::now();
         let mut state = self.lock();
-        // Remove overdue leases first, so that adding a holder can't revive a lease that existing holders already
-        // consider lost.
+        // Remove expired leases first. The application may already have seen such a lease as lost, so a new handle must
+        // not make it valid again.
         state.schedule.lose_overdue(now);
         state.publish();
         let generation = state.schedule.add(id, ttl, certain_until, now);
@@ -150,8 +152,8 @@ impl Keeper {
         }
     }
 
-    /// Removes overdue leases and returns the timeout for opening the next stream. Returns `None` if no leases are
-    /// left, in which case the task must exit.
+    /// Removes expired leases and returns the timeout for opening the next keepalive stream. Returns `None` if no
+    /// leases are left, in which case the renewal task must exit.
     fn silence(&self) -> Option<Duration> {
         let mut state = self.lock();
         state.schedule.lose_overdue(Instant::now());
@@ -231,7 +233,7 @@ enum Ended {
 struct Schedule {
     kept: BTreeMap<u64, Kept>,
     generations: u64,
-    /// Send time of each pending renewal on the current stream, by lease ID. May include leases that have since been
+    /// Maps each lease ID to the time at which its pending renewal was sent. An entry may remain after its lease is
     /// released.
     asked: BTreeMap<u64, Instant>,
 }
@@ -240,8 +242,8 @@ struct Schedule {
 struct Kept {
     ttl: Duration,
     holders: usize,
-    /// Generation number that distinguishes the current holders from holders of an earlier, lost lease with the same
-    /// ID.
+    /// Unique number for this entry. If a lease is lost and its ID is reused, the number prevents old handles from
+    /// releasing the new lease.
     generation: u64,
     certain_until: Instant,
     /// Time at which the next renewal is due.
@@ -259,7 +261,8 @@ impl Kept {
 }
 
 impl Schedule {
-    /// Registers a holder of the lease and returns the lease's generation number.
+    /// Registers a handle to a lease. Returns a generation number, which distinguishes the lease from earlier ones with
+    /// the same ID.
     fn add(&mut self, id: u64, ttl: Duration, certain_until: Instant, now: Instant) -> u64 {
         let certain = certain_until.saturating_duration_since(now);
         let due = now + certain.saturating_sub(ttl - ttl / RENEWALS_PER_TTL);
@@ -327,8 +330,8 @@ impl Schedule {
     fn answered(&mut self, id: u64, ttl: Duration, now: Instant) {
         let Some(asked) = self.asked.remove(&id) else { return };
         let Some(kept) = self.kept.get_mut(&id) else { return };
-        // A zero TTL means that the lease no longer exists. Also drop the lease if the response arrived after the local
-        // expiry time, because holders may already consider it lost.
+        // Stop renewing the lease if it no longer exists, which the server reports as a zero TTL. Also stop if the
+        // lease has expired locally, because the application may already have seen it as lost.
         if ttl.is_zero() || kept.certain_until <= now {
             self.kept.remove(&id);
         } else {

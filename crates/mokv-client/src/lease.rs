@@ -52,7 +52,8 @@ impl IntoFuture for GrantLease {
                 return Err(mismatch());
             };
             let ttl = Duration::from_millis(granted.ttl_ms);
-            // If the grant took more than half of the TTL, query the server for the lease's actual remaining time.
+            // The client counts the TTL from when it sent the request, so a slow response makes the lease look almost
+            // expired. In that case, ask the server how much time is really left.
             if asked.elapsed() > ttl / 2 {
                 return client.keep_lease_alive(granted.lease_id).await;
             }

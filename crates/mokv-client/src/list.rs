@@ -155,8 +155,9 @@ impl List {
                 Err(_) => Error::Unavailable(format!("the list stream received no data for {patience:?}")),
             };
             self.source.avoid();
-            // Without a known revision, a partially received list can't be resumed consistently. Restarting is safe if
-            // no pairs have arrived yet, for example after an error response from a proxy.
+            // Give up if some pairs have arrived but their revision is unknown, because the remaining pairs must be
+            // read at the same revision. If nothing has arrived, for example after a proxy error, the list can simply
+            // restart.
             if self.revision.is_none() && self.has_begun {
                 return Err(error);
             }

@@ -11,8 +11,8 @@ use tonic::Status;
 use tonic::codegen::http::HeaderValue;
 use tonic::transport::Channel;
 
-/// Minimum age at which a rejected token triggers a retry with a new login. A newer token can't have expired, so
-/// logging in again wouldn't help.
+/// If the server rejects a token younger than this, the client doesn't retry the request. Such a token can't have
+/// expired yet, so logging in again wouldn't help.
 const YOUNG: Duration = Duration::from_secs(1);
 
 /// A user's credentials and cached auth token.

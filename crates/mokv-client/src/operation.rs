@@ -42,7 +42,8 @@ pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<Reques
         Operation::Txn(request) => Some(&mut request.request_id),
         Operation::GrantLease(request) => Some(&mut request.request_id),
         Operation::RevokeLease(request) => Some(&mut request.request_id),
-        // Reads are safe to retry. So is `OpenSession`, because an unused duplicate session is eventually evicted.
+        // These operations are safe to retry without an ID. At worst, a retried `OpenSession` leaves an unused session
+        // behind, which the cluster eventually evicts.
         Operation::Get(_) | Operation::Count(_) | Operation::OpenSession(_) | Operation::GetLease(_) => None,
     }
 }

@@ -88,8 +88,8 @@ pub struct SetResult {
     pub revision: u64,
     /// The revision at which the key was created, or 0 if the key doesn't exist.
     pub create_revision: u64,
-    /// The revision at which the key was last modified, counting this write if it succeeded. 0 if the key doesn't
-    /// exist.
+    /// The revision of the key's latest modification, or 0 if the key doesn't exist. If this write succeeded, it is the
+    /// latest modification.
     pub mod_revision: u64,
     /// Number of writes to the key since it was created, or 0 if the key doesn't exist.
     pub version: u64,

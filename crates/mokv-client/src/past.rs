@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::Effect;
 
-/// Timeout for requests that make a node load a full state from the backup.
+/// Timeout for requests that make a node load an entire copy of the store from the backup.
 const LOADING_MAX: Duration = Duration::from_secs(3600);
 
 /// A point in the store's history, given as a timestamp or a revision.
@@ -28,7 +28,8 @@ pub enum Moment {
 pub struct Past {
     /// The revision at which the pairs were read.
     pub revision: u64,
-    /// Time at which the last included write was proposed, in milliseconds since the Unix epoch. 0 if unknown.
+    /// Time of the most recent write in this version of the store, in milliseconds since the Unix epoch, or 0 if
+    /// unknown. A write is timestamped when it is proposed to Raft.
     pub time_ms: u64,
     /// The pairs, sorted by key. Keys that are not valid UTF-8 are omitted.
     pub pairs: Vec<PastPair>,
@@ -65,7 +66,7 @@ impl Client {
     ///
     /// Returns an [`Error`] if the request fails.
     pub async fn try_backup(&self) -> Result<u64, Error> {
-        // Check that a backup exists using the normal timeout, before starting a request with a very long one.
+        // Verifying the backup has a very long timeout, so first make a quick request to check that a backup exists.
         self.backup().await?;
         let patient = self.clone().with_timeout(LOADING_MAX);
         let answer = patient.ask(Effect::Harmless, |attempt| async move {
@@ -86,7 +87,7 @@ impl Client {
             Moment::TimeMs(time_ms) => WireMoment::TimeMs(time_ms),
             Moment::Revision(revision) => WireMoment::Revision(revision),
         };
-        // Check that a backup exists using the normal timeout, before starting a request with a very long one.
+        // Reading from the backup has a very long timeout, so first make a quick request to check that a backup exists.
         self.backup().await?;
         let patient = self.clone().with_timeout(LOADING_MAX);
         let opened = patient.open(patient.limit(), |attempt| {

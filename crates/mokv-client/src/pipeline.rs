@@ -64,7 +64,7 @@ enum Way {
     None,
     /// The send queue of the most recently opened stream. The stream may have closed since.
     Stream(mpsc::UnboundedSender<Job>),
-    /// The server did not support pipelining when it was last tried, at the given time.
+    /// The server doesn't support pipelining. Contains the time of the last attempt to use it.
     NotSupported(Instant),
 }
 
@@ -91,8 +91,8 @@ impl Heard {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|heard| heard >= moment)
     }
 
-    /// Returns `true` if the node has responded since the midpoint between `began` and `until`. Earlier responses don't
-    /// count, because the node may have hung right after sending them.
+    /// Returns `true` if the node responded in the second half of the period from `began` to `until`, or later. An
+    /// earlier response doesn't count, because the node may have hung since then.
     pub(crate) fn is_within(&self, began: Instant, until: Instant) -> bool {
         let halfway = began + until.saturating_duration_since(began) / 2;
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|heard| heard > halfway)
@@ -132,7 +132,8 @@ impl Stage {
 impl Pipeline {
     /// Queues an operation, opening a stream if necessary, and returns a future for the response.
     ///
-    /// The operation is queued eagerly so that the future doesn't have to store it and stays small.
+    /// The operation is queued immediately, not on the first poll. This keeps the future small, because it doesn't have
+    /// to store the operation.
     pub(crate) fn call(
         &self,
         kv: impl FnOnce() -> KvClient<ClusterChannel>,
@@ -296,7 +297,8 @@ impl Stream {
 
     /// Sends a batch consisting of `first` and as many other queued operations as fit.
     async fn send(&mut self, permit: Permit<'_>, first: Job) {
-        // Yield for as long as the queue keeps growing, so that callers that woke up together share one batch.
+        // Yield to other tasks until the queue stops growing, so that operations from concurrent callers end up in the
+        // same batch.
         let mut waiting = None;
         for _ in 0..YIELDS_MAX {
             if waiting.replace(self.jobs.len()) == Some(self.jobs.len()) {
@@ -377,8 +379,8 @@ impl Pending {
         self.last_number += 1;
         self.replies.insert(self.last_number, job.reply);
         let timeout_ms = time_on_server(job.deadline.saturating_duration_since(now));
-        // Let the server reorder operations. Each caller waits for its response before continuing, so concurrent
-        // operations are independent.
+        // Allow the server to reorder operations. This is safe because a caller that needs a particular order waits for
+        // one response before sending the next operation.
         let operation = Some(job.operation);
         Some(PipelineOperation { number: self.last_number, timeout_ms, operation, unordered: true })
     }
@@ -404,8 +406,8 @@ impl Pending {
 
 /// Returns the timeout to send to the server, in milliseconds.
 ///
-/// The value is rounded down slightly, so that operations in a batch tend to have the same timeout. The server can only
-/// share a wait between operations with equal timeouts.
+/// The server can only process operations as a group if their timeouts are equal. The value is rounded down slightly to
+/// make that more likely.
 fn time_on_server(time_left: Duration) -> u32 {
     // Send at least 1 ms, because 0 means "no timeout".
     let time_left = u32::try_from(millis(time_left)).unwrap_or(u32::MAX).max(1);

@@ -30,7 +30,8 @@ pub(crate) const TTL: Duration = Duration::from_secs(10);
 /// Delay between retries while the cluster is unavailable.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum number of leases to try when the key derived from the lease ID collides with an existing key.
+/// Maximum number of attempts to create a queue entry. The entry's key contains a lease ID, so if the key already
+/// exists, the client retries with a new lease.
 const GRANTS_MAX: u32 = 5;
 
 /// Largest lease ID that the client generates (2^53 - 1). Many JSON parsers would round larger numbers.
@@ -105,8 +106,8 @@ pub(crate) struct QueueEntry {
 
 #[derive(Debug)]
 enum State {
-    /// A spawned task is creating the key. If the caller is cancelled, cleanup uses the task's result to decide whether
-    /// there is a key to delete.
+    /// A background task is creating the entry's key. If the caller gives up, the task's result shows whether the key
+    /// was created and must be deleted.
     Taking(JoinHandle<Result<SetResult, Error>>),
     Taken {
         /// The create revision of the entry's key, which serves as the fencing token.
@@ -176,8 +177,8 @@ impl QueueEntry {
         loop {
             let (lease, owns_lease) = match &backing {
                 Backing::Own(ttl) if grants == 1 => (client.grant_lease(*ttl).await?, true),
-                // Retry with a random lease ID. Server-assigned IDs are sequential, so they could keep colliding with
-                // keys such as `name/1` and `name/2`.
+                // The key `name/<lease id>` already exists, so retry with a random lease ID. The server assigns
+                // sequential IDs, which could keep colliding with unrelated keys such as `name/1` and `name/2`.
                 Backing::Own(ttl) => {
                     let lease_id = 1 + (client.draw() * (LEASE_ID_MAX - 1.0)) as u64;
                     (client.grant_lease(*ttl).id(lease_id).await?, true)
@@ -185,8 +186,8 @@ impl QueueEntry {
                 Backing::Given(lease) => (lease.clone(), false),
             };
             let key = place_key(name, lease.id());
-            // Extend the write's timeout by the lease TTL. If the caller gives up earlier, cleanup still needs to learn
-            // whether the key was created.
+            // Let the write run for one lease TTL beyond the caller's timeout. Even after the caller gives up, we need
+            // to know whether the key was created, so that we can delete it.
             let patient = client.clone().with_timeout(client.timeout + lease.ttl());
             let set = patient.set(key.clone(), value.clone()).lease(lease.id()).if_absent();
             let state = State::Taking(tokio::spawn(set.into_future()));

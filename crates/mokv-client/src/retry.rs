@@ -27,8 +27,8 @@ const WRITE_TRY: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff between rounds of retries. This is roughly the duration of a leader election.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// No new attempt is started in the last `1 / LAST_PART` of a call's timeout. Returning the server's latest error is
-/// more useful than an attempt that would probably time out.
+/// The client stops retrying when only a tenth (`1 / LAST_PART`) of the call's timeout is left. Another attempt would
+/// probably time out and hide the server's more useful error.
 const LAST_PART: u32 = 10;
 
 /// Classifies a call by its side effects, which determine whether it can be retried after a lost response.
@@ -162,8 +162,8 @@ impl Retry {
             Failure::NoSession(reason) if self.is_unknown => return Next::GiveUp(Error::OutcomeUnknown(reason)),
             Failure::NoSession(_) => return Next::OtherSession,
             Failure::SessionFull(_) if !self.is_unknown => return Next::OtherSession,
-            // An earlier attempt may have taken effect, so retry in the same session. The session frees up capacity as
-            // other writes complete.
+            // Retry in the same session, although it is full. An earlier attempt may have succeeded, so a new session
+            // could apply the write twice. Space frees up as other writes complete.
             Failure::SessionFull(reason) => (reason, false),
             Failure::Final(error) if self.is_unknown => return Next::GiveUp(self.unknown(error.to_string())),
             Failure::Final(error) => return Next::GiveUp(error),

@@ -287,8 +287,7 @@ impl Routes {
             .collect()
     }
 
-    /// Marks nodes that haven't responded to their pending probe as failed, so that they are only used as a last
-    /// resort.
+    /// Marks a node as failed if its probe is still unanswered. Failed nodes are only used as a last resort.
     pub(crate) fn leave_silent(&mut self, now: Instant) {
         for node in self.nodes.values_mut().filter(|node| node.is_visited && node.health == Health::Well) {
             node.health = Health::Failed(now);

@@ -399,8 +399,8 @@ impl Client {
 
     /// Fetches the value of `pair` as seen by the transaction at `revision`.
     ///
-    /// The transaction may have overwritten the key after reading it, so this tries both `revision` and the revision
-    /// before it. Older revisions may already be compacted.
+    /// First reads the key at `revision`. If the transaction itself changed the key, reads it at `revision - 1`
+    /// instead. The read doesn't use the pair's `mod_revision`, because that revision may have been compacted.
     async fn value_at(&self, pair: &GetResponse, revision: u64) -> Result<Option<Bytes>, Error> {
         for revision in [revision, revision.saturating_sub(1)].into_iter().filter(|revision| *revision > 0) {
             let found = self.get(&pair.key).at_revision(revision).await?;
@@ -416,8 +416,8 @@ impl Client {
 fn find_omitted<'a>(answer: &'a mut TxnResponse, omitted: &mut Vec<&'a mut GetResponse>) -> bool {
     let mut ended_early = false;
     for result in answer.results.iter_mut().filter_map(|result| result.result.as_mut()) {
-        // Older servers don't set `value_omitted`, so treat any empty value as possibly omitted. Exclude lists, because
-        // a keys-only list has empty values by design.
+        // Older servers omit values without setting `value_omitted`, so any empty value may need to be fetched. This
+        // doesn't apply to lists, because a keys-only list always has empty values.
         let may_be_omitted = !matches!(result, Done::List(_));
         let pairs: Vec<_> = match result {
             Done::Set(set) => set.previous.iter_mut().collect(),
@@ -448,8 +448,8 @@ pub struct TxnAnswer {
     pub revision: u64,
     /// One result for each operation that was executed, in order.
     pub results: Vec<TxnResult>,
-    /// Whether the results are incomplete because they exceeded the response size limit. If so, a list was cut short,
-    /// or a value is empty because it couldn't be fetched separately.
+    /// Whether data is missing because the response exceeded the size limit. Either a list was cut short, or the server
+    /// omitted a value and the client failed to fetch it afterwards. Such a value is left empty.
     pub truncated: bool,
 }
 

@@ -25,8 +25,8 @@ use crate::retry::{Limit, pause};
 /// Default time without any message after which a watch switches to another node. A healthy node sends several progress
 /// notifications within this time.
 const SILENCE: Duration = Duration::from_secs(10);
-/// Number of progress notifications to request per idle timeout, so that one or two late notifications don't trigger a
-/// failover.
+/// Number of progress notifications (heartbeats) that a node should send within the watch's idle timeout. With three,
+/// the watch doesn't switch nodes just because one or two are late.
 const MARKS_PER_SILENCE: u32 = 3;
 /// The shortest interval between progress notifications that the server accepts.
 const MARK_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -217,8 +217,8 @@ impl IntoFuture for WatchBuilder {
 
 /// A stream of changes to the watched keys. Dropping it cancels the watch.
 ///
-/// A slow consumer costs the cluster very little, because nodes don't queue events per watch. The consumer is notified
-/// if it falls so far behind that its next revision has been compacted.
+/// Reading slowly puts little load on the cluster, because nodes don't queue events for each watch. If the history is
+/// compacted before the caller has read it, the watch returns an error or a fresh listing.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
@@ -310,7 +310,7 @@ impl Watch {
     async fn begin(&mut self) -> Result<(), Error> {
         let since = *self.failing_since.get_or_insert_with(Instant::now);
         let deadline = since + self.client.timeout;
-        // Back off only from the second failure on. After the first failure, try another node immediately.
+        // Retry immediately after the first failure, and back off after further failures.
         if let Some(pauses) = self.failures.checked_sub(2) {
             sleep_until(deadline.min(Instant::now() + pause(pauses, self.client.draw()))).await;
         }
@@ -356,8 +356,8 @@ impl Watch {
     }
 }
 
-/// Moves an `OutOfRange` (revision compacted) error into the inner result, so that the retry loop doesn't treat it as
-/// fatal. Another node may still have the revision.
+/// Wraps a "revision compacted" error as `Ok(Err(status))`, so that the retry loop doesn't treat it as fatal. The watch
+/// can then try another node, which may still have the revision.
 fn keep_refusal<T>(answer: Result<T, Status>) -> Result<Result<T, Status>, Status> {
     match answer {
         Err(status) if status.code() == Code::OutOfRange => Ok(Err(status)),
@@ -489,8 +489,8 @@ impl<N: PartialEq> Cursor<N> {
     }
 }
 
-/// Groups a response's events by revision and returns the complete revisions. An incomplete last revision is buffered
-/// in `part`.
+/// Groups a response's events by revision and returns the groups. If the last revision continues in the next response,
+/// its events are held back in `part`.
 fn follow(seen: &mut u64, part: &mut Option<Changes>, answer: WatchResponse) -> Vec<WatchItem> {
     let whole_until = if answer.more { answer.revision.saturating_sub(1) } else { answer.revision };
     let mut items = Vec::new();

@@ -1,6 +1,7 @@
 {{/*
-Values that were added after the first charts. `helm upgrade --reuse-values` renders this chart with the values of the installed release,
-which lacks them. So every template begins with "mokv.addValues", which adds the missing ones to .Values.
+Defaults for values that older versions of this chart did not have. `helm upgrade --reuse-values` only passes the values
+of the installed release, so these may be missing. Every template therefore starts by including "mokv.addValues", which
+adds them to .Values.
 */}}
 {{- define "mokv.addedValues" -}}
 shutdownDelay: 5s
@@ -19,7 +20,10 @@ backup:
 {{- include "mokv.addMissing" (list .Values (include "mokv.addedValues" . | fromYaml)) -}}
 {{- end -}}
 
-{{/* Adds the keys of the second map that the first one lacks. Sprig's `merge` would also replace false, 0 and "". */}}
+{{/*
+Copies missing keys from the second map into the first. Sprig's `merge` is unsuitable, because it also overwrites false,
+0 and "".
+*/}}
 {{- define "mokv.addMissing" -}}
 {{- $values := first . -}}
 {{- range $name, $value := last . -}}
@@ -44,24 +48,24 @@ backup:
 {{- end -}}
 {{- end -}}
 
-{{/* The headless service: the nodes among themselves. */}}
+{{/* Name of the headless Service that the nodes use to reach each other. */}}
 {{- define "mokv.peers" -}}
 {{- printf "%s-peers" (include "mokv.fullname" .) -}}
 {{- end -}}
 
-{{/* The domain of the pods' names. */}}
+{{/* DNS domain of the pods' hostnames. */}}
 {{- define "mokv.peersDomain" -}}
 {{- printf "%s.%s.svc.%s" (include "mokv.peers" .) .Release.Namespace .Values.clusterDomain -}}
 {{- end -}}
 
-{{/* Of the nodes' pods, and of nothing else. */}}
+{{/* Labels that select only the pods that run mökv nodes. */}}
 {{- define "mokv.selectorLabels" -}}
 app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/component: node
 {{- end -}}
 
-{{/* Of everything but pods. */}}
+{{/* Common labels for all resources except the node pods. */}}
 {{- define "mokv.labels" -}}
 app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -87,8 +91,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | 
 {{- end -}}
 
 {{/*
-How many empty nodes form the cluster. More than half of them, so that of those that start there can't be two such groups;
-three where there are as many, because a cluster of fewer has no fault to spare.
+Number of empty nodes required to form a new cluster. The default is a majority of the initial replicas, so that they
+can't form two separate clusters. If there are enough replicas, the default is at least three, because a smaller cluster
+can't tolerate a failure.
 */}}
 {{- define "mokv.bootstrapExpect" -}}
 {{- $replicas := int (include "mokv.installed" .) -}}
@@ -103,8 +108,9 @@ three where there are as many, because a cluster of fewer has no fault to spare.
 {{- end -}}
 
 {{/*
-How many pods there are to be: as many as there are, unless the value was changed since the last revision. So what `kubectl scale` or an
-autoscaler did stays. Charts that did not note the value yet are told by who set the number last.
+Desired number of pods. An upgrade keeps the current number unless the `replicas` value has changed, so it doesn't undo
+`kubectl scale` or an autoscaler. Older charts didn't record the previous value. For their releases, the current number
+is kept if managedFields shows that it was last set by scaling.
 */}}
 {{- define "mokv.replicas" -}}
 {{- $value := int .Values.replicas -}}
@@ -124,14 +130,20 @@ autoscaler did stays. Charts that did not note the value yet are told by who set
 {{- $value -}}
 {{- end -}}
 
-{{/* With how many pods the release began. Charts that did not note that are told by how many there are. */}}
+{{/*
+Number of pods that the release was first installed with. Older charts didn't record this number, so it falls back to
+the current replica count.
+*/}}
 {{- define "mokv.installed" -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) | default dict -}}
 {{- $noted := dig "metadata" "annotations" "mokv.io/installed-replicas" "" $running -}}
 {{- $noted | default (dig "spec" "replicas" 0 $running) | default .Values.replicas | int -}}
 {{- end -}}
 
-{{/* Who may form the cluster: those that were installed. Pods that come later, whoever scales, join it. */}}
+{{/*
+Names of the pods that may form a new cluster. Only the initially installed pods qualify. Pods added by any later
+scaling join the existing cluster.
+*/}}
 {{- define "mokv.bootstrapNodes" -}}
 {{- $names := list -}}
 {{- range $ordinal := until (int (include "mokv.installed" .)) -}}
@@ -140,7 +152,7 @@ autoscaler did stays. Charts that did not note the value yet are told by who set
 {{- join "," $names -}}
 {{- end -}}
 
-{{/* Kubernetes lets nobody change the volumes of a StatefulSet. */}}
+{{/* Fails if the `storage` value has changed, because a StatefulSet's volume claim templates are immutable. */}}
 {{- define "mokv.checkVolumes" -}}
 {{- $name := include "mokv.fullname" . -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
@@ -155,12 +167,12 @@ then repeat this command with --set replicas=%d` (toString $.Values.storage) $si
 {{- end -}}
 {{- end -}}
 
-{{/* The TLS mode of a node with these settings: off, prefer or require. */}}
+{{/* Returns the TLS mode for the given server settings: off, prefer or require. */}}
 {{- define "mokv.tlsMode" -}}
 {{- ternary "off" (get . "tls-mode" | default "require") (get . "tls-dir" | empty) -}}
 {{- end -}}
 
-{{/* The TLS mode that a StatefulSet gives its pods. */}}
+{{/* Returns the TLS mode configured in a StatefulSet's pod template. */}}
 {{- define "mokv.tlsModeOf" -}}
 {{- $settings := dict -}}
 {{- range (first .spec.template.spec.containers).env -}}
@@ -170,8 +182,8 @@ then repeat this command with --set replicas=%d` (toString $.Values.storage) $si
 {{- end -}}
 
 {{/*
-The TLS modes that pods may have until this upgrade is finished: the new one, and those of the pods that run. Nodes without TLS and nodes
-that require it can't connect to each other. An upgrade that would need that is refused: it would stop halfway.
+Lists the TLS modes in use during this upgrade: the new mode and the modes of the running pods. Fails if the upgrade
+would mix `off` and `require`. Such nodes can't connect to each other, so the rollout would get stuck halfway.
 */}}
 {{- define "mokv.tlsModes" -}}
 {{- $new := include "mokv.tlsMode" (include "mokv.settings" . | fromYaml) -}}
@@ -202,7 +214,7 @@ that require it can't connect to each other. An upgrade that would need that is 
 {{- append $modes $new | uniq | join " " -}}
 {{- end -}}
 
-{{/* Refuses an upgrade, and names the steps that work. */}}
+{{/* Rejects an unsafe change of the TLS mode, and explains how to make the change in steps. */}}
 {{- define "mokv.refuseTls" -}}
 {{- $wait := printf "kubectl -n %s rollout status statefulset/%s" .root.Release.Namespace (include "mokv.fullname" .root) -}}
 {{- if eq (include "mokv.tlsModeOf" .running) "prefer" -}}
@@ -215,7 +227,7 @@ that require it can't connect to each other. An upgrade that would need that is 
      %s` .pods .first .then $wait) -}}
 {{- end -}}
 
-{{/* The secret that has the gossip key; empty if gossip is not encrypted. */}}
+{{/* Name of the Secret that holds the gossip key. Empty if gossip is not encrypted. */}}
 {{- define "mokv.gossipSecret" -}}
 {{- if .Values.gossipEncryption.existingSecret -}}
 {{- .Values.gossipEncryption.existingSecret -}}
@@ -224,7 +236,7 @@ that require it can't connect to each other. An upgrade that would need that is 
 {{- end -}}
 {{- end -}}
 
-{{/* The secret that has the certificate of all nodes; empty if there is no TLS. */}}
+{{/* Name of the Secret that holds the certificate shared by all nodes. Empty if TLS is disabled. */}}
 {{- define "mokv.tlsSecret" -}}
 {{- if .Values.tls.existingSecret -}}
 {{- .Values.tls.existingSecret -}}
@@ -233,7 +245,7 @@ that require it can't connect to each other. An upgrade that would need that is 
 {{- end -}}
 {{- end -}}
 
-{{/* A quantity of memory or storage in bytes. */}}
+{{/* Converts a Kubernetes quantity, such as 2Gi, to bytes. */}}
 {{- define "mokv.bytes" -}}
 {{- $quantity := toString . -}}
 {{- $number := regexFind "^[0-9.]+" $quantity | float64 -}}
@@ -245,13 +257,13 @@ that require it can't connect to each other. An upgrade that would need that is 
 {{- mulf $number (get $factors $unit) | int64 -}}
 {{- end -}}
 
-{{/* The server's settings, by name, except node-name. Those in `config` replace the chart's own. */}}
+{{/* Map of the server's settings, except node-name. Entries in `config` override the chart's defaults. */}}
 {{- define "mokv.settings" -}}
 {{- $settings := include "mokv.ownSettings" . | fromYaml -}}
 {{- range $name, $value := .Values.config -}}
 {{- $text := toString $value -}}
 {{- if and (kindIs "float64" $value) (eq (floor $value) $value) -}}
-{{- /* Helm reads whole numbers of a file like this, too, and would write 1e+09. */ -}}
+{{- /* Helm parses integers in a values file as floats. Convert them back to avoid output like 1e+09. */ -}}
 {{- $text = int64 $value | toString -}}
 {{- end -}}
 {{- if $text -}}
@@ -262,7 +274,7 @@ that require it can't connect to each other. An upgrade that would need that is 
 {{- toYaml $settings -}}
 {{- end -}}
 
-{{/* Refuses a setting that does not fit the probes, the Services or the volume, which follow from other values. */}}
+{{/* Rejects a `config` entry that conflicts with the chart's probes, Services, volume or pod identity. */}}
 {{- define "mokv.checkSetting" -}}
 {{- $why := "" -}}
 {{- if and (eq .name "rpc-port") (ne .value .own) -}}
@@ -285,8 +297,10 @@ that require it can't connect to each other. An upgrade that would need that is 
 {{- end -}}
 {{- end -}}
 
-{{/* The settings that follow from other values. start-join-addrs is the old name of retry-join: while an upgrade goes from pod to pod, nodes of
-the release before read this, too. */}}
+{{/*
+Server settings derived from the chart's values. The chart uses start-join-addrs, the old name of retry-join, because
+nodes of the previous release also read these settings during a rolling upgrade.
+*/}}
 {{- define "mokv.ownSettings" -}}
 data-dir: /var/lib/mokv/data
 advertise-addr: "$(MOKV_NODE_NAME).{{ include "mokv.peersDomain" . }}"

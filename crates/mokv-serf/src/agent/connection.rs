@@ -22,11 +22,11 @@ pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const READ_BYTES: usize = 16 << 10;
 
-/// Maximum total bytes buffered for incomplete or unanswered messages. Inbound and outbound connections each have a
-/// budget of this size.
+/// Memory budget for messages that are being received or processed, in bytes. All inbound connections share one budget,
+/// and all outbound connections share another.
 ///
-/// A single message can use more than half of the budget. When the budget is exhausted, connections stop reading until
-/// memory is released or they time out.
+/// When a budget is exhausted, its connections stop reading until memory is released or they time out. The largest
+/// allowed message takes more than half of a budget.
 pub(super) const HELD_BYTES_MAX: usize = 64 << 20;
 
 /// A memory budget shared by connections. Each semaphore permit represents one buffered byte.
@@ -56,8 +56,8 @@ pub(super) struct Question {
     pub(super) answer: oneshot::Sender<Option<StreamMessage>>,
 }
 
-/// Connects to a peer and sends the encoded request `sealed`. If `answer` contains a decoder, also reads and returns
-/// the response.
+/// Connects to a peer and sends an encoded request. If a decoder is passed in `answer`, also reads and returns the
+/// response.
 pub(super) async fn ask(
     transport: &dyn Transport,
     to: SocketAddr,
@@ -141,7 +141,7 @@ enum ReadError {
     Open { error: OpenError, likely_cause: &'static str },
 }
 
-/// Reads one message and returns it together with the permit for the memory it occupies.
+/// Reads one message. Also returns a permit that counts the message against the memory budget until it is dropped.
 ///
 /// Messages have no delimiter and the peer keeps the connection open, so reading stops as soon as a complete message
 /// can be decoded.

@@ -143,7 +143,8 @@ impl Agent {
         self.keyring.clone()
     }
 
-    /// Returns a receiver that reports another node using this node's name, and when that node was last seen.
+    /// Returns a receiver that is notified when another node uses this node's name. The value identifies the other node
+    /// and the time at which it was last seen.
     ///
     /// The value is refreshed about every 30 seconds while the conflict lasts. Conflicts are only reported if
     /// [`Config::yields_name`] is `false`.

@@ -34,8 +34,8 @@ struct Broadcast {
 
 /// A priority queue of messages to gossip.
 ///
-/// Invariants: `ranks` has an entry for every message in `queue`, and `about` indexes exactly the queued messages that
-/// have a subject.
+/// `ranks` and `about` are indexes that must stay in sync with `queue`. `ranks` looks up a message by ID. `about` looks
+/// up a message by its optional subject, such as a node name.
 #[derive(Debug, Default)]
 pub struct Broadcasts {
     queue: BTreeMap<Rank, Broadcast>,
@@ -64,8 +64,8 @@ impl Broadcasts {
         let mut free = limit;
         let mut sends = self.queue.first_key_value().map_or(0, |(rank, _)| rank.0);
         while free > overhead {
-            // Find the largest message that fits and has been transmitted `sends` times. If there is none, move on to
-            // the next higher transmission count.
+            // Among the messages that have been sent `sends` times, find the largest one that still fits. If none fits,
+            // continue with the messages that have been sent more often.
             let first = (sends, Reverse(free - overhead), Reverse(BroadcastId(u64::MAX)));
             let Some((&rank, broadcast)) = self.queue.range(first..).next() else { break };
             if rank.0 > sends {

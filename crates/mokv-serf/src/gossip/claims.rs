@@ -32,8 +32,8 @@ impl Gossip {
             return;
         };
         let moved = (known.addr, known.port) != (alive.addr, alive.port);
-        // Check whether the same node has restarted at a new address. A restart is not a name conflict, so the message
-        // with the higher incarnation wins as usual.
+        // A known name at a new address may just be the same node after a restart. In that case, treat the message as a
+        // normal update instead of a name conflict.
         let is_back = moved && (self.config.is_same_node)(&known.meta, &alive.meta);
         if moved && !is_back && !self.may_move(now, known) {
             self.counters.conflicts += 1;
@@ -45,13 +45,13 @@ impl Gossip {
         }
     }
 
-    /// Handles an `Alive` message about the local node, which may date from before a restart. Refutes the message if it
-    /// would override or contradict the node's current state.
+    /// Handles an `Alive` message about this node itself. Peers may still be spreading details from before a restart.
+    /// If those would override or conflict with the current details, the node broadcasts a correction.
     fn alive_me(&mut self, alive: &Alive, versions: Versions, moved: bool) {
         let me = self.nodes.me();
         let newer = alive.incarnation > me.incarnation;
-        // Also compare the address, metadata and versions, because a restarted node can reuse an incarnation number
-        // with different values.
+        // Compare the contents as well as the incarnation (the version number of the node's state). After a restart, a
+        // node can reuse the same number with a different address, metadata or protocol versions.
         let different = moved || alive.meta != me.meta || versions != me.versions;
         if newer || (alive.incarnation == me.incarnation && different) {
             self.refute(alive.incarnation);
@@ -59,7 +59,8 @@ impl Gossip {
     }
 
     fn alive_new(&mut self, now: Duration, alive: &Alive, versions: Versions, out: &mut Vec<Output>) {
-        // Ignore the message if the incarnation is invalid (incarnations start at 1) or the node table is full.
+        // Ignore the new node if the node table is full or the message is invalid. Valid `incarnation` numbers start
+        // at 1.
         if alive.incarnation == 0 || self.nodes.is_full() {
             self.counters.messages_ignored += 1;
             return;
@@ -148,7 +149,8 @@ impl Gossip {
         self.dead(now, Dead { incarnation, node: name, from: self.config.name.clone() }, out);
     }
 
-    /// Refutes a false report about the local node by broadcasting an `Alive` message with a higher incarnation.
+    /// Corrects a false report about this node by broadcasting an `Alive` message. The message overrides the report
+    /// because it has a higher version number (`incarnation`).
     fn refute(&mut self, incarnation: u32) {
         self.counters.refutations += 1;
         self.awareness.change(1);
@@ -158,8 +160,8 @@ impl Gossip {
         self.broadcast(alive.node.clone(), &Message::Alive(alive));
     }
 
-    /// Looks up the target of a `Suspect` or `Dead` message. Returns `None` if the node is unknown, the incarnation is
-    /// stale, or the sender's name is too long.
+    /// Looks up the node that a `Suspect` or `Dead` message is about. Returns `None` if the node is unknown, the
+    /// message is outdated, or the sender's name is too long.
     fn accused(&self, node: &Text, from: &Text, incarnation: u32) -> Option<&Node> {
         let passable = from.as_bytes().len() <= NAME_BYTES_MAX;
         self.nodes.get(node).filter(|node| passable && incarnation >= node.incarnation)
@@ -168,8 +170,8 @@ impl Gossip {
 
 /// Validates an `Alive` message and returns its protocol versions, or `None` if the message is invalid.
 ///
-/// A node with missing or inconsistent versions must not be gossiped further. Peers would reject every state sync that
-/// includes such a node.
+/// Missing or inconsistent versions make the message invalid. If such a node were added to the member list, peers would
+/// refuse to sync with any node that lists it.
 fn believable_versions(alive: &Alive) -> Option<Versions> {
     let name = alive.node.as_bytes().len();
     let fits = (1..=NAME_BYTES_MAX).contains(&name) && alive.meta.len() <= META_BYTES_MAX && alive.port != 0;

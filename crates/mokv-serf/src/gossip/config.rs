@@ -27,12 +27,12 @@ pub struct Config {
     pub probe_timeout: Duration,
     /// Number of peers that are asked to ping a node after a direct ping times out.
     pub indirect_probes: usize,
-    /// Maximum factor by which an unhealthy node extends its overall probe timeout. The health score ranges from 0 to
-    /// `health_score_max - 1`.
+    /// Maximum multiplier for the overall probe timeout. A node that appears to be slow itself multiplies the timeout
+    /// by its health score plus one, up to this limit.
     pub health_score_max: u32,
 
-    /// Minimum time before a suspected node is declared dead, in probe intervals. The minimum applies once enough peers
-    /// confirm the suspicion, and is scaled by the logarithm of the cluster size.
+    /// Multiplier for the minimum time before a suspected node is declared dead. That time is `suspicion_mult * max(1,
+    /// log10(nodes)) * probe_interval`. The wait is longer until enough peers confirm the suspicion.
     pub suspicion_mult: u32,
     /// Factor by which the suspicion timeout is extended if no peer confirms the suspicion.
     pub suspicion_max_mult: u32,
@@ -43,8 +43,8 @@ pub struct Config {
     pub gossip_nodes: usize,
     /// Retransmission multiplier. Each broadcast is sent `retransmit_mult * ceil(log10(nodes + 1))` times.
     pub retransmit_mult: u32,
-    /// Time for which a node still receives gossip after being declared dead, so that it can refute a false report.
-    /// Dead nodes stay in the node table for at least this long.
+    /// How long to keep sending gossip to a node after it is declared dead. If the node is actually alive, this lets it
+    /// notice and correct the mistake. Dead nodes stay in the node table for at least this long.
     pub gossip_to_the_dead: Duration,
     /// Maximum payload size of a datagram in bytes, excluding the overhead added by the [`Codec`](crate::wire).
     pub packet_bytes_max: usize,
@@ -53,12 +53,14 @@ pub struct Config {
     pub push_pull_interval: Duration,
     /// Timeout for a full state sync over TCP.
     pub stream_timeout: Duration,
-    /// Time after which a node at a different address may reuse the name of a dead node. If `None`, the name stays
-    /// reserved until the dead node is removed from the node table. The name of a node that left gracefully can be
-    /// reused immediately.
+    /// How long a dead node's name stays reserved before a node at another address may use it. If `None`, the name is
+    /// reserved until the dead node is removed from the node table.
+    ///
+    /// A node that leaves gracefully frees its name immediately.
     pub dead_reclaim: Option<Duration>,
-    /// Callback that returns `true` if two sets of encoded tags identify the same node. Such a node may change its
-    /// address without causing a name conflict. The default always returns `false`.
+    /// Callback that recognizes a node after its address has changed. It receives the old and new encoded tags and
+    /// returns `true` if they belong to the same node, which prevents a name conflict. The default always returns
+    /// `false`.
     pub is_same_node: fn(&[u8], &[u8]) -> bool,
 }
 

@@ -107,14 +107,16 @@ impl Gossip {
                 self.alive(now, Alive { incarnation, node: name, addr, port, meta, versions }, out);
             }
             Liveness::Left => self.dead(now, Dead { incarnation, from: name.clone(), node: name }, out),
-            // Only suspect a node that the peer considers dead, so that the node gets a chance to refute the report.
+            // Even if the peer considers the node dead, only mark it as suspect. This gives the node a chance to prove
+            // that it is alive.
             Liveness::Suspect | Liveness::Dead => {
                 self.suspect(now, Suspect { incarnation, node: name, from: self.config.name.clone() });
             }
         }
     }
 
-    /// Checks that every node in the local and remote state uses protocol versions that all live nodes support.
+    /// Checks that the local and remote member lists are compatible. Each node must use protocol versions that all live
+    /// nodes support.
     fn verify_versions(&self, theirs: &[NodeState]) -> Result<(), String> {
         let theirs = theirs.iter().map(|node| (&node.name, node.state, node.versions));
         let ours = self.nodes.iter().map(|node| (&node.name, node.state, Some(node.versions)));

@@ -31,7 +31,7 @@ pub struct Node {
     pub versions: Versions,
     /// Whether the node is alive, suspect, dead or has left.
     pub state: Liveness,
-    /// The latest incarnation number seen for the node.
+    /// Latest known version number of the node's state. Only the node itself increments this number.
     pub incarnation: u32,
     /// Time at which the node entered its current state.
     pub since: Duration,
@@ -163,8 +163,8 @@ impl Nodes {
         self.iter().any(|node| !self.is_me(&node.name) && !node.is_gone())
     }
 
-    /// Adds a node at a random position in the probe order. If every member appended new nodes instead, a new node
-    /// would not be probed until the end of a round.
+    /// Adds a node at a random position in the probe order. Appending it would delay failure detection, because every
+    /// member would probe the new node last.
     pub(super) fn insert(&mut self, node: Node, rng: &mut StdRng) {
         let name = node.name.clone();
         let older = self.by_name.insert(name.clone(), node);

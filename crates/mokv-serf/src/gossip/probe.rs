@@ -22,15 +22,16 @@ pub(super) const RELAYS_MAX: usize = 512;
 /// State of a probe in progress.
 #[derive(Debug)]
 pub(super) struct Probe {
-    /// Copy of the target node from the start of the probe. If the target announces a higher incarnation during the
-    /// probe, a timeout does not make it suspect.
+    /// The target's state when the probe started. If the target announces a newer state in the meantime, it is not
+    /// marked as suspect when the probe fails.
     node: Node,
     seq_no: u32,
     /// Time at which to fall back to indirect pings. `None` once they have been sent.
     indirect_at: Option<Duration>,
     /// Time at which the probe fails if no ack has arrived.
     deadline: Duration,
-    /// Number of peers that were asked to send a nack if they cannot reach the target.
+    /// Number of peers that were asked to ping the target and to report a failure with a negative acknowledgement
+    /// (nack).
     nacks_expected: u32,
     nacks: u32,
     /// Connection ID of the fallback TCP ping, once it has been started.
@@ -94,7 +95,8 @@ impl Gossip {
         if node.state == Liveness::Alive {
             self.send(node.socket_addr(), &ping, d, out);
         } else {
-            // Attach a `Suspect` message to the ping, so that the target can refute the suspicion as early as possible.
+            // The target is already suspected of having failed. Include that report with the ping, so that the target
+            // can correct it as early as possible.
             let from = self.config.name.clone();
             let suspect = Suspect { incarnation: node.incarnation, node: node.name.clone(), from };
             let messages = vec![ping.encode(), Message::Suspect(suspect).encode()];
@@ -162,8 +164,9 @@ impl Gossip {
             return;
         }
         self.counters.probes_failed += 1;
-        // Worsen the local health score by one for each missing nack, because missing nacks suggest a problem with the
-        // local node. If no nacks were expected, worsen the score by one for the failed probe.
+        // Peers that can't reach the target should reply with a nack. A missing nack suggests that this node has a
+        // problem itself, so add one penalty point to its health score for each. If no nacks were expected, add one
+        // point.
         let missing = if probe.nacks_expected > 0 { probe.nacks_expected - probe.nacks } else { 1 };
         self.awareness.change(missing.into());
         let from = self.config.name.clone();

@@ -24,8 +24,8 @@ impl Patience {
     pub(super) fn new(mult: u32, max_mult: u32, probe_interval: Duration, nodes: usize) -> Self {
         let scale = (nodes.max(1) as f64).log10().max(1.0);
         let min = probe_interval.mul_f64(f64::from(mult) * scale);
-        // Expect no confirmations if the cluster is too small to provide enough of them. Two nodes can never confirm a
-        // suspicion: the suspect and the node that first reported it.
+        // Don't wait for confirmations if the cluster has too few nodes to provide them. The suspect and the node that
+        // reported it can't confirm, which leaves `nodes - 2` candidates.
         let expected = mult.saturating_sub(2);
         let others = nodes.saturating_sub(2);
         let expected = if others < expected as usize { 0 } else { expected };

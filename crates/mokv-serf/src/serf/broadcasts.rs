@@ -44,7 +44,7 @@ impl Broadcasts {
         id
     }
 
-    /// Returns `true` if the given join or leave intent has at least one transmission left.
+    /// Returns `true` if the given join or leave announcement is still in the send queue.
     pub(super) fn is_queued(&self, intent: BroadcastId) -> bool {
         self.intents.is_queued(intent)
     }

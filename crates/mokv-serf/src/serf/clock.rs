@@ -2,14 +2,14 @@
 
 use crate::wire::serf::LamportTime;
 
-/// Highest Lamport time that is accepted regardless of the local clock.
+/// Received Lamport timestamps up to this value are always accepted.
 ///
-/// A cluster never reaches this value in normal operation. If a buggy or malicious peer sends it, the clock still has
-/// 2^48 increments left.
+/// A cluster never gets this far in normal operation. Even if a faulty peer pushes the clock to this value, the clock
+/// can still advance 2^48 times.
 const BELIEVED_MAX: LamportTime = LamportTime::MAX - (1 << 48);
 
-/// Maximum amount by which a received Lamport time may be ahead of the local clock. Only applies to times above
-/// `BELIEVED_MAX`.
+/// Limits how far a suspiciously high timestamp can advance the clock. A timestamp above `BELIEVED_MAX` is rejected if
+/// it is more than this far ahead of the local clock.
 const LEAP_MAX: LamportTime = 1 << 20;
 
 /// A monotonic Lamport clock that saturates instead of wrapping around.

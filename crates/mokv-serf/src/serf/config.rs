@@ -28,7 +28,7 @@ pub struct Config {
     pub reconnect_timeout: Duration,
     /// Time for which a member stays in the member list after leaving gracefully.
     pub tombstone_timeout: Duration,
-    /// Time for which a join or leave intent is buffered if its node is not yet a known member.
+    /// How long to keep a join or leave announcement about a node that is not in the member list yet.
     pub recent_intent_timeout: Duration,
     /// Timeout for each of the two broadcasts that a node sends when it leaves.
     pub broadcast_timeout: Duration,

@@ -42,8 +42,8 @@ impl Serf {
         }
     }
 
-    /// Responds to a name conflict query with the locally known member of that name. A node does not vote on its own
-    /// name.
+    /// Votes in a conflict between two nodes with the same name. The vote is this node's member list entry for that
+    /// name. A node does not vote on its own name.
     pub(super) fn vote(&mut self, now: Duration, query: &Query) {
         let name = Text::from(query.payload.clone());
         if name == self.config.gossip.name {

@@ -11,7 +11,7 @@ pub struct Counters {
     pub messages_refused: u64,
     /// Number of Lamport timestamps rejected as implausibly high.
     pub times_refused: u64,
-    /// Number of times this node refuted an incorrect join or leave intent about itself.
+    /// Number of times this node corrected a false join or leave announcement about itself.
     pub intents_refuted: u64,
     /// Number of query responses relayed for other nodes.
     pub relayed: u64,

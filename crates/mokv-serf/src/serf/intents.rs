@@ -16,10 +16,10 @@ use crate::wire::serf::{JoinIntent, LeaveIntent, Message};
 pub(super) enum Life {
     /// The node is an active member of the cluster.
     Alive,
-    /// The node is broadcasting its intent to leave. The intent must propagate before memberlist's `Dead` message, or
-    /// peers could mark the node as failed.
+    /// The node is announcing that it is about to leave. Peers must receive this announcement before the node's final
+    /// `Dead` message, or they could mistake the departure for a crash.
     Telling {
-        /// ID of the queued broadcast that carries the leave intent.
+        /// ID of the queued broadcast that announces the leave.
         intent: BroadcastId,
         until: Duration,
     },
@@ -69,16 +69,16 @@ impl Serf {
     pub fn force_leave(&mut self, now: Duration, node: &Text, prune: bool) {
         let intent = LeaveIntent { time: self.layer.clock.advance(), node: node.clone(), prune };
         let message = Message::Leave(intent.clone()).encode();
-        // Handle the intent as if a peer had sent it, so that the usual rules for unknown nodes and for the local node
-        // apply.
+        // Process the leave message as if it came from a peer. That code already handles the cases where `node` is
+        // unknown or is the local node.
         if self.hear_leave(now, &intent) && self.others_alive() {
             self.layer.broadcasts.push(Kind::Intent, message);
         }
         self.settle(now);
     }
 
-    /// Broadcasts a join intent for the local node. The intent has a new Lamport time, so it supersedes earlier intents
-    /// about this node.
+    /// Announces to the cluster that this node has joined. The announcement has a new Lamport timestamp, so it
+    /// overrides all earlier ones about this node.
     pub(super) fn tell_join(&mut self, now: Duration) {
         let intent = JoinIntent { time: self.layer.clock.advance(), node: self.config.gossip.name.clone() };
         let heard = self.layer.members.join_intent(now, &intent.node, intent.time);
@@ -86,33 +86,35 @@ impl Serf {
         self.layer.broadcasts.push(Kind::Intent, Message::Join(intent).encode());
     }
 
-    /// Refutes an incorrect intent about the local node by broadcasting a newer join intent.
+    /// Corrects a false announcement about this node by broadcasting a newer join announcement.
     pub(super) fn object(&mut self, now: Duration) {
         self.counters.intents_refuted += 1;
         self.tell_join(now);
     }
 
-    /// Handles a join intent. Returns `true` if the intent is new and should be rebroadcast.
+    /// Handles an announcement that a node has joined. Returns `true` if it is new and should be rebroadcast.
     pub(super) fn hear_join(&mut self, now: Duration, intent: &JoinIntent) -> bool {
         if !self.believe(|layer| &mut layer.clock, intent.time) {
             return false;
         }
         if intent.node == self.config.gossip.name && self.life != Life::Alive {
-            // Ignore the join intent, because a delayed message must not cancel the local node's leave.
+            // This node is leaving or has left. Ignore its own delayed join announcement, which must not cancel the
+            // leave.
             return false;
         }
         let heard = self.layer.members.join_intent(now, &intent.node, intent.time);
         self.heard(heard)
     }
 
-    /// Handles a leave intent. Returns `true` if the intent is new and should be rebroadcast.
+    /// Handles an announcement that a node is leaving. Returns `true` if it is new and should be rebroadcast.
     pub(super) fn hear_leave(&mut self, now: Duration, intent: &LeaveIntent) -> bool {
         if !self.believe(|layer| &mut layer.clock, intent.time) {
             return false;
         }
         if intent.node == self.config.gossip.name && self.life == Life::Alive {
-            // Refute the leave intent even if its timestamp equals that of our latest join intent. On a tie, peers keep
-            // whichever intent they received first.
+            // The message wrongly claims that this node is leaving. Broadcast a correction unless our last join
+            // announcement is strictly newer. If the timestamps are equal, peers believe whichever message arrived
+            // first.
             if intent.time >= self.layer.members.time(&intent.node) {
                 self.object(now);
             }

@@ -1,4 +1,5 @@
-//! The Serf state that the gossip layer accesses through the `Delegate` trait to fill packets and to sync with peers.
+//! The part of Serf's state that is shared with the gossip layer. The gossip layer uses the `Delegate` trait to fetch
+//! Serf's outgoing messages and the state to sync with peers.
 
 use bytes::Bytes;
 
@@ -36,7 +37,7 @@ impl Entry for QueryNumber {
 /// Serf's Lamport clocks, member list, deduplication buffers and broadcast queues.
 #[derive(Debug)]
 pub(super) struct Layer {
-    /// Lamport clock that orders join and leave intents.
+    /// Lamport clock that orders join and leave announcements.
     pub(super) clock: Clock,
     pub(super) event_clock: Clock,
     pub(super) query_clock: Clock,

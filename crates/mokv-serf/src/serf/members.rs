@@ -16,8 +16,8 @@ use crate::wire::Text;
 use crate::wire::memberlist::Versions;
 use crate::wire::serf::{LamportTime, Tags, decode_tags};
 
-/// Maximum number of join and leave intents buffered for unknown nodes. Without a limit, a peer could exhaust memory by
-/// inventing node names.
+/// Maximum number of join and leave announcements buffered for unknown nodes. Without a limit, a peer could exhaust
+/// memory by inventing node names.
 const INTENTS_MAX: usize = 1 << 16;
 
 /// The status of a cluster member.
@@ -46,7 +46,7 @@ pub struct Member {
     pub status: Status,
     /// Protocol versions that the member supports.
     pub versions: Versions,
-    /// Lamport time of the member's latest join or leave intent.
+    /// Lamport time of the latest announcement that the member joined or left.
     pub time: LamportTime,
     /// Local time at which the member entered its current status.
     pub since: Duration,
@@ -68,10 +68,10 @@ struct Intent {
     heard: Duration,
 }
 
-/// The result of applying a join or leave intent.
+/// The result of applying a join or leave announcement.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Heard {
-    /// Whether the intent is new and should be rebroadcast.
+    /// Whether the announcement is new and should be rebroadcast.
     pub(super) is_news: bool,
     /// The event to emit if the member's status changed.
     pub(super) event: Option<Event>,
@@ -138,10 +138,11 @@ impl Members {
         }
     }
 
-    /// Marks a member as failed or left. `said_so` is `true` if the member sent the `Dead` message about itself.
+    /// Marks a member as failed or left.
     ///
-    /// A node only sends such a message when it leaves gracefully, so the member is marked as left even if its leave
-    /// intent was lost. This differs from HashiCorp's Serf, which marks the member as failed in that case.
+    /// `said_so` is `true` if the member reported its own departure, which only happens in a graceful leave. The member
+    /// is then marked as left, even if its earlier leave announcement never arrived. HashiCorp's Serf would mark it as
+    /// failed in that case.
     pub(super) fn gone(&mut self, now: Duration, name: &Text, said_so: bool) -> Option<Event> {
         let member = self.known.get_mut(name)?;
         match member.status {
@@ -157,7 +158,7 @@ impl Members {
         }
     }
 
-    /// Applies a join intent, or buffers the intent if the node is not yet a member.
+    /// Applies a node's join announcement, or saves it for later if the node is not in the member list yet.
     pub(super) fn join_intent(&mut self, now: Duration, name: &Text, time: LamportTime) -> Heard {
         let Some(member) = self.known.get_mut(name) else {
             return self.remember(now, name, Intention::Join, time);
@@ -173,7 +174,7 @@ impl Members {
         Heard { is_news: true, event: was_leaving.then(|| Event::Updated(member.clone())) }
     }
 
-    /// Applies a leave intent, or buffers the intent if the node is not yet a member.
+    /// Applies a node's leave announcement, or saves it for later if the node is not in the member list yet.
     pub(super) fn leave_intent(&mut self, now: Duration, name: &Text, time: LamportTime) -> Heard {
         let Some(member) = self.known.get_mut(name) else {
             return self.remember(now, name, Intention::Leave, time);
@@ -181,8 +182,8 @@ impl Members {
         if time <= member.time {
             return Heard::default();
         }
-        // Record the intent's timestamp even if the status does not change. Without this, duplicates of the intent
-        // would look new and be rebroadcast forever.
+        // Record the message's timestamp even if the member's status does not change. Otherwise, duplicates of the
+        // message would look new and be rebroadcast forever.
         member.time = time;
         let event = match member.status {
             Status::Alive => {
@@ -198,7 +199,7 @@ impl Members {
         Heard { is_news: true, event }
     }
 
-    /// Returns the Lamport time of a member's latest join or leave intent, or 0 if the member is unknown.
+    /// Returns the Lamport time of a member's latest join or leave announcement, or 0 if the member is unknown.
     pub(super) fn time(&self, name: &Text) -> LamportTime {
         self.known.get(name).map_or(0, |member| member.time)
     }
@@ -220,7 +221,7 @@ impl Members {
         names.iter().filter_map(|name| self.forget(name)).collect()
     }
 
-    /// Discards intents that have been buffered for longer than `after` without their node joining.
+    /// Discards buffered join and leave announcements about unknown nodes once they are older than `after`.
     pub(super) fn reap_intents(&mut self, now: Duration, after: Duration) {
         self.intents.retain(|_, intent| now.saturating_sub(intent.heard) <= after);
     }

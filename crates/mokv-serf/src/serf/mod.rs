@@ -234,7 +234,7 @@ impl Serf {
         &self.config.codec
     }
 
-    /// Returns the codec for messages to the given peer. The codec has no keys if the peer must be sent plaintext.
+    /// Returns the codec for messages to the given peer. Encryption is disabled if the peer still needs plaintext.
     pub fn codec_for(&self, to: SocketAddr) -> Codec {
         if self.gets_plain(to) { self.config.codec.without_keys() } else { self.config.codec.clone() }
     }
@@ -366,10 +366,10 @@ impl Serf {
         }
     }
 
-    /// Merges a peer's member statuses by replaying them as leave and join intents.
+    /// Merges a peer's member statuses by replaying them as leave and join announcements.
     ///
-    /// Members that have left are handled first. Each gets a synthetic leave intent whose timestamp is one past its
-    /// recorded time, so that the leave supersedes the join.
+    /// Leaves are replayed first. Their timestamps are incremented by one, so that each leave overrides the member's
+    /// earlier join.
     fn merge_statuses(&mut self, now: Duration, state: &PushPull) {
         let left: BTreeSet<&Text> = state.left_members.iter().collect();
         for node in &left {
@@ -380,9 +380,9 @@ impl Serf {
         let (me, is_alive) = (&self.config.gossip.name, self.life == Life::Alive);
         let last_word = self.layer.members.time(me);
         if is_alive && state.status_times.get(me).is_some_and(|time| *time > last_word) {
-            // Announce this node again, because the peer has seen a newer intent about it, perhaps from before a
-            // restart. The sync does not include the intent's type. If it was a leave intent, peers would keep listing
-            // this node as leaving.
+            // The peer has a newer announcement about this node than we do, perhaps from before a restart. We can't
+            // tell whether it was a join or a leave. Announce a new join, so that peers don't keep listing this node as
+            // leaving.
             self.object(now);
         }
         for (node, time) in &state.status_times {

@@ -48,8 +48,8 @@ impl Serf {
         self.prune_due(now);
     }
 
-    /// Removes a member in response to a prune request. If the member is still leaving, the removal is delayed so that
-    /// the leave can complete.
+    /// Removes a member from the member list after a forced leave. If the member is still leaving, the removal is
+    /// delayed so that the leave can complete.
     pub(super) fn prune(&mut self, now: Duration, name: &Text) {
         match self.layer.members.all().get(name).map(|member| member.status) {
             Some(Status::Leaving) => {
@@ -68,8 +68,8 @@ impl Serf {
         let due: Vec<Text> = self.prunes.iter().filter(|(_, due)| now >= **due).map(|(name, _)| name.clone()).collect();
         for name in due {
             self.prunes.remove(&name);
-            // Check the status again before removing the member, because it may have refuted the forced leave in the
-            // meantime.
+            // Check the status again before removing the member. Since the removal was scheduled, the member may have
+            // announced that it is still alive.
             let gone = self
                 .layer
                 .members

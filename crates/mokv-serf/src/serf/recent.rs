@@ -48,11 +48,11 @@ impl<T: Entry> Recent<T> {
         self.min = self.min.max(time);
     }
 
-    /// Records an entry and returns `true` if it is new and should be delivered. `clock` must already have advanced
-    /// past `time`.
+    /// Records a message and returns `true` if it is new and should be delivered. The local `clock` must be greater
+    /// than the message's `time`.
     ///
-    /// If the buffer is full, older entries are evicted and their timestamps are rejected from then on. This can drop a
-    /// late message, but never delivers a message twice.
+    /// When the buffer is full, the oldest messages are evicted. Duplicates of those can no longer be detected, so all
+    /// messages of that age are rejected. A late message may be lost, but no message is delivered twice.
     pub(super) fn admit(&mut self, clock: LamportTime, time: LamportTime, entry: T) -> bool {
         debug_assert!(clock > time || clock == LamportTime::MAX);
         self.ignore_before(clock.saturating_sub(TIMES_MAX));

@@ -80,8 +80,9 @@ impl Codec {
         label + if self.keyring.is_some() { encryption::OVERHEAD } else { 0 }
     }
 
-    /// Builds a datagram from encoded messages. When several messages are combined, any that are 64 KiB or larger, or
-    /// beyond the first [`MESSAGES_MAX`](Self::MESSAGES_MAX), are dropped.
+    /// Builds a datagram from encoded messages. A datagram with several messages holds at most
+    /// [`MESSAGES_MAX`](Self::MESSAGES_MAX), and each must be smaller than 64 KiB. Messages that exceed these limits
+    /// are dropped.
     ///
     /// `rng` generates the nonce and must be seeded by the operating system. Reusing a nonce breaks the security of
     /// AES-GCM.
@@ -122,8 +123,8 @@ impl Codec {
         match &self.keyring {
             Some(keyring) => match decrypt(body, self.label(), keyring) {
                 Ok(plain) => open_packet(&plain),
-                // Retry as plaintext after decryption fails. The first byte cannot distinguish the two formats, because
-                // some message types have the same value as an encryption version.
+                // Decryption failed, so try to decode the packet as plaintext. The format can't be detected up front,
+                // because encrypted and plaintext packets can start with the same byte.
                 Err(error) if self.takes_plain => open_packet(body).map_err(|_| error),
                 Err(error) => Err(error),
             },
@@ -170,8 +171,8 @@ impl Codec {
         StreamDecoder::new(self.clone(), side_of_sender)
     }
 
-    /// Returns the AES-GCM associated data for a TCP message, which is the header followed by the label. The label is
-    /// authenticated even in responses, which do not transmit it.
+    /// Returns the AES-GCM associated data for a TCP message: the header followed by the cluster label. Responses don't
+    /// contain the label, but it is still part of their associated data.
     pub(super) fn stream_associated(&self, header: &[u8; STREAM_HEADER_BYTES]) -> Vec<u8> {
         [header, self.label()].concat()
     }

@@ -116,7 +116,7 @@ pub struct Alive {
 /// A report that a node has failed. A node also sends this message about itself when it leaves gracefully.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dead {
-    /// Incarnation number of the node that failed or left.
+    /// Version number of the node's state that this report refers to. Reports about older versions are ignored.
     pub incarnation: u32,
     /// Name of the node that failed or left.
     pub node: Text,
@@ -148,7 +148,7 @@ pub struct NodeState {
     pub port: u16,
     /// Opaque metadata, which Serf uses for the node's encoded tags.
     pub meta: Bytes,
-    /// The node's latest incarnation number known to the sender.
+    /// Latest version number of the node's state that the sender has seen.
     pub incarnation: u32,
     /// The node's liveness state, as seen by the sender.
     pub state: Liveness,

@@ -50,7 +50,7 @@ pub struct EventsAt {
 /// The Serf state that two nodes exchange during a full state sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PushPull {
-    /// The sender's Lamport clock for join and leave intents.
+    /// The sender's Lamport clock for join and leave announcements.
     pub time: LamportTime,
     /// Lamport time of each node's latest join or leave, keyed by node name.
     pub status_times: BTreeMap<Text, LamportTime>,
@@ -73,7 +73,7 @@ pub struct UserEvent {
     pub name: Text,
     /// Application-defined data attached to the event.
     pub payload: Bytes,
-    /// Whether receivers may deliver only the latest of several events with the same name.
+    /// Whether receivers may skip this event in favor of a newer one with the same name.
     pub coalesce: bool,
 }
 
@@ -207,8 +207,8 @@ pub enum Message {
     Query(Query),
     /// Acknowledges or responds to a query.
     QueryResponse(QueryResponse),
-    /// The member that the sender knows under a disputed node name, if any. Only sent as the payload of a
-    /// [`QueryResponse`].
+    /// A vote in a node name conflict. Contains the sender's member list entry for the disputed name, if it has one.
+    /// Only sent as the payload of a [`QueryResponse`].
     ConflictResponse(Option<Member>),
     /// The encryption key to install, use or remove. Only sent as the payload of a [`Query`].
     KeyRequest(Bytes),

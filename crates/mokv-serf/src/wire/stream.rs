@@ -20,8 +20,8 @@ use super::msgpack::{DecodeError, Reader};
 /// Maximum total size of a TCP message, in bytes. Matches the decompression limit of the Go implementation.
 const MESSAGE_BYTES_MAX: usize = 40 * 1024 * 1024;
 
-/// Maximum size of an encrypted message, a user message or the user state in a state sync, in bytes. Matches the limits
-/// of the Go implementation.
+/// Maximum payload size in bytes, as in the Go implementation. The limit applies to encrypted messages, to Serf
+/// messages, and to the Serf state in a full state sync.
 const BODY_BYTES_MAX: usize = 20 * 1024 * 1024;
 
 /// Maximum number of nodes in one state sync message. This is lower than the Go implementation's limit of about a
@@ -163,7 +163,8 @@ fn assemble(plain: Vec<u8>) -> Result<StreamMessage, OpenError> {
 
 /// Starts or resumes decoding a plaintext message from `buffer`. Returns `None` if more data is needed.
 ///
-/// Decoded bytes are removed from the buffer, so the next call has to reparse at most one struct of bounded size.
+/// Each part of the message is removed from the buffer once it is decoded. The next call therefore only has to parse
+/// the incomplete part again, and that part has a size limit.
 fn advance(pending: &mut Option<Pending>, buffer: &mut BytesMut) -> Result<Option<StreamMessage>, DecodeError> {
     match try_advance(pending, buffer) {
         Ok(message) => {
@@ -194,7 +195,7 @@ enum Begun {
 /// A message whose header has been decoded but whose body is still incomplete.
 #[derive(Debug)]
 enum Pending {
-    /// A push/pull message that still needs `nodes_left` node entries, followed by the user state.
+    /// A partially received state sync. The remaining `nodes_left` node entries and the Serf state are still to come.
     PushPull { join: bool, nodes: Vec<NodeState>, nodes_left: usize, user_state_length: usize, bytes_read: usize },
     /// A user message that still needs its payload of `length` bytes.
     User { length: usize },

@@ -287,8 +287,8 @@ fn encode_node(writer: Writer, node: &NodeState) -> Writer {
     encode_versions(writer.key("State").uint(node.state.to_byte()), node.versions)
 }
 
-/// Decodes a node entry of a push/pull message, or an `Alive` message. The two formats share their keys, except that
-/// the node name is stored under `Name` and `Node` respectively.
+/// Decodes a node's description from a full state sync or an `Alive` message. The fields are the same except for the
+/// node's name, which is called `Name` in a state sync and `Node` in an `Alive` message.
 pub(crate) fn decode_node(reader: &mut Reader<'_>) -> Result<NodeState, DecodeError> {
     let (mut addr, mut port, mut incarnation, mut state) = (None, 0, 0, Liveness::Alive);
     let (mut name, mut meta, mut versions) = (Text::default(), Bytes::new(), None);
