@@ -25,7 +25,7 @@ VALUE = "x" * 256
 
 def load(binary: Path, leader: Server, pairs: int) -> None:
     """Imports the keys that `mokv bench` uses."""
-    command = [str(binary), "import", "--endpoints", leader.address, "-"]
+    command = [str(binary), "import", "--in-flight=1024", "--endpoints", leader.address, "-"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as importer:
         assert importer.stdin
         for caller in range(CALLERS):
@@ -44,7 +44,7 @@ def throughput(binary: Path, leader: Server, pairs: int) -> float:
 
 def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -> str:
     """Sends 200 calls per second while `action` runs, plus one second on each side, and returns their latency."""
-    probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 1 --rate 200 --duration 1h")
+    probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 20 --rate 200 --duration 1h")
     try:
         time.sleep(1)
         action()
@@ -87,7 +87,7 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     follower.kill()
     yield ["restart after `kill -9`, until a linearizable read", f"{start_and_catch_up(follower):.1f} s"]
     # This prefix matches 11 callers: 1, and 10 to 19.
-    delete = [str(binary), "delete", "--prefix", "mokv-bench/1", "--yes", "--endpoints", leader.address]
+    delete = [str(binary), "delete", "--prefix", "mokv-bench/1", "--endpoints", leader.address]
     yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: subprocess.check_output(delete))
 
 

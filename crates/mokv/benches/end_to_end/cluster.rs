@@ -1,4 +1,4 @@
-//! Real processes: a local cluster, and whatever it is measured beside.
+//! Starts the processes of the benchmark.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use mokv_proto::api::Server;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Ports that are looked at for one cluster.
+/// Number of ports that must be free for one cluster.
 const BLOCK: u16 = 200;
 
 /// Nodes that `mokv dev` runs.
@@ -81,21 +81,21 @@ fn roles(servers: &[Server]) -> (String, String) {
     (leader.rpc_addr.clone(), follower.rpc_addr.clone())
 }
 
-/// The first ports of `mokv dev`, which takes others above them. Below those that the system gives to connections: one of them could
-/// have one of these by the time that a node wants it.
+/// Finds free base ports for `mokv dev`. They are below the ephemeral range, so that no outgoing connection takes one
+/// before a node binds it.
 fn free_block() -> (u16, u16) {
     let is_free = |base: &u16| (*base..base + BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
     let base = (20_000..30_000).step_by(BLOCK.into()).find(is_free).expect("free ports");
     (base, base + BLOCK / 2)
 }
 
-/// Ports that nobody has, each another one.
+/// Returns distinct unused ports.
 pub(crate) fn free_ports<const N: usize>() -> [u16; N] {
     let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("port"));
     listeners.map(|listener| listener.local_addr().expect("port").port())
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 pub(crate) struct Killed(pub(crate) Child);
 
 impl Drop for Killed {

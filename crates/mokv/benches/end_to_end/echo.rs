@@ -1,4 +1,4 @@
-//! The ceiling: the same messages, and nothing behind them but a value.
+//! An echo server that returns a fixed value. It shows the maximum throughput of the gRPC stack.
 
 use std::pin::Pin;
 

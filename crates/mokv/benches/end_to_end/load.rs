@@ -1,4 +1,4 @@
-//! Calls side by side, and how many of them are answered in a second.
+//! Makes concurrent calls and measures their rate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) const KEYS: u64 = 10_000;
 pub(crate) const CONNECTIONS: usize = 4;
 
-/// What is asked for, and how long.
+/// The parameters of a benchmark run.
 pub(crate) struct Load {
     pub(crate) value: Bytes,
     pub(crate) in_flight: Vec<usize>,
@@ -27,13 +27,13 @@ pub(crate) enum Operation {
     Set,
 }
 
-/// Calls a second, made by plain unary calls: one connection for each caller, but no more than four.
+/// Measures unary calls per second, with one connection per caller and at most four.
 pub(crate) async fn unary(address: &str, operation: Operation, in_flight: usize, load: &Load) -> f64 {
     let channels = (0..CONNECTIONS.min(in_flight)).map(|_| endpoint(address).connect_lazy());
     unary_over(channels.collect(), operation, in_flight, load).await
 }
 
-/// The same over these connections.
+/// Measures unary calls per second over the given connections.
 pub(crate) async fn unary_over(channels: Vec<Channel>, operation: Operation, in_flight: usize, load: &Load) -> f64 {
     let clients: Vec<_> = channels.into_iter().map(KvClient::new).collect();
     let value = load.value.clone();
@@ -54,7 +54,7 @@ pub(crate) async fn unary_over(channels: Vec<Channel>, operation: Operation, in_
     drive(call, in_flight, load.length).await
 }
 
-/// Calls a second, made by one [`Client`].
+/// Measures calls per second through one [`Client`].
 pub(crate) async fn client(client: &Client, operation: Operation, in_flight: usize, load: &Load) -> f64 {
     let (client, value) = (client.clone(), load.value.clone());
     let call = move |_, key: String| {
@@ -69,7 +69,7 @@ pub(crate) async fn client(client: &Client, operation: Operation, in_flight: usi
     drive(call, in_flight, load.length).await
 }
 
-/// Makes calls side by side, each with its caller's number and a key.
+/// Runs concurrent callers. Each call is passed its caller's number and a key.
 pub(crate) async fn drive<C, F>(call: C, in_flight: usize, length: Duration) -> f64
 where
     C: Fn(usize, String) -> F + Clone + Send + 'static,
@@ -104,7 +104,7 @@ pub(crate) fn endpoint(address: &str) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}")).expect("address").tcp_nodelay(true)
 }
 
-/// What was measured in several rounds, one beside the other.
+/// The results of two variants over several rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Beside {
     ours: Vec<f64>,
@@ -119,7 +119,7 @@ impl Beside {
         self.ratios.push(ours / theirs);
     }
 
-    /// The medians of both, and of their ratios.
+    /// Returns the median of each variant and the median of their ratios.
     pub(crate) fn medians(mut self) -> [f64; 3] {
         [&mut self.ours, &mut self.theirs, &mut self.ratios].map(|values| {
             values.sort_by(f64::total_cmp);

@@ -1,19 +1,17 @@
-//! Three local processes under load, beside the ceiling of the same gRPC stack without a store, in one run.
+//! Compares a local cluster with an echo server that uses the same gRPC stack but has no store.
 //!
 //! `cargo bench -p mokv --bench end_to_end [-- --seconds 3 --rounds 5]`
 //!
-//! Rounds alternate between the cluster and an echo server that answers the same messages from its own process, so that
-//! a noisy neighbour hits both: compare the ratios, not the numbers. Then this repository's client beside plain unary calls.
-//! `--client` measures only that, `--secure` only what TLS and permissions cost, and `--etcd` only etcd's API, by `h2load` and beside an
-//! `etcd`, which have to be on the PATH. `--in-flight 256` has only so many calls at once, `--value-bytes 16` writes smaller values, and
-//! `--nodes 1` has one node instead of three. With `cargo bench --profile production` the nodes are built as those that people install.
+//! Rounds alternate between the two, so that other load on the machine affects both. Compare the ratios.
+//!
+//! - `--client` only compares the Rust client with plain unary calls.
+//! - `--secure` only measures the cost of TLS and permissions.
+//! - `--in-flight 256`, `--value-bytes 16` and `--nodes 1` change the load and the cluster size.
 
 #![allow(missing_docs, clippy::print_stdout)]
 
 mod cluster;
 mod echo;
-mod etcd;
-mod h2load;
 mod load;
 mod secure;
 
@@ -52,9 +50,6 @@ fn main() {
         if has("--secure") {
             return secure::compare(&load, nodes).await;
         }
-        if has("--etcd") {
-            return etcd::compare(&load, nodes).await;
-        }
         let cluster = Cluster::start(nodes, &[]).await;
         if !has("--client") {
             compare_with_echo(&cluster, &load).await;
@@ -92,8 +87,7 @@ async fn compare_with_echo(cluster: &Cluster, load: &Load) {
     }
 }
 
-/// Our client beside unary calls of plain clients that know the leader: one as a program would have it, with one
-/// connection, and four.
+/// Compares the Rust client with unary calls to the leader, over one connection and over four.
 async fn compare_client(cluster: &Cluster, load: &Load) {
     let client = cluster.client();
     println!(

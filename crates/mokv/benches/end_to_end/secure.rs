@@ -1,4 +1,4 @@
-//! What TLS and permissions cost: a cluster with both beside one with neither.
+//! Compares a cluster that uses TLS and permissions with a plain cluster.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ pub(crate) async fn compare(load: &Load, nodes: u64) {
     print("connections".into(), CONNECTIONS, connections);
 }
 
-/// Connections a second, with one call on each.
+/// Measures new connections per second, with one call on each.
 async fn connect_again(connect: impl Fn() -> Channel, load: &Load) -> f64 {
     let (began, mut count) = (std::time::Instant::now(), 0.0);
     while began.elapsed() < load.length {

@@ -4,6 +4,7 @@
 
 mod audit;
 mod backup;
+mod bench;
 mod certs;
 mod cluster;
 mod commands;
