@@ -70,7 +70,12 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
     }
     let restoring = Restoring { target, folder, catalog };
     match moment {
-        Moment::Newest => restoring.load(moment, Stop::Never).await.map(|(restored, _)| restored),
+        Moment::Newest => {
+            let (restored, end) = restoring.load(moment, Stop::Never).await?;
+            // If the newest snapshot is damaged, an older one is used. Fail if the log does not lead past the newest one.
+            let is_cut = restoring.has_later_snapshot(end.index);
+            if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
+        }
         Moment::Time(limit) => {
             let (restored, end) = restoring.load(moment, Stop::After(limit)).await?;
             // Check for a gap in the backup. If the log ends here but a newer snapshot exists, the entries in between

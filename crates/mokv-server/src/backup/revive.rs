@@ -110,6 +110,7 @@ async fn revive(node: &Node, target: &dyn Target) -> Result<Option<u64>, ReviveE
     }
     write_pairs(node, &store, began).await?;
     finish(node, Some(&store)).await?;
+    node.tasks().free(store);
     Ok(Some(revision))
 }
 

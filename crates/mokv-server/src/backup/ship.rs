@@ -144,10 +144,15 @@ impl Backup {
         Ok(Stored { base: Some(base), end, last: None, at: None })
     }
 
+    /// Returns whether the entry that follows `index` has been purged from the log.
+    fn is_purged_after(&self, index: u64) -> bool {
+        self.node().log().purged().is_some_and(|purged| purged.index > index)
+    }
+
     fn needs_base(&self, stored: &Stored) -> bool {
         let Some(base) = stored.base else { return true };
         let (node, log) = (self.node(), self.node().log());
-        let is_missing = log.purged().is_some_and(|purged| purged.index > stored.end);
+        let is_missing = self.is_purged_after(stored.end);
         let snapshot_bytes = node.snapshots().latest().map_or(0, |snapshot| snapshot.size);
         let is_old = millis(node.options().wall_clock.now()) > base.time_ms.saturating_add(BASE_INTERVAL_MS);
         is_missing || is_old || log.bytes_since(base.index) > snapshot_bytes.max(BASE_LOG_BYTES_MIN)
@@ -192,8 +197,9 @@ impl Backup {
         let last = writer.finish().map_err(|error| failed(&error))?;
         self.inner.target.put(&part_path(folder, &name), last).await?;
         tracing::info!(revision = base.revision, "uploaded a new snapshot to the backup");
-        stored.base = Some(base);
-        if stored.end < base.index {
+        // Skip the log entries before the snapshot only if they can't be used. Skipping them leaves a gap in the backup.
+        let is_first = stored.base.replace(base).is_none();
+        if stored.end < base.index && (is_first || self.is_purged_after(stored.end)) {
             (stored.end, stored.last) = (base.index, None);
         }
         node.hold_log(Some(stored.end));

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::cluster::directory;
 use crate::serve::Server;
-use crate::{Ended, free_ports, run, wait_until};
+use crate::{Ended, free_ports, run, run_with_stdin, wait_until};
 
 fn json(ended: &Ended) -> Value {
     serde_json::from_str(&ended.out).unwrap_or_else(|_| panic!("no JSON: {} {}", ended.out, ended.err))
@@ -176,4 +176,40 @@ fn an_encrypted_backup_stays_encrypted_and_has_the_last_write() {
             assert!(fs::read(file.path()).expect("an object").starts_with(b"mokvseal"), "{:?}", file.path());
         }
     }
+}
+
+#[test]
+fn restore_from_an_older_snapshot_is_complete_or_fails() {
+    const KEYS: u64 = 70;
+    let dir = directory();
+    let backups = dir.path().join("backups");
+    let from = backups.to_str().expect("UTF-8");
+    let keep = ["--bootstrap", "--backup-to", from, "--backup-interval", "100ms"];
+    let port = free_ports(3);
+    let server = Server::start_at(port, &dir.path().join("data"), &keep, &[]);
+    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).out.contains("any moment since"));
+    // Write more than 64 MiB, which triggers a second snapshot.
+    let (address, value) = (format!("127.0.0.1:{}", port + 1), vec![b'x'; 1 << 20]);
+    for key in 0..KEYS {
+        let written = run_with_stdin(&["set", &key.to_string(), "-", "--endpoints", &address], &value);
+        assert_eq!(written.code, 0, "{}", written.err);
+    }
+    let cluster = fs::read_dir(&backups).expect("directory").next().expect("a cluster").expect("an entry").path();
+    let files = |kind| fs::read_dir(cluster.join(kind)).expect("directory").map(|file| file.expect("a file").path());
+    wait_until("the second snapshot is uploaded", || files("base").count() > 1);
+    assert_eq!(server.ask(&["set", "last", "x"]).code, 0);
+    wait_until("all writes are in the backup", || {
+        json(&server.ask(&["backup", "status", "-o", "json"]))["safe"]["revision"].as_u64() == Some(KEYS + 1)
+    });
+    server.stop();
+
+    let restore = |name| {
+        let to = dir.path().join(name);
+        run(&["snapshot", "restore", from, "--data-dir", to.to_str().expect("UTF-8"), "--name", "n", "-o", "json"])
+    };
+    fs::write(files("base").max().expect("the newest snapshot"), "not gzip").expect("write");
+    assert_eq!(json(&restore("complete"))["keys"], KEYS + 1);
+    fs::remove_file(files("log").min().expect("the oldest log object")).expect("remove");
+    let refused = restore("incomplete");
+    assert!(refused.code == 1 && refused.err.contains("gap"), "{}", refused.err);
 }
