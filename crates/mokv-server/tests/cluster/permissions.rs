@@ -17,8 +17,8 @@ use mokv_proto::etcd::etcdserverpb::kv_client::KvClient as EtcdKvClient;
 use mokv_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use mokv_proto::etcd::etcdserverpb::{
     AlarmRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserGrantRoleRequest, AuthenticateRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    request_op,
+    AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest, DeleteRangeRequest, PutRequest,
+    RangeRequest, RequestOp, TxnRequest, request_op,
 };
 use mokv_proto::internal::VoteRequest;
 use mokv_proto::internal::peer_client::PeerClient;
@@ -401,6 +401,10 @@ async fn etcd_auth_api_configures_permissions() {
     let grant = |user: &str, role: &str| AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
     auth.user_grant_role(grant("root", "root")).await.expect("a role");
     auth.user_add(add("app")).await.expect("a new user");
+    let hashed =
+        AuthUserChangePasswordRequest { name: "app".into(), hashed_password: "x".into(), ..Default::default() };
+    let refused = auth.user_change_password(hashed).await.expect_err("the password must not be removed");
+    assert_eq!(refused.code(), Code::InvalidArgument);
     auth.role_add(AuthRoleAddRequest { name: "app".into() }).await.expect("a new role");
     let (key, range_end) = ("app/".into(), "app0".into());
     let perm = Some(authpb::Permission { perm_type: authpb::permission::Type::Readwrite.into(), key, range_end });

@@ -57,7 +57,10 @@ impl Etcd {
         self.node.newest_access(deadline).await.map_err(|error| error::status(&error))
     }
 
-    async fn hash(&self, password: &str, deadline: Instant) -> Result<Option<String>, Status> {
+    async fn hash(&self, password: &str, hashed_password: &str, deadline: Instant) -> Result<Option<String>, Status> {
+        if !hashed_password.is_empty() {
+            return Err(error::invalid("pre-hashed passwords are not supported: send the plaintext password"));
+        }
         match password.is_empty() {
             true => Ok(None),
             false => {
@@ -179,11 +182,8 @@ impl Auth for Etcd {
         if name.is_empty() {
             return Err(error::invalid("user name is empty"));
         }
-        if !hashed_password.is_empty() {
-            return Err(error::invalid("pre-hashed passwords are not supported: send the plaintext password"));
-        }
         let has_none = matches!(options, Some(UserAddOptions { no_password: true }));
-        let hash = self.hash(if has_none { "" } else { password }, deadline).await?;
+        let hash = self.hash(if has_none { "" } else { password }, hashed_password, deadline).await?;
         let change = Change::AddUser(AddUser { name: name.clone(), ..AddUser::default() });
         let header = self.edit(&request, change, |rules| rules.add_user(name, hash.clone(), &[])).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -225,8 +225,8 @@ impl Auth for Etcd {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let AuthUserChangePasswordRequest { name, password, .. } = request.get_ref();
-        let hash = self.hash(password, self.deadline(request.metadata())).await?;
+        let AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref();
+        let hash = self.hash(password, hashed_password, self.deadline(request.metadata())).await?;
         let change = Change::SetPassword(SetPassword { user: name.clone(), ..SetPassword::default() });
         let header = self.edit(&request, change, |rules| rules.set_password(name, hash.clone())).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
