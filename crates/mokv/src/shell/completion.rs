@@ -82,7 +82,7 @@ impl Validator for Completion {}
 
 /// Returns the complete words in `line` and the byte offset of the word currently being typed.
 fn split(line: &str) -> (Vec<String>, usize) {
-    let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
+    let start = line.trim_end_matches(|letter: char| !letter.is_whitespace()).len();
     let mut words = Words::new(&line[..start]);
     let mut before = Vec::new();
     // Stop at the first parse error, such as an unterminated quote.
@@ -150,6 +150,7 @@ mod tests {
         assert_eq!(wanted("lease "), words(&["grant"]));
         assert_eq!(wanted("get --"), words(&["--local"]));
         assert_eq!(wanted("get users/"), Wanted::Key);
+        assert_eq!(split("get\u{a0}k").1, "get\u{a0}".len());
         assert_eq!(wanted("import "), Wanted::File);
     }
 
