@@ -63,6 +63,7 @@ mod range_args;
 mod read_args;
 mod recover;
 mod role;
+mod runtime;
 mod serve;
 mod servers;
 mod set;
@@ -89,7 +90,6 @@ use std::env;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use tokio::runtime::Runtime;
 
 use exit::{EXIT_CODES, Failure};
 
@@ -188,7 +188,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return command_line::not_understood(error, &args, &command).report(),
     };
-    let runtime = match Runtime::new() {
+    let runtime = match runtime::start() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::error(format!("can't start threads: {error}")).report(),
     };

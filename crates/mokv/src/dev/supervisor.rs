@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::plan::NodePlan;
 use crate::exit::Failure;
 use crate::output::note;
+use crate::runtime::WORKER_THREADS;
 
 /// Delay before restarting a node, to avoid a tight crash loop.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -82,9 +83,6 @@ impl Supervisor {
         }
     }
 }
-
-/// Environment variable that sets the number of tokio worker threads.
-const WORKER_THREADS: &str = "TOKIO_WORKER_THREADS";
 
 /// Returns the number of worker threads per node. The CPUs are divided among the nodes to avoid oversubscribing the
 /// machine.
