@@ -110,6 +110,7 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
     let mut waiting = VecDeque::new();
     let mut in_flight: FuturesUnordered<Proposal> = FuturesUnordered::new();
     let mut bytes_in_flight = 0;
+    let mut is_busy = false;
     let mut last_began = Instant::now();
     loop {
         let room = if in_flight.is_empty() { usize::MAX } else { to.bytes_max.saturating_sub(bytes_in_flight) };
@@ -124,6 +125,12 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
                 if !received {
                     break;
                 }
+                // Under load, let the requests that have already arrived run first, so that they share this batch.
+                if is_busy {
+                    tokio::task::yield_now().await;
+                    receive(&mut queue, &mut waiting).await;
+                }
+                is_busy = waiting.len() > 1;
                 last_began = Instant::now();
                 if let Some((bytes, proposal)) = next_batch(&to, &mut waiting, room) {
                     bytes_in_flight += bytes;
