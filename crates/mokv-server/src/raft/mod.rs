@@ -555,7 +555,10 @@ impl Raft {
         }
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => {
-                self.confirmed_reads.add();
+                let metrics = self.raft.metrics();
+                let metrics = metrics.borrow_watched();
+                let has_pending_writes = metrics.last_log_index > Some(linearizer.read_log_id().log_id().index);
+                self.confirmed_reads.add(metrics.membership_config.voter_ids(), has_pending_writes);
                 Ok(log_id_to_proto(linearizer.read_log_id().log_id()))
             }
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadIndexError::NotLeader),

@@ -118,7 +118,7 @@ impl Network {
             class,
             reachable: None,
             heartbeats: Mutex::default(),
-            pace: HeartbeatPace::new(self.confirmed_reads.clone()),
+            pace: HeartbeatPace::new(target, self.confirmed_reads.clone()),
             snapshots: self.snapshots.clone(),
             options: self.options,
             counters: self.counters.clone(),
