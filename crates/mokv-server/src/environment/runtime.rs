@@ -104,7 +104,8 @@ impl Tasks {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let scoped = NODE.scope(self.clone(), future);
+        // Box the future, so that tokio's task code is compiled once per output type instead of once per future.
+        let scoped = NODE.scope(self.clone(), future.boxed());
         let handle = match self.inner.disk_tasks {
             DiskTasks::Threads => tokio::spawn(scoped),
             DiskTasks::Inline => tokio::spawn(Pausable { task: Box::pin(scoped), tasks: self.clone() }),
