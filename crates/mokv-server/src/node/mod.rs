@@ -278,6 +278,7 @@ impl Node {
         let snapshots = Snapshots::open(&tasks, disk, data_dir.snapshot_dir()).await?;
         check_no_gap(&log, &snapshots)?;
         let store = Store::with_history(options.history_bytes);
+        store.free_on(tasks.clone());
         let last = last_entry(&log, &snapshots);
         // Count this start only after all storage checks have passed, so that a failed start does not create a new
         // incarnation.

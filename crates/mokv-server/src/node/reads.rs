@@ -45,7 +45,7 @@ impl Node {
                 traces::event("asked for the read index");
                 let read_index = self.read_index(deadline).await?;
                 traces::event("got the read index");
-                if self.inner.store.stats().applied.is_some_and(|at| at.index >= read_index) {
+                if self.inner.store.progress().borrow().applied.is_some_and(|at| at.index >= read_index) {
                     return Ok(());
                 }
                 // Box this rarely needed future, to keep the future of every read small.

@@ -135,7 +135,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(Outcomes(outcomes));
             }
-            if began.duration_since(yielded) > APPLY_SLICE {
+            if yielded.elapsed() > APPLY_SLICE {
                 tokio::task::yield_now().await;
                 yielded = Instant::now();
             }
@@ -149,9 +149,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: SnapshotInfo) -> io::Result<()> {
         let loaded = self.snapshots.load(&snapshot).await.map_err(io::Error::other)?;
-        let store = self.store.clone();
-        // Replace the state on another thread, because freeing a large state takes seconds.
-        self.snapshots.tasks().compute("snapshot-install", move || store.replace(loaded)).await
+        self.store.replace(loaded);
+        Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {

@@ -134,6 +134,11 @@ pub(super) struct Past {
 }
 
 impl Past {
+    /// Iterates over the segments, oldest first. The first segment may begin with changes from before the revision.
+    pub(super) fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.segments.iter().map(|segment| &**segment)
+    }
+
     /// Iterates over the changes, oldest first.
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry<&Stored>> {
         let entries = self.segments.iter().flat_map(|segment| segment.iter());

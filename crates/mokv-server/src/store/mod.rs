@@ -54,7 +54,7 @@ mod tests;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use mokv_proto::internal::access_rules::Mode;
@@ -75,11 +75,12 @@ pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
 pub use view::{View, ViewError};
 pub use writes::EXPIRED_MAX;
 
+use crate::environment::runtime::Tasks;
 use crate::store::command::{Command, Op, Outcome, Rejection};
 use crate::types::NodeId;
 use crate::types::Start;
 use access::Access;
-use state::State;
+use state::{State, garbage_bytes};
 use superseded::Collected;
 
 /// Maximum number of commands applied per acquisition of the write lock. Applying them takes about 0.1 ms.
@@ -88,6 +89,9 @@ const LOCKED_COMMANDS_MAX: usize = 64;
 /// The write lock is released after this many bytes of values have been applied. Copying and hashing them takes about
 /// 0.1 ms.
 const LOCKED_BYTES_MAX: usize = 256 * 1024;
+
+/// Maximum number of bytes that are freed on the calling thread, which takes about a millisecond.
+const FREED_INLINE_BYTES_MAX: usize = 4 << 20;
 
 const POISONED: &str = "a thread panicked while holding the store lock, so the state may be inconsistent";
 
@@ -184,6 +188,8 @@ struct Shared {
     /// Whether requests must be checked against the access rules.
     has_permissions: AtomicBool,
     progress: watch::Sender<Progress>,
+    /// Runs the threads that free large amounts of memory.
+    tasks: OnceLock<Tasks>,
 }
 
 impl Store {
@@ -196,6 +202,7 @@ impl Store {
                 access: watch::Sender::default(),
                 has_permissions: AtomicBool::new(false),
                 progress: watch::Sender::default(),
+                tasks: OnceLock::new(),
             }),
         }
     }
@@ -205,6 +212,11 @@ impl Store {
         let store = Self::new();
         store.shared.write().pairs.remember(usize::try_from(bytes_max).unwrap_or(usize::MAX));
         store
+    }
+
+    /// Makes the store free large amounts of memory on background threads. By default, the calling thread does that.
+    pub fn free_on(&self, tasks: Tasks) {
+        self.shared.tasks.get_or_init(|| tasks);
     }
 
     /// Applies the commands of one log entry in order. Entries must be applied exactly once, in log order. The store's
@@ -281,7 +293,7 @@ impl Store {
         self.shared.publish_access(&state);
         drop(state);
         self.shared.publish();
-        drop(garbage);
+        self.shared.free(garbage_bytes(&garbage), garbage);
     }
 
     /// Reads the current record for `key`.
@@ -503,6 +515,13 @@ impl fmt::Debug for Store {
 }
 
 impl Shared {
+    /// Frees `garbage`, which occupies about `bytes`. The caller must not hold the state lock.
+    fn free(&self, bytes: usize, garbage: impl Send + 'static) {
+        if let Some(tasks) = self.tasks.get().filter(|_| bytes > FREED_INLINE_BYTES_MAX) {
+            tasks.free(garbage);
+        }
+    }
+
     fn applying(&self) -> MutexGuard<'_, ()> {
         self.applying.lock().expect(POISONED)
     }

@@ -100,9 +100,12 @@ impl Pairs {
             let new = self.get(&change.key).filter(|new| new.mod_revision() == self.revision).cloned();
             Entry { revision: self.revision, new, old: change.previous.as_ref().map(stored) }
         });
-        // If one transaction created a key and then deleted it, the change has neither an old nor a new value. The
-        // history cannot store such a change, so skip it.
-        let changes = changes.filter(|entry| entry.new.is_some() || entry.old.is_some()).collect();
+        let changes: Vec<Entry> = changes.collect();
+        // If a transaction created a key and deleted it again, the snapshot lacks the created record. Treat that
+        // revision as compacted, because its changes can't be reproduced.
+        if changes.iter().any(|entry| entry.new.is_none() && entry.old.is_none()) {
+            return;
+        }
         self.history.begin_with(self.revision, changes);
     }
 

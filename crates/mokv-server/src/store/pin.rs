@@ -12,7 +12,7 @@ use super::hash::StateHash;
 use super::record::Record;
 use super::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
 use super::sessions::ByClient;
-use super::state::State;
+use super::state::{State, garbage_bytes};
 use super::{Position, Shared};
 
 /// Maximum number of old records to clean up per lock acquisition when a read view is dropped. One batch takes tens of
@@ -90,9 +90,10 @@ impl Drop for ReadView {
     fn drop(&mut self) {
         // Each lock guard is released before the records are dropped, so freeing memory does not block other threads.
         let garbage = self.shared.write().release(self.generation, self.revision);
-        drop(garbage);
-        while let Some(records) = self.shared.collect(COLLECTED_MAX) {
+        self.shared.free(garbage_bytes(&garbage), garbage);
+        while let Some((records, pages)) = self.shared.collect(COLLECTED_MAX) {
             drop(records);
+            self.shared.free(pages.iter().map(|page| page.totals().bytes).sum(), pages);
         }
     }
 }

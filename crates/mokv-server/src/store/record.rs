@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use mokv_proto::internal;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use triomphe::ThinArc;
 
 use super::cluster_time::ClusterTime;
@@ -28,7 +29,7 @@ pub struct Record {
 
 /// A reference-counted record in the store. Cloning copies only the pointer.
 ///
-/// The slice holds the key, followed by the value.
+/// The slice holds the key's length as a varint, then the key, then the value.
 ///
 /// Most keys never expire. To save memory, the lease ID and deadline are appended to the value only if one of them is
 /// set.
@@ -38,11 +39,12 @@ pub(super) struct Stored(ThinArc<Head, u8>);
 struct Head {
     create_revision: u64,
     mod_revision: u64,
+    /// The key's version. The highest bit is set if expiry settings ([`Ends`]) are stored after the value.
     version: u64,
-    key_bytes: u32,
-    /// Whether expiry settings ([`Ends`]) are stored after the value.
-    has_ends: bool,
 }
+
+/// Flag bit in the version field that marks a record with a lease or deadline. Real versions never reach this bit.
+const HAS_ENDS: u64 = 1 << 63;
 
 /// Size in bytes of the lease ID and deadline stored after a value.
 const ENDS_BYTES: usize = 16;
@@ -51,19 +53,31 @@ impl Stored {
     /// Creates a record that holds a copy of `key` and `value`.
     pub(super) fn new(key: &[u8], value: &[u8], meta: Meta) -> Self {
         let Meta { create_revision, mod_revision, version, ends } = meta;
-        let key_bytes = u32::try_from(key.len()).expect("a key is smaller than the largest message");
-        let head = Head { create_revision, mod_revision, version, key_bytes, has_ends: ends != Ends::default() };
-        let ends = [ends.lease_id, ends.deadline_ms].map(u64::to_le_bytes);
-        let ends = if head.has_ends { ends.as_flattened() } else { &[] };
-        Self(ThinArc::from_header_and_slice(head, &[key, value, ends].concat()))
+        let mut head = Head { create_revision, mod_revision, version };
+        let mut slice = Vec::with_capacity(encoded_len_varint(key.len() as u64) + key.len() + value.len() + ENDS_BYTES);
+        encode_varint(key.len() as u64, &mut slice);
+        slice.extend_from_slice(key);
+        slice.extend_from_slice(value);
+        if ends != Ends::default() {
+            head.version |= HAS_ENDS;
+            slice.extend_from_slice([ends.lease_id, ends.deadline_ms].map(u64::to_le_bytes).as_flattened());
+        }
+        Self(ThinArc::from_header_and_slice(head, &slice))
+    }
+
+    /// Returns the key and the bytes that follow it.
+    fn split(&self) -> (&[u8], &[u8]) {
+        let mut slice = &self.0.slice;
+        let key_bytes = decode_varint(&mut slice).expect("a record starts with the length of its key");
+        slice.split_at(key_bytes as usize)
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        &self.0.slice[..self.head().key_bytes as usize]
+        self.split().0
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        let slice = &self.0.slice[self.head().key_bytes as usize..];
+        let slice = self.split().1;
         if self.has_ends() { &slice[..slice.len() - ENDS_BYTES] } else { slice }
     }
 
@@ -81,7 +95,7 @@ impl Stored {
     }
 
     pub(super) fn version(&self) -> u64 {
-        self.head().version
+        self.head().version & !HAS_ENDS
     }
 
     pub(super) fn ends(&self) -> Ends {
@@ -103,7 +117,7 @@ impl Stored {
     }
 
     pub(super) fn has_ends(&self) -> bool {
-        self.head().has_ends
+        self.head().version & HAS_ENDS != 0
     }
 
     /// Returns the size of the record's allocation, including the reference count and the length field.

@@ -6,6 +6,7 @@ use super::deletions::Deletions;
 use super::memory::vec_entry_bytes;
 use super::page::Page;
 use super::record::Stored;
+use super::scan::KeyRange;
 
 /// A change to one key. `R` is an owned or a borrowed record. At least one of `new` and `old` is set.
 #[derive(Clone, Copy)]
@@ -76,6 +77,13 @@ impl Segment {
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<&Stored>> {
         (0..self.len()).map(|index| self.get(index))
+    }
+
+    /// Iterates over the changes to the keys in `range`.
+    pub(super) fn range(&self, range: &KeyRange) -> impl Iterator<Item = Entry<&Stored>> {
+        let deleted = self.deleted.iter().flat_map(|(_, page)| page.indexes(range));
+        let entries = self.entries.iter().map(Entry::as_ref).filter(|entry| range.contains(entry.key()));
+        entries.chain(deleted.map(|index| self.get(self.entries.len() + index)))
     }
 
     pub(super) fn first_revision(&self) -> Option<u64> {

@@ -47,6 +47,10 @@ pub(super) struct State {
 /// Data that is no longer needed. Freeing it can be slow, so drop it after releasing the store lock.
 pub(super) type Garbage = (Option<Pairs>, Option<Superseded>);
 
+pub(super) fn garbage_bytes((pairs, superseded): &Garbage) -> usize {
+    pairs.as_ref().map_or(0, Pairs::memory_bytes) + superseded.as_ref().map_or(0, Superseded::memory_bytes)
+}
+
 impl State {
     pub(super) fn new() -> Self {
         let (pairs, sessions, starts) = (Pairs::default(), Sessions::new(1), MemberStarts::default());

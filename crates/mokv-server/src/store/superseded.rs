@@ -7,7 +7,7 @@
 //!
 //! Closing a view therefore touches only that view's records, and each record moves at most once per view.
 
-use std::collections::{BTreeMap, VecDeque, btree_map};
+use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::record::Stored;
 use super::removed_pages::RemovedPages;
 
 /// Data that no read view needs any more. The caller frees it after releasing the store lock.
-pub(super) type Collected = (Vec<Stored>, Option<RemovedPages>);
+pub(super) type Collected = (Vec<Stored>, Vec<Arc<Page>>);
 
 /// An old record and the revision that overwrote or deleted it.
 pub(super) struct Version {
@@ -66,7 +66,9 @@ pub(super) struct Superseded {
     /// still needs it.
     released: Vec<Vec<Handle>>,
     /// Pages removed by large range deletes, oldest delete first.
-    removed: VecDeque<RemovedPages>,
+    removed: Vec<RemovedPages>,
+    /// Removed pages that no read view needs any more. [`Superseded::collect`] returns them.
+    unneeded: Vec<Arc<Page>>,
     memory_bytes: usize,
 }
 
@@ -86,6 +88,11 @@ impl Superseded {
         pinned.get_mut().pins -= 1;
         if pinned.get().pins == 0 {
             self.released.push(pinned.remove().kept);
+            for removed in self.removed.iter_mut().filter(|removed| removed.removed_at > revision) {
+                let newest = self.pinned.range(..removed.removed_at).next_back().map(|(revision, _)| *revision);
+                self.unneeded.extend(removed.pages.extract_if(.., |page| newest < Some(page.revision_min())));
+            }
+            self.removed.retain(|removed| !removed.pages.is_empty());
         }
     }
 
@@ -108,7 +115,7 @@ impl Superseded {
         if !pages.is_empty() {
             let removed = RemovedPages { removed_at: revision, pages };
             self.memory_bytes += removed.memory_bytes();
-            self.removed.push_back(removed);
+            self.removed.push(removed);
         }
     }
 
@@ -122,17 +129,16 @@ impl Superseded {
     /// Returns the records that no view needs any more, or `None` if the cleanup is complete. The caller should drop
     /// the records after releasing the store lock.
     pub(super) fn collect(&mut self, handles_max: usize) -> Option<Collected> {
-        if self.removed.front().is_some_and(|oldest| self.pinned.range(..oldest.removed_at).next().is_none()) {
-            let removed = self.removed.pop_front()?;
-            self.memory_bytes -= removed.memory_bytes();
-            return Some((Vec::new(), Some(removed)));
+        if !self.unneeded.is_empty() {
+            self.memory_bytes -= self.unneeded.iter().map(|page| page.totals().bytes).sum::<usize>();
+            return Some((Vec::new(), std::mem::take(&mut self.unneeded)));
         }
         let list = self.released.last_mut()?;
         let handles = list.split_off(list.len().saturating_sub(handles_max));
         if list.is_empty() {
             self.released.pop();
         }
-        Some((handles.into_iter().filter_map(|handle| self.settle(handle)).collect(), None))
+        Some((handles.into_iter().filter_map(|handle| self.settle(handle)).collect(), Vec::new()))
     }
 
     /// Passes an old record on to the newest open read view that needs it. If no view needs the record, removes and
@@ -191,6 +197,7 @@ impl Superseded {
         versions
             .map(|(key, version)| version_bytes(key, &version.record))
             .chain(self.removed.iter().map(RemovedPages::memory_bytes))
+            .chain(self.unneeded.iter().map(|page| page.totals().bytes))
             .sum()
     }
 }

@@ -4,6 +4,7 @@ mod bounds;
 mod data_model;
 mod history;
 mod model;
+mod range_deletes;
 mod rules;
 mod threads;
 

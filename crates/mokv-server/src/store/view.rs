@@ -100,16 +100,19 @@ impl View {
             part.end_at(next);
         }
         let mut undone: BTreeMap<Key, Option<Stored>> = BTreeMap::new();
-        for entry in past.entries() {
-            if !part.range.contains(entry.key()) {
-                continue;
-            }
-            // If a key changed several times after the view's revision, use only the first change. The value before
-            // that change is the one that the view must return.
-            if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
-                place.insert(entry.old.cloned());
-                if undone.len() > limit.entries_max.max(1) {
-                    part.leave_last(&mut undone);
+        for segment in past.segments() {
+            let range = part.range.clone();
+            for entry in segment.range(&range) {
+                if entry.revision <= self.revision || !part.range.contains(entry.key()) {
+                    continue;
+                }
+                // If a key changed several times after the view's revision, use only the first change. The value before
+                // that change is the one that the view must return.
+                if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
+                    place.insert(entry.old.cloned());
+                    if undone.len() > limit.entries_max.max(1) {
+                        part.leave_last(&mut undone);
+                    }
                 }
             }
         }

@@ -284,10 +284,6 @@ impl Snapshots {
         run(&self.inner.tasks, name, &self.inner.dir, job).await
     }
 
-    pub(in crate::raft) fn tasks(&self) -> &Tasks {
-        &self.inner.tasks
-    }
-
     fn dir_error(&self, source: io::Error) -> SnapshotError {
         SnapshotError::Io { path: self.inner.dir.clone(), source }
     }
