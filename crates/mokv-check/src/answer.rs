@@ -51,8 +51,8 @@ pub enum Answer {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// The set or delete had no effect, because its condition failed. Also returned if a set tried to keep the value of
-    /// a missing key.
+    /// Response to a write that had no effect. Either its condition was false, or it used `keep_value` on a missing
+    /// key.
     Unmet {
         /// The revision at which the condition was evaluated.
         revision: u64,

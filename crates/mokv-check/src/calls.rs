@@ -54,7 +54,7 @@ pub enum Malformed {
         value: String,
         /// ID of the first call that writes the value.
         first: u64,
-        /// ID of the second call that writes the value. Equal to `first` if one transaction writes it twice.
+        /// ID of the second call that writes the value. Equal to `first` if both writes are in the same transaction.
         second: u64,
     },
     /// One branch of a transaction writes the same key twice.
@@ -114,7 +114,7 @@ pub(crate) struct Watching<'a> {
     pub(crate) seen: Vec<(u64, &'a Seen)>,
 }
 
-/// The call that writes a unique value, and the key that the value is written to.
+/// Identifies the call and the key that a written value belongs to. Every value in a history is unique.
 pub(crate) struct Token<'a> {
     /// Index of the writing call in [`Calls::list`].
     pub(crate) call: usize,
@@ -141,9 +141,9 @@ pub(crate) struct Clocks {
     slowest: u64,
 }
 
-/// Keys that can expire, or that are modified by anything other than plain sets and deletes.
+/// Keys affected by more than plain sets and deletes, for example by a TTL, an increment or a range delete.
 ///
-/// Responses do not reveal every change to these keys, so they can only be checked if the history has commit events.
+/// Client responses do not reveal every change to these keys. Checking them requires a record of the nodes' commits.
 #[derive(Clone, Default)]
 pub(crate) struct Special<'a> {
     keys: BTreeSet<&'a str>,
@@ -151,12 +151,14 @@ pub(crate) struct Special<'a> {
 }
 
 impl Clocks {
-    /// Returns the minimum real time, in microseconds, that passes while a node's clock advances by `milliseconds`.
+    /// Converts a duration on the fastest node clock to real time, in microseconds. The result is a lower bound for all
+    /// nodes.
     pub(crate) fn least(self, milliseconds: u64) -> u64 {
         milliseconds.saturating_mul(1000 * 100) / self.fastest
     }
 
-    /// Returns the maximum real time, in microseconds, that passes while a node's clock advances by `milliseconds`.
+    /// Converts a duration on the slowest node clock to real time, in microseconds. The result is an upper bound for
+    /// all nodes.
     pub(crate) fn most(self, milliseconds: u64) -> u64 {
         milliseconds.saturating_mul(1000 * 100).div_ceil(self.slowest)
     }
@@ -556,7 +558,7 @@ impl<'a> Said<'a> {
         }
     }
 
-    /// Records a deletion for which the response reports only the number of keys, not their names.
+    /// Records that `deleted` keys were removed. The response does not name the keys, so the exact changes are unknown.
     fn some(&mut self, deleted: u64) {
         if deleted > 0 {
             (self.wrote, self.is_exact) = (true, false);

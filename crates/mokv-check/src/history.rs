@@ -5,17 +5,17 @@
 //!
 //! # Recording a history
 //!
-//! - Record each call *before* sending it and each return *after* receiving it, using a single clock. The recorded
-//!   interval then contains the real one, which may hide a violation but never causes a false alarm. The checkers use
-//!   the timestamps, not the order of the events.
+//! - Record each call *before* sending the request, and each return *after* receiving the response. A call then appears
+//!   slightly longer than it really was. This may hide a violation, but never causes a false alarm.
+//! - Take all timestamps from one clock. The checkers use the timestamps, not the order of the events.
 //! - Record every client. The checkers assume that the store starts empty and that the history contains all writes.
 //! - Record retries as one call if a session deduplicates them. Without a session, record each retry as a new call and
 //!   end the previous attempt with [`Outcome::Unknown`].
 //! - Keep calls that are still pending when the recording ends, and omit only their [`Event::Return`]. Their outcome is
 //!   treated as unknown. Dropping them could make a correct history fail the check.
-//! - [`Event::Commit`] events are optional. If there are any, they must cover every write that any node applied before
-//!   the last return. They are required to check expiry, watch events, and keys modified by anything other than plain
-//!   sets and deletes.
+//! - [`Event::Commit`] events are optional. Without them, the checkers skip expiry, watch events, and keys modified by
+//!   anything other than plain sets and deletes.
+//! - If you record commits, include every write that any node applied before the last call returned.
 
 use std::io::{self, BufRead, Write};
 
@@ -65,12 +65,12 @@ pub enum Event {
     },
     /// A node removed expired keys or leases.
     ///
-    /// If any key was deleted, the expiry creates a revision. A history that has commit events must include all such
-    /// expiries.
+    /// An expiry that deletes keys creates a revision, like any other write. It must therefore be recorded whenever
+    /// commit events are recorded.
     Expiry {
         /// ID of the node that applied the expiry.
         node: u64,
-        /// The time at which the expiry was observed. Must not be earlier than the time it was applied.
+        /// The time at which the recorder observed the expiry. Must be taken after the node applied the expiry.
         at: u64,
         /// The revision created by the expiry, or the store's current revision if no key was deleted.
         revision: u64,

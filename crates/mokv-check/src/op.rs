@@ -73,8 +73,8 @@ pub enum Op {
 pub struct Set {
     /// The key to write.
     pub key: String,
-    /// The value to write. It must be unique within the history, so that it identifies this write. Ignored if
-    /// `keep_value` is set.
+    /// The value to write, unless `keep_value` is set. Every write must use a different value, so that the checker can
+    /// tell which write a read observed.
     pub value: String,
     /// The key's time to live in milliseconds, or 0 for no expiry.
     #[serde(default, skip_serializing_if = "is_zero")]

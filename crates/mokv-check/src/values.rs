@@ -1,11 +1,16 @@
 //! The value checker, which verifies per-key linearizability without relying on revisions.
 //!
-//! Each key is modelled as a register. The checker searches for an order of calls that respects real time and in which
-//! every read sees the latest write. It uses the Wing and Gong algorithm with Lowe's memoization, and serves as an
-//! independent cross-check of the revision checker.
+//! Each key is modelled as a register. The checker searches for an order of the calls in which every read sees the
+//! latest write. The order must respect real time: if call A returned before call B started, A comes first. The search
+//! uses the Wing and Gong algorithm with Lowe's memoization. It is an independent cross-check of the revision checker.
 //!
-//! A call with an unknown outcome may take effect at any time after it starts, or never. Failed calls, local reads and
-//! lists are ignored. So are keys that can expire or that are modified by anything other than plain sets and deletes.
+//! A call with an unknown outcome, such as a timeout, may take effect at any time after it starts, or never.
+//!
+//! The checker ignores:
+//!
+//! - Failed calls, local reads and lists.
+//! - Keys that can expire.
+//! - Keys that are modified by anything other than plain sets and deletes.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -22,7 +27,7 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// Returns a limit that allows a few seconds and a few hundred megabytes per key.
+    /// Returns the default limit. A search of this size takes a few seconds and a few hundred megabytes per key.
     fn default() -> Self {
         Self { steps_max: 2_000_000 }
     }
@@ -39,7 +44,7 @@ pub struct ValueReport {
     pub steps: u64,
     /// Keys for which the search hit its limit without reaching a verdict.
     pub gave_up: Vec<String>,
-    /// Number of keys skipped because they can be modified by more than plain sets and deletes.
+    /// Number of keys skipped because of unsupported operations, such as transactions, increments or writes with a TTL.
     pub left_out: usize,
 }
 
@@ -64,7 +69,7 @@ pub enum ValueViolation {
         ordered: usize,
         /// The key's value at the end of the longest valid ordering.
         value: Option<String>,
-        /// IDs of the calls that were candidates for the next position when the search got stuck.
+        /// IDs of the calls that the search tried, and failed, to append to the longest valid ordering.
         stuck: Vec<u64>,
     },
 }
@@ -117,7 +122,7 @@ pub fn check_values(history: &History, limits: Limits) -> Result<ValueReport, Va
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action<'a> {
     Set(&'a str),
-    /// A delete. The field records whether the key existed, or is `None` if the outcome is unknown.
+    /// A delete, and whether the key existed. Holds `None` if the client never learned the result.
     Delete(Option<bool>),
     Get(Option<&'a str>),
 }
@@ -139,15 +144,14 @@ struct Register<'a> {
     unknown: Vec<Step<'a>>,
 }
 
-/// A search state: the calls linearized so far and the resulting value.
+/// One state of the search: the calls that have been put in order so far, and the key's value after them.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct State<'a> {
     /// Index of the first successful call that has not been linearized yet.
     first: usize,
-    /// Bitset of the calls that have been linearized. Bit 0 stands for the call at index `first`. The bitset stays
-    /// small, because a later call can only be ordered before that call if the two ran concurrently.
+    /// Bitset of linearized calls. Bit `i` is set if the call at index `first + i` has been linearized.
     window: Vec<u64>,
-    /// Bitset of the calls with an unknown outcome that are assumed to have taken effect.
+    /// Bitset with one bit per write whose outcome is unknown. A set bit means that the search has applied the write.
     unknown: Vec<u64>,
     value: Option<&'a str>,
 }
@@ -163,7 +167,7 @@ enum End<'a> {
     Stuck { ordered: usize, value: Option<&'a str>, stuck: Vec<u64> },
 }
 
-/// Groups the calls by key. A key maps to `None` if anything other than plain sets and deletes may have modified it.
+/// Groups the calls by key. Keys that cannot be checked, such as keys written by a transaction, map to `None`.
 fn registers<'a>(calls: &Calls<'a>) -> BTreeMap<&'a str, Option<Register<'a>>> {
     let mut registers: BTreeMap<&str, Option<Register<'_>>> = BTreeMap::new();
     for call in &calls.list {
@@ -193,8 +197,8 @@ fn is_plain(op: &Op) -> bool {
     match op {
         Op::Set(Set { condition, .. }) | Op::Delete(Delete { condition, .. }) => condition.is_none(),
         Op::Txn(_) => false,
-        // Writes such as increments and range deletes need no handling here, because the checker already skips their
-        // keys (see `Calls::is_special`).
+        // Increments and range deletes also return `true`. This is harmless, because `Calls::is_special` already
+        // excludes their keys from the check.
         _ => true,
     }
 }
@@ -225,12 +229,14 @@ fn is_fresh(read: Read) -> bool {
 }
 
 impl<'a> Register<'a> {
-    /// Discards each write with an unknown outcome if no call ever saw its value. Every such write would double the
-    /// search space without affecting the result.
+    /// Speeds up the search by discarding writes that cannot affect the result.
     ///
-    /// If any delete reported that the key existed, all writes are kept, because one of them may have created the key.
+    /// For example, if `set(k, "a")` timed out and no read returned "a", we can assume that the write never happened.
+    /// Keeping the write would double the search space.
     fn drop_unseen(&mut self) {
         let seen: HashSet<&str> = self.answered.iter().filter_map(|step| step.action.seen()).collect();
+        // Keep all writes if any delete found the key. A delete does not show which value it removed, so any write may
+        // have created the key.
         let found = self.answered.iter().any(|step| step.action == Action::Delete(Some(true)));
         if !found {
             self.unknown.retain(|step| !matches!(step.action, Action::Set(value) if !seen.contains(value)));
@@ -257,8 +263,8 @@ impl<'a> Register<'a> {
                 best = (ordered, state.clone());
             }
             let next = self.successors(&state);
-            // Push the states in reverse, because `open` is a stack. The search then tries successful calls first, in
-            // order of start time, and calls with an unknown outcome last.
+            // `open` is a stack, so push in reverse order to explore the first successor first. This tries successful
+            // calls before calls with an unknown outcome.
             open.extend(next.into_iter().rev().filter(|state| seen.insert(state.clone())));
         }
         let (ordered, state) = best;
@@ -279,8 +285,8 @@ impl<'a> Register<'a> {
         }
         let deadline = self.deadline(state);
         for (place, step) in self.unknown.iter().enumerate().take_while(|(_, step)| step.from <= deadline) {
-            // This write may or may not have been applied. If it would leave the value unchanged, both cases are
-            // equivalent, so skip it.
+            // Skip a write that would leave the value unchanged, such as a timed-out delete of a missing key. It makes
+            // no difference whether such a write was applied.
             let changed = step.action.apply(state.value).filter(|value| *value != state.value);
             if let Some(value) = changed.filter(|_| !bit(&state.unknown, place)) {
                 let mut state = state.clone();
@@ -293,8 +299,9 @@ impl<'a> Register<'a> {
         next
     }
 
-    /// Greedily linearizes all eligible calls that leave the value unchanged. This never requires backtracking, because
-    /// moving such a call earlier keeps any valid ordering valid.
+    /// Linearizes reads and other calls that leave the current value unchanged, as early as possible.
+    ///
+    /// These calls do not affect any other call, so the search never has to undo this step.
     fn take_reads(&self, state: &mut State<'a>) {
         loop {
             let idle = |place: &usize| self.answered[*place].action.apply(state.value) == Some(state.value);
@@ -303,8 +310,9 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// Iterates over the successful calls that may be linearized next. A call qualifies if no other remaining call
-    /// returned before it started.
+    /// Iterates over the successful calls that may be linearized next without violating real-time order.
+    ///
+    /// For example, if call A returned before call B started, B is excluded until A has been linearized.
     fn next_answered(&self, state: &State<'a>) -> impl Iterator<Item = usize> {
         let deadline = self.deadline(state);
         let (first, window) = (state.first, state.window.clone());
@@ -353,9 +361,10 @@ impl<'a> Action<'a> {
 
 impl State<'_> {
     fn take(&mut self, place: usize) {
+        // Mark the call as linearized. The bitset stays small, because only concurrent calls can be reordered.
         set_bit(&mut self.window, place - self.first);
-        // Normalize the bitset so that equivalent states compare equal. It must start at the first unlinearized call
-        // and have no trailing zero words.
+        // Shift the run of 1 bits out of the low end of the bitset, so that equivalent states compare equal. For
+        // example, `first = 4, window = 0b1011` becomes `first = 6, window = 0b10`.
         let whole = self.window.iter().take_while(|word| **word == u64::MAX).count();
         let rest = self.window.get(whole).map_or(0, |word| word.trailing_ones() as usize);
         self.shift(whole * 64 + rest);
@@ -371,6 +380,7 @@ impl State<'_> {
                 self.window[at] = (self.window[at] >> bits) | above;
             }
         }
+        // Remove trailing zero words, so that equal bitsets have the same length.
         while self.window.last() == Some(&0) {
             self.window.pop();
         }

@@ -49,16 +49,16 @@ pub enum Watched {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seen {
-    /// The watch has delivered all events up to and including this revision. However, if `more` is set, the rest of
-    /// this revision's events are still to come.
+    /// The revision that the watch has reached. All events of earlier revisions have been delivered. This revision is
+    /// also complete, unless `more` is set.
     pub revision: u64,
     /// The events in this response, in revision order.
     pub events: Vec<WatchEvent>,
     /// The key-value pairs that existed when the watch started, if `list_first` was set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pairs: Vec<Pair>,
-    /// True if a revision's events or the initial key listing did not fit into this response. The next response
-    /// continues where this one ends.
+    /// True if the data was too large for one response and continues in the next. This can happen to the initial key
+    /// listing or to the events of a single revision.
     #[serde(default, skip_serializing_if = "is_false")]
     pub more: bool,
 }

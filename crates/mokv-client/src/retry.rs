@@ -20,8 +20,10 @@ use crate::routes::NodeRef;
 
 /// Timeout for the first attempt of a read. It doubles each time an attempt times out.
 const READ_TRY: Duration = Duration::from_secs(1);
-/// Timeout for the first attempt of a write. It is longer than for reads, because a write waits for a disk sync and
-/// possibly an election, and is more expensive to retry.
+/// Timeout for the first attempt of a write.
+///
+/// Writes get more time than reads, because they wait for a disk sync and sometimes for a leader election. Retrying a
+/// write is also more expensive.
 const WRITE_TRY: Duration = Duration::from_secs(2);
 /// Initial backoff after all nodes have failed. It doubles with each round of retries.
 const PAUSE_MIN: Duration = Duration::from_millis(50);

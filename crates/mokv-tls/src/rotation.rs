@@ -47,9 +47,11 @@ pub(crate) struct Rotation {
     presented: Arc<Contents>,
     /// The latest version of the TLS files and the time it was loaded.
     newest: (Arc<Contents>, Duration),
+    /// Recently removed CAs that are still trusted for user certificates.
     former_of_users: Former,
-    /// CAs for node certificates that were recently removed but are still trusted. They are kept apart from the CAs for
-    /// users, which must not gain the right to issue node certificates.
+    /// Recently removed CAs that are still trusted for node certificates.
+    ///
+    /// Nodes have their own list, so that a user CA cannot be used to impersonate a node.
     former_of_nodes: Former,
 }
 

@@ -1,7 +1,7 @@
-//! Works out which call created a revision when the history does not record it.
+//! Matches revisions of unknown origin with the calls that could have created them.
 //!
-//! Such a revision must come from a call with an unknown outcome, such as a write that timed out. No client saw which
-//! call it really was, so it is enough to find a different plausible call for each revision.
+//! For example, two deletes of the same key time out, and the key disappears at revision 7. No client knows which
+//! delete succeeded, so the checker may pick either one. Each call can be matched with at most one revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,14 @@ use super::violation::{Violation, describe};
 use crate::calls::{Call, Calls, Changes, Fate};
 use crate::op::{Op, Set};
 
-/// Returns the gaps in the history, in ascending order. A gap is a revision with no known write. Fails unless each gap
-/// can be matched to its own call with an unknown outcome, such as a write that timed out.
+/// Returns the revisions that have no known write ("gaps"), in ascending order.
 ///
-/// A call is a candidate for every gap above the highest revision that was acknowledged before the call started.
-/// Candidates for one gap are thus also candidates for all later gaps. It is therefore enough to check that the first
-/// gap has at least one candidate, the second at least two, and so on (Hall's theorem).
+/// Each gap needs a possible cause, such as a write that timed out. Fails if there are too few causes.
 pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> Result<Vec<u64>, Violation> {
+    // Collect a lower bound for the revision of each write with an unknown outcome. For example, a write that started
+    // after revision 5 was acknowledged can only have created revision 6 or later.
     let mut loose: Vec<u64> = ledger.loose(calls).into_iter().map(|place| floors[place].revision).collect();
-    // Count each write with a TTL or lease as a possible cause of one more revision, because the key's expiry also
-    // creates a revision.
+    // A key that expires creates a revision too. Add one possible expiry for each key written with a TTL or lease.
     for (call, floor) in calls.list.iter().zip(floors).filter(|(call, _)| !matches!(call.fate, Fate::Failed)) {
         loose.extend(std::iter::repeat_n(floor.revision, call.expiring_writes()));
     }
@@ -31,6 +29,8 @@ pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> 
     let mut gaps = Vec::new();
     for gap in ledger.gaps() {
         gaps.push(gap);
+        // Each gap needs its own write: the third gap, for example, needs three writes that started early enough.
+        // Counting is sufficient, because a write that fits one gap also fits every later gap (Hall's theorem).
         if loose.partition_point(|floor| *floor < gap) < gaps.len() {
             return Err(Violation::Gap { revision: gap, highest: ledger.highest });
         }
@@ -38,15 +38,10 @@ pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> 
     Ok(gaps)
 }
 
-/// Finds a plausible call for each commit whose origin is unknown. The candidates are the calls with an unknown
-/// outcome, such as writes that timed out.
+/// Matches each commit of unknown origin with a call that could have made it, such as a delete that timed out.
 ///
-/// Most commits can be traced to their call by the unique value they wrote. Deletes, increments and writes with
-/// `keep_value` have no such value, so they are matched here.
-///
-/// Taking the first free candidate would work for plain deletes, which also match every later deletion of their key. A
-/// transaction's effect depends on the state, however, so an earlier choice may have to be undone. This function
-/// therefore uses bipartite matching with augmenting paths, which finds a solution whenever one exists.
+/// Most commits contain a unique value that identifies their call. This function handles the rest: deletes, increments
+/// and writes with `keep_value`.
 pub(super) fn adopt<'a>(
     calls: &Calls<'a>,
     floors: &[Floor],
@@ -92,8 +87,8 @@ fn may_be<'a>(
 ) -> bool {
     match (effect(call, timeline, Some(lives), revision), call.op) {
         (Some(effect), _) => effect == *found,
-        // The keys attached to this lease are not known exactly, because some writes have not been traced to a call.
-        // Accept the revocation as a match if each deleted key could have been attached to the lease.
+        // We don't know exactly which keys the revoked lease held. Accept the match if every change deletes a key that
+        // some call tried to attach to this lease.
         (None, Op::RevokeLease { lease }) => {
             found.iter().all(|(key, value)| value.is_none() && may_have(calls, key, *lease))
         }
@@ -107,8 +102,8 @@ fn may_have(calls: &Calls<'_>, key: &str, lease: u64) -> bool {
     calls.list.iter().any(|call| call.sets().into_iter().any(is_it))
 }
 
-/// Pairs each commit of unknown origin with a call that could have produced it. This is a bipartite matching, built one
-/// commit at a time.
+/// A bipartite matching between commits and the calls that could have produced them. It is built one commit at a time,
+/// using augmenting paths.
 struct Matching {
     /// For each commit to be matched, the indices of the calls that could have produced it.
     fitting: Vec<Vec<usize>>,
@@ -117,14 +112,15 @@ struct Matching {
 }
 
 impl Matching {
-    /// Finds a call for the commit at index `orphan`. If all candidate calls are taken, tries to free one by matching
-    /// its commit with a different call. Returns `false` if no call can be freed.
+    /// Assigns a call to the commit at index `orphan`. Returns `false` if no assignment is possible.
     fn place(&mut self, orphan: usize, tried: &mut BTreeSet<usize>) -> bool {
         let free = self.fitting[orphan].iter().find(|call| !self.taken.contains_key(call));
         if let Some(&call) = free {
             self.taken.insert(call, orphan);
             return true;
         }
+        // Every candidate call is taken, so try to free one. For example, this commit needs call A, which is assigned
+        // to commit 1. If call B also fits commit 1, assign B to commit 1 and use A here.
         for at in 0..self.fitting[orphan].len() {
             let call = self.fitting[orphan][at];
             if tried.insert(call) && self.place(self.taken[&call], tried) {

@@ -1,4 +1,4 @@
-//! Computes the expected changes of a call from the state before it.
+//! Computes the changes that a call should make, given the state of the store before the call.
 
 use std::borrow::Cow;
 
@@ -58,8 +58,8 @@ pub(super) fn effect<'a>(
 }
 
 impl<'s, 'a> Scene<'s, 'a> {
-    /// Returns the state seen by a call at `revision`. `wrote` is `true` if the call created that revision, and `false`
-    /// if it only read it.
+    /// Returns the state of the store as seen by a call at `revision`. `wrote` is `true` for a write that created
+    /// `revision`, and `false` for a read.
     pub(super) fn of(timeline: &'s Timeline<'a>, lives: Option<&'s Lives<'a>>, revision: u64, wrote: bool) -> Self {
         // A write sees the state at the previous revision, whereas a read sees `revision` itself.
         let before = if wrote { revision.saturating_sub(1) } else { revision };
@@ -140,8 +140,7 @@ impl<'s, 'a> Scene<'s, 'a> {
         })
     }
 
-    /// Returns the key's value. The outer `Option` is `None` if the state is unknown, and the inner one if the key does
-    /// not exist.
+    /// Returns the key's value. Returns `Some(None)` if the key does not exist, and `None` if its state is unknown.
     fn known(&self, key: &str) -> Option<Option<&'s Written<'a>>> {
         let view = self.view(key);
         view.is_certain().then(|| view.last.and_then(|touch| touch.written.as_ref()))

@@ -12,8 +12,7 @@ use crate::answer::{Answer, Pair, TxnDone, TxnResult};
 use crate::calls::{Answered, Call, Calls, Changes};
 use crate::op::{Condition, List, Op, Range, Txn, TxnOp};
 
-/// Checks every response against the reconstructed state of the store. If a write's response does not reveal exactly
-/// what changed, this also checks that the write made the expected changes.
+/// Checks every response, and the changes made by every write, against the reconstructed state of the store.
 pub(super) fn check<'a>(
     calls: &Calls<'a>,
     ledger: &Ledger<'a>,
@@ -28,6 +27,8 @@ pub(super) fn check<'a>(
     }
     for (&revision, write) in &ledger.writes {
         let Some(call) = write.call.map(|place| &calls.list[place]) else { continue };
+        // Some responses do not list the changed keys, for example the response to a range delete. For those writes,
+        // compute the expected changes and compare them with the commit.
         let is_told = call.answered().is_some_and(|answered| answered.changes.is_some());
         if ledger.complete && !is_told {
             let expected = effect(call, timeline, lives, revision);
@@ -65,8 +66,8 @@ impl<'a> Judge<'_, 'a> {
             }
             (Op::Set(set), Answer::Unmet { mod_revision, .. }) => {
                 self.check_mod_revision(at, &scene, &set.key, *mod_revision)?;
-                // Skip the condition check if the write tried to keep the value of a missing key. Such a write fails
-                // even if its condition is true.
+                // A `keep_value` write to a missing key fails even if its condition is true. Skip the condition check
+                // in this case.
                 let condition = if set.keep_value && *mod_revision == 0 { None } else { set.condition };
                 self.check_condition(at, &scene, &set.key, condition, false)
             }
@@ -111,7 +112,8 @@ impl<'a> Judge<'_, 'a> {
         }
     }
 
-    /// Checks that a conditional write was applied (`done`) if and only if its condition was true.
+    /// Checks that a conditional write was applied exactly when its condition was true. `done` is `true` if the write
+    /// was applied.
     fn check_condition(
         &self,
         at: Place,
@@ -179,8 +181,8 @@ impl<'a> Judge<'_, 'a> {
             let possible = view.may_be_absent();
             return if possible { Ok(()) } else { Err(at.mismatch(key, Fact::Value, expected, "none")) };
         };
-        // The read returned a value, so report a violation if the key has no known value at this revision. An unknown
-        // write cannot be the cause, because every write that a read observed is already known.
+        // The read returned a value, so the key must have a value in the reconstructed state. This holds even if the
+        // write timed out, because the state includes every write that a read observed.
         let (Some(touch), Some(written)) = (view.last, view.written()) else {
             return Err(self.wrong_value(at, pair, "none".to_owned()));
         };
@@ -234,8 +236,8 @@ impl<'a> Judge<'_, 'a> {
             }
         }
         if list.keys_only && !self.timeline.complete {
-            // This history does not include the nodes' commits, so writes can only be identified by their values. A
-            // keys-only list has no values to go by, so just check that it really omits them.
+            // Only check that the keys-only list contains no values. Verifying its keys would require the nodes'
+            // commits, which were not recorded.
             let valued = pairs.into_iter().find(|pair| !pair.value.is_empty());
             return valued.map_or(Ok(()), |pair| Err(phantom(at.call, pair)));
         }
@@ -308,8 +310,8 @@ impl<'a> Judge<'_, 'a> {
         Ok(())
     }
 
-    /// Checks that a transaction took the correct branch, even though its client never learned the outcome. If the
-    /// nodes' commits were not recorded, the branch is inferred from the values that later reads returned.
+    /// Checks that a transaction with an unknown outcome took the correct branch. `found` holds the changes of the
+    /// branch that actually ran, as inferred from later reads.
     fn check_branch_of_unknown(&self, call: &Call<'a>, revision: u64, found: &Changes<'_>) -> Result<(), Violation> {
         let Some(expected) = effect(call, self.timeline, None, revision) else { return Ok(()) };
         let sets = |changes: &Changes<'_>| {

@@ -16,13 +16,12 @@ use crate::op::{Delete, Op, Set, Txn, TxnOp};
 
 /// The write that created one revision.
 pub(super) struct Write<'a> {
-    /// The changes made at this revision. They come from the node's commit event if there is one, and otherwise from
-    /// the response to the client.
+    /// The changes made at this revision, as reported by a node or in the response to the client.
     ///
-    /// If both are missing for a transaction, this lists every key that the executed branch may have changed.
+    /// If there is no such report, the changes are predicted from the request. They may then include deletes of keys
+    /// that did not exist.
     pub(super) changes: Changes<'a>,
-    /// Index of the call that made the write. `None` if the write is an expiry, or if the call has not been identified
-    /// yet (see [`super::adoption`]).
+    /// Index of the call that made the write. `None` for an expiry, or until [`super::adoption`] identifies the call.
     pub(super) call: Option<usize>,
     /// Whether this revision was created by a key or lease expiring. See [`super::lives`].
     pub(super) by_time: bool,
@@ -97,8 +96,8 @@ impl<'a> Ledger<'a> {
 
     fn take_answers(&mut self, calls: &Calls<'a>, claims: &BTreeMap<u64, usize>) -> Result<(), Violation> {
         for (&revision, &place) in claims {
-            // Some responses, such as those to range deletes, do not list the changed keys. Record no changes for them.
-            // This is safe, because those keys are only checked in histories that include the nodes' commits.
+            // Record no changes if the response does not name the changed keys, as with a range delete. The checker
+            // skips such keys when it has only responses to work from.
             let changes = calls.list[place].answered().and_then(|answered| answered.changes.clone());
             self.add(calls, revision, changes.unwrap_or_default(), place)?;
         }
@@ -106,7 +105,10 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Infers the revisions of writes with an unknown outcome from the reads that observed their values.
+    /// Uses reads to find the revisions of writes with an unknown outcome.
+    ///
+    /// For example, `set(k, "a")` times out, and a later read returns "a" with `mod_revision` 7. The write must have
+    /// created revision 7.
     fn take_pairs(&mut self, calls: &Calls<'a>) -> Result<(), Violation> {
         for call in &calls.list {
             for pair in call.answered().map(|answered| pairs(answered.answer)).unwrap_or_default() {
@@ -117,8 +119,8 @@ impl<'a> Ledger<'a> {
                 let Some(token) = token else { return Err(phantom(call.id, pair)) };
                 let writer = &calls.list[token.call];
                 if !writer.is_unknown() {
-                    // The outcome of the write is already known, so there is no revision to infer. Only check that the
-                    // outcome agrees with the `mod_revision` that was read. The pair's other fields are checked later.
+                    // The writer's outcome is known, so just check that it agrees with the `mod_revision` that the
+                    // reader saw.
                     refuse_effect(calls, token.call, pair.mod_revision)?;
                     continue;
                 }
@@ -168,8 +170,8 @@ impl<'a> Ledger<'a> {
             if let Some(other) = write.call.filter(|other| *other != place) {
                 return Err(Violation::RevisionReused { revision, first: calls.list[other].id, second: call.id });
             }
-            // If the response reveals exactly what the write changed, compare that with what the node committed. The
-            // `judge` module checks all other writes.
+            // Check that the node committed the same changes that the response reported. Responses that do not list
+            // their changes are checked in the `judge` module.
             let said = call.answered().and_then(|answered| answered.changes.as_ref());
             if let Some(said) = said.filter(|said| **said != write.changes) {
                 let (expected, found) = (describe(said), describe(&write.changes));
@@ -202,13 +204,13 @@ impl<'a> Ledger<'a> {
         }
         let values = || changes.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
         if let Some((key, token)) = values().find_map(|(key, value)| Some((key, calls.token(value)?))) {
-            // The same value can be committed twice: first by the call that wrote it, and later by a `keep_value` write
-            // that only updates the TTL or lease. Only the first commit belongs to the original call.
+            // A value identifies its call only the first time it is committed. For example, call A writes "x", and call
+            // B later changes only the TTL (`keep_value`). Both commits contain "x", but only the first belongs to A.
             let is_kept = calls.is_special(key) && self.revisions[token.call].is_some_and(|first| first < revision);
             return Ok((!is_kept).then_some(token.call));
         }
-        // No client sent any of the committed values. This is a violation unless the store could have computed them
-        // itself, as it does for an increment.
+        // The commit contains no value that a client sent. Allow this only for keys whose value the store may compute
+        // itself, such as counters.
         match values().find(|(key, _)| !calls.is_special(key)) {
             Some(_) => Err(Violation::Nobody { revision, changes: describe(changes) }),
             None => Ok(None),
@@ -223,8 +225,7 @@ impl<'a> Ledger<'a> {
         if let Some(other) =
             self.writes.insert(revision, Write { changes, call: Some(place), by_time: false, is_guess: false })
         {
-            // Another call has already claimed this revision. This cannot be a repeated report of the same commit,
-            // because commits were deduplicated by revision.
+            // Two different calls claim this revision. (Duplicate reports of a single commit were merged earlier.)
             let first = other.call.map_or(call, |other| calls.list[other].id);
             return Err(Violation::RevisionReused { revision, first, second: call });
         }
@@ -340,8 +341,9 @@ pub(super) fn phantom(call: u64, pair: &Pair) -> Violation {
     Violation::Phantom { call, key: pair.key.clone(), value: pair.value.clone() }
 }
 
-/// Returns the changes that can be predicted from the request `op` alone, without knowing the store's state. For a
-/// transaction, `branch` selects the branch that ran. Deletes are included even if the key did not exist.
+/// Predicts the changes that `op` makes, using only the request. Every deleted key is assumed to have existed.
+///
+/// For a transaction, `branch` is `Some(true)` if the `then` branch ran.
 fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
     let put = |set: &'a Set| (set.key.as_str(), Some(Cow::Borrowed(set.value.as_str())));
     match op {
@@ -350,8 +352,8 @@ fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
             let change = |op: &'a TxnOp| match op {
                 TxnOp::Set(set) => Some(put(set)),
                 TxnOp::Delete(Delete { key, .. }) => Some((key.as_str(), None)),
-                // Skip range deletes and nested transactions. Their changes never need to be inferred, because their
-                // keys are only checked in histories that include the nodes' commits.
+                // Skip range deletes and nested transactions. Their keys are checked only against recorded commits, so
+                // no prediction is needed.
                 TxnOp::DeleteRange { .. } | TxnOp::Txn(_) => None,
                 TxnOp::Get { .. } | TxnOp::List(_) => None,
             };

@@ -1,8 +1,12 @@
 //! Checks the expiry of keys and leases. This requires a history with commit events.
 //!
-//! A key's last write determines its lease or TTL. Nothing may expire early, even by the fastest node clock. A TTL is
-//! measured from the start of the call that wrote the key. A lease is measured from the start of each acknowledged
-//! grant or keep-alive. All keys of an expired lease must be deleted in the same revision.
+//! The rules are:
+//!
+//! - A key's last write determines its lease or TTL.
+//! - A key's TTL counts from the start of the call that set it.
+//! - A lease's TTL counts from the start of each acknowledged grant or keep-alive.
+//! - Nothing may expire until its TTL has elapsed on the fastest node clock.
+//! - All keys of an expired lease must be deleted in the same revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,11 +41,12 @@ pub(super) struct Lives<'a> {
     by_write: BTreeMap<(&'a str, u64), Life>,
 }
 
-/// A guarantee, given by an acknowledged grant or keep-alive, that a lease will not expire before `until`.
+/// A guarantee that a lease stays alive until a given time. Each successful grant or keep-alive creates one.
 struct Promise {
     call: u64,
-    /// The times at which the lease grant or keep-alive call started (`from`) and returned (`answered`).
+    /// Start time of the grant or keep-alive call.
     from: u64,
+    /// Return time of the grant or keep-alive call.
     answered: u64,
     until: u64,
     is_grant: bool,
@@ -76,8 +81,8 @@ impl<'a> Lives<'a> {
         lives
     }
 
-    /// Returns the lease ID of `key` after its write at revision `written`. Returns `Some(0)` if it has no lease, and
-    /// `None` if the lease is unknown.
+    /// Returns the lease ID that `key` had after the write at revision `written`. Returns `Some(0)` if the key had no
+    /// lease, and `None` if the lease is unknown.
     pub(super) fn lease(&self, key: &str, written: u64) -> Option<u64> {
         let life = self.life(key, written);
         (!life.is_open).then_some(life.lease)
@@ -174,8 +179,8 @@ fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -
 
 fn check_lease(expiry: &Expiry<'_>, lease: u64, promises: &BTreeMap<u64, Vec<Promise>>) -> Result<(), Violation> {
     let promises = promises.get(&lease).map_or(&[][..], Vec::as_slice);
-    // A lease ID can be reused after the lease expires. If this ID was granted more than once, ignore calls that
-    // started after the expiry, because they refer to the new lease.
+    // Lease IDs can be reused. For example, lease 5 expires, and a client then creates a new lease 5. Ignore grants and
+    // keep-alives for the new lease when checking the old lease's expiry.
     let is_of_another = |promise: &Promise| promise.from > expiry.at && grants(promises) > 1;
     let is_broken = |promise: &&Promise| promise.until > expiry.at && !is_of_another(promise);
     match promises.iter().find(is_broken) {
@@ -187,8 +192,8 @@ fn check_lease(expiry: &Expiry<'_>, lease: u64, promises: &BTreeMap<u64, Vec<Pro
     }
 }
 
-/// Checks the response to a lease operation. The lease must exist until its TTL has passed or it is revoked, and must
-/// not exist after it has ended.
+/// Checks that a response correctly reports whether a lease exists. A live lease must be found. An expired or revoked
+/// lease must not be found.
 fn check_life_of_lease(
     call: &Call<'_>,
     calls: &Calls<'_>,

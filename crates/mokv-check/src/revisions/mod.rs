@@ -14,14 +14,15 @@
 //!
 //! # With and without commit events
 //!
-//! With [commit events](crate::Event::Commit), the check is exact. Without them, any revision missing from the
-//! responses is assumed to come from a write with an unknown outcome. The checker still never rejects a valid history,
-//! but it considers each key separately and can miss some violations:
+//! If the history has [commit events](crate::Event::Commit), the check is exact.
 //!
-//! - One unobserved write may be used to explain several anomalies, such as a missing key, a delete that found a value,
-//!   a skipped version or a failed comparison.
-//! - A write that is applied twice is detected only if reads observed both copies, or if there are more revisions than
-//!   writes.
+//! Without commit events, some revisions may not appear in any response. The checker attributes these revisions to
+//! writes with an unknown outcome, such as timeouts. It never rejects a valid history, but it can miss some violations:
+//!
+//! - Each key is considered separately, and one timed-out write may excuse several anomalies. Examples are a missing
+//!   key, a skipped version or a failed comparison.
+//! - A write that was applied twice can go unnoticed. It is detected only if reads observed both copies, or if there
+//!   are more revisions than writes.
 //! - A lost write goes unnoticed if its key is never read again and its revision is not reused.
 //! - Keys that can expire, or that are modified by anything other than plain sets and deletes, are not checked. For
 //!   leases and watches, only ordering is checked.

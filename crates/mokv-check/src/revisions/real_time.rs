@@ -4,11 +4,12 @@
 //! rules:
 //!
 //! - A linearizable read must observe its floor or a later revision.
-//! - A read with bounded staleness must observe at least the floor at the start of its staleness window.
+//! - A read that allows stale data uses an earlier floor. With a staleness limit of 5 s, it uses the floor from 5 s
+//!   before the read started.
 //! - A write must create a revision above its floor, even if its outcome is unknown.
 //!
-//! The last rule also catches reads and watches that see the future. If a read returns revision R before the write of
-//! some revision r <= R has started, that write's floor is at least R, which violates the rule.
+//! The last rule also catches reads and watches that see the future. For example, a read returns revision 7 before the
+//! write of revision 6 has started. The write's floor is then 7, so revision 6 breaks the rule.
 
 use super::ledger::Ledger;
 use super::violation::Violation;

@@ -1,8 +1,9 @@
 //! Reconstructs the state of each key at each revision.
 //!
-//! Each key has a sorted list of its writes, so a lookup is a binary search. With commit events, these lists are
-//! complete. Without them, some revisions have no known write, and any call with an unknown outcome may have created
-//! them. A [`View`] reports whether such a call could have changed the key, so that the checks can allow for it.
+//! Each key has a sorted list of its writes, so a lookup is a binary search.
+//!
+//! The lists may be incomplete if the nodes' commits were not recorded. For example, a write that timed out may have
+//! been applied without any client noticing. A [`View`] reports whether such a write could have changed the key.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,8 +27,7 @@ pub(super) struct Touch<'a> {
 #[derive(Clone)]
 pub(super) struct Written<'a> {
     pub(super) value: Cow<'a, str>,
-    /// The key's create revision and version, or `None` if they depend on an unknown write and no response reported
-    /// them.
+    /// The key's create revision and version. `None` if they could be neither computed nor taken from a response.
     pub(super) versions: Option<Versions>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct View<'t, 'a> {
     pub(super) may_delete: bool,
     /// Whether the key's state is entirely unknown and cannot be checked.
     pub(super) is_open: bool,
-    /// Maximum number of unknown writes that may have happened since the key's last known write.
+    /// Number of unexplained revisions since the key's last known write. Each of them may have changed the key.
     gaps: u64,
 }
 
@@ -58,22 +58,21 @@ pub(super) struct Timeline<'a> {
     pub(super) complete: bool,
     gaps: Vec<u64>,
     loose: BTreeMap<&'a str, Loose>,
-    /// Keys to skip, because client responses alone do not reveal all changes to them. Empty if the history also
-    /// includes the nodes' commits.
+    /// Keys that cannot be checked from client responses alone, such as keys with a TTL. Empty if the nodes' commits
+    /// were recorded.
     open: Special<'a>,
 }
 
-/// Tracks when a key may have been changed by calls with an unknown outcome, such as writes that timed out.
-///
-/// The key may have been set at any revision after `put`, and deleted at any revision after `delete`. A field is `None`
-/// if there is no such call.
+/// The revisions after which a key may have been changed by a write with an unknown outcome, such as a timeout.
 #[derive(Default)]
 struct Loose {
+    /// The key may have been set at any revision after this one. `None` if no set is unaccounted for.
     put: Option<u64>,
+    /// The key may have been deleted at any revision after this one. `None` if no delete is unaccounted for.
     delete: Option<u64>,
 }
 
-/// The version information for a write, as reported by the first response that observed it.
+/// A key's create revision and version after a write, taken from the first response that reported them.
 struct Witness {
     call: u64,
     revision: u64,
@@ -173,8 +172,10 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Checks that the create revision and version in a response are plausible. This is used when the exact values
-    /// cannot be computed, because writes with an unknown outcome may have changed the key.
+    /// Checks that the create revision and version in a response are plausible when the exact values are unknown.
+    ///
+    /// For example, a key is at version 3. One write times out, and the next write succeeds. The version may now be 4
+    /// or 5.
     fn check_witness(
         &self,
         key: &str,
@@ -189,9 +190,10 @@ impl<'a> Timeline<'a> {
         };
         let after = before.last.map_or(0, |touch| touch.revision);
         if create_revision > after {
-            // The response claims that the key was created after its previous known write. The key must then have been
-            // absent, and been created either by this write or by a write with an unknown outcome.
+            // The response reports that the key was newly created. This is only possible if the key did not exist at
+            // that point.
             let absent = before.written().is_none() || before.may_delete;
+            // Check whether an earlier write with an unknown outcome could have created the key at `create_revision`.
             let loose = self.loose.get(key).and_then(|loose| loose.put);
             let by_loose = loose.is_some_and(|floor| create_revision > floor)
                 && create_revision < revision
@@ -203,10 +205,11 @@ impl<'a> Timeline<'a> {
                     create_revision,
                 );
             }
-            // Compute the range of possible versions. If this write created the key, the version is 1. Otherwise it is
-            // at least 2, and each unknown write since the key's creation may have added 1.
+            // Compute the lowest and highest version that the key can have after this write.
             let (least, most) = match create_revision == revision {
                 true => (1, 1),
+                // An earlier write created the key, so the version is at least 2. Each unexplained revision between the
+                // two writes may have added 1.
                 false => (2, 1 + self.gaps_between(create_revision - 1, revision)),
             };
             if version < least || version > most {

@@ -54,8 +54,7 @@ pub enum Violation {
         first_node: u64,
         /// Description of the write that the first node applied.
         first: String,
-        /// ID of the node that reported a different write. Equal to `first_node` if one node reported the revision
-        /// twice.
+        /// ID of the node that reported the conflicting write. Equal to `first_node` if a node contradicted itself.
         second_node: u64,
         /// Description of the write that the second node applied.
         second: String,
@@ -128,7 +127,8 @@ pub enum Violation {
         /// ID of the call that had received the newer revision.
         by: u64,
     },
-    /// A write violates real-time order. A client had received the same or a later revision before the write started.
+    /// A write was ordered before a call that had already returned. For example, a read returns revision 7, and a write
+    /// that starts afterwards is assigned revision 6.
     #[error(
         "call {call} wrote revision {revision}, but it started after call {by} had already received revision {floor}"
     )]

@@ -1,7 +1,7 @@
 //! Checks that each watcher receives every event for its keys exactly once and in order.
 //!
-//! A response with revision R normally means that all events up to R have been delivered. If `more` is set, the next
-//! response continues the events of R or the initial key listing.
+//! A response with revision R normally means that all events up to R have been delivered. The exception is a response
+//! with `more` set, whose events or initial key listing continue in the next response.
 
 use std::collections::BTreeMap;
 

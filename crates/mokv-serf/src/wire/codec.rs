@@ -166,7 +166,8 @@ impl Codec {
         Self { keyring: None, takes_plain: false, ..self.clone() }
     }
 
-    /// Creates a decoder for the data sent by the given side of a TCP connection.
+    /// Creates a decoder for incoming TCP data. `side_of_sender` specifies whether the remote peer opened the
+    /// connection or accepted it.
     pub fn stream(&self, side_of_sender: Side) -> StreamDecoder {
         StreamDecoder::new(self.clone(), side_of_sender)
     }

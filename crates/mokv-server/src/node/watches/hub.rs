@@ -20,12 +20,12 @@ pub(super) struct Closed;
 
 /// Registry of watchers, indexed by the key or range that they watch.
 ///
-/// A watcher must catch up to the hub's revision (`position`) before it waits. The hub then wakes it at the first
-/// change in its range. The watcher can skip all revisions in between, because they did not affect its range.
+/// An up-to-date watcher sleeps here until one of its keys changes. For example, a watcher goes to sleep at revision
+/// 10, and its key next changes at revision 50. The watcher resumes at revision 50 without reading revisions 11 to 49.
 pub(super) struct Hub {
     keys: BTreeMap<Bytes, Group>,
     ranges: RangeMap<Group>,
-    /// The hub has processed all changes up to this revision.
+    /// The last revision that the hub has processed. A watcher must catch up to this revision before it can wait.
     position: u64,
     next_id: u64,
     watchers: usize,
