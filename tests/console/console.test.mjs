@@ -65,7 +65,7 @@ test("every screen is accessible, in light and dark, on desks and phones", async
       await store.put("app/seen", "1");
       await link(page, "app/seen").first().waitFor();
     },
-    locks: (page) => page.getByText(/holds or waits/).waitFor(),
+    locks: (page) => page.getByText(/No locks are held/).waitFor(),
     usage: (page) => link(page, "app/").waitFor(),
   };
   const looks = [

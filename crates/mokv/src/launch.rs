@@ -30,7 +30,7 @@ impl LaunchArgs {
             kill_process(getpid(), Signal::STOP).unwrap_or_default();
         }
         let [program, args @ ..] = self.command.as_slice() else {
-            return Err(Failure::usage("there is no command to run"));
+            return Err(Failure::usage("no command was specified"));
         };
         if !has_parent() {
             return Ok(());

@@ -99,7 +99,7 @@ can't tolerate a failure.
 {{- $replicas := int (include "mokv.installed" .) -}}
 {{- if .Values.bootstrapExpect -}}
 {{- if gt (int .Values.bootstrapExpect) (int .Values.replicas) -}}
-{{- fail (printf "bootstrapExpect is %d, but there are only %d replicas: they would wait for ever" (int .Values.bootstrapExpect) (int .Values.replicas)) -}}
+{{- fail (printf "bootstrapExpect is %d, but there are only %d replicas, so the cluster could never form. Lower bootstrapExpect or add replicas" (int .Values.bootstrapExpect) (int .Values.replicas)) -}}
 {{- end -}}
 {{- min (int .Values.bootstrapExpect) $replicas -}}
 {{- else -}}
@@ -159,10 +159,12 @@ scaling join the existing cluster.
 {{- range $claim := dig "spec" "volumeClaimTemplates" list ($running | default dict) -}}
 {{- $size := dig "spec" "resources" "requests" "storage" "" $claim -}}
 {{- if and (eq $claim.metadata.name "data") (ne (include "mokv.bytes" $size) (include "mokv.bytes" $.Values.storage)) -}}
-{{- fail (printf `storage is %s, and the volumes of this release were made with %s. Kubernetes does not change them with the StatefulSet. To let them grow:
-  kubectl -n %s patch pvc data-%s-0 -p '{"spec":{"resources":{"requests":{"storage":"%s"}}}}'     and the same for each other pod
-  kubectl -n %s delete statefulset %s --cascade=orphan                                            the pods go on
-then repeat this command with --set replicas=%d` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $name (int $running.spec.replicas)) -}}
+{{- fail (printf `storage is %s, but this release's volumes were created with %s. An upgrade can't resize a StatefulSet's volumes. To expand them:
+  1. Resize the volume of every pod. For the first pod, run:
+     kubectl -n %s patch pvc data-%s-0 -p '{"spec":{"resources":{"requests":{"storage":"%s"}}}}'
+  2. Delete the StatefulSet, leaving its pods running:
+     kubectl -n %s delete statefulset %s --cascade=orphan
+  3. Repeat this Helm command with --set replicas=%d` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $name (int $running.spec.replicas)) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -208,7 +210,7 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- end -}}
 {{- $prefer := printf "tls.mode=prefer,tls.existingSecret=%s" $secret -}}
 {{- include "mokv.refuseTls" (dict "root" . "running" $running "pods" "require TLS, and can't connect to nodes without it"
-  "first" $prefer "then" "as it is") -}}
+  "first" $prefer "then" "unchanged") -}}
 {{- end -}}
 {{- end -}}
 {{- append $modes $new | uniq | join " " -}}
@@ -218,13 +220,14 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- define "mokv.refuseTls" -}}
 {{- $wait := printf "kubectl -n %s rollout status statefulset/%s" .root.Release.Namespace (include "mokv.fullname" .root) -}}
 {{- if eq (include "mokv.tlsModeOf" .running) "prefer" -}}
-{{- fail (printf `the last upgrade is not finished: some pods %s. Wait for it, then repeat this command:
+{{- fail (printf `the previous upgrade is still rolling out: some pods %s. Before you retry, wait for the rollout to finish:
   %s` .pods $wait) -}}
 {{- end -}}
-{{- fail (printf `the pods of this release %s. Change over in two steps:
-  1. Repeat this command with --set %s
-  2. Wait until all pods are replaced, then repeat this command %s:
-     %s` .pods .first .then $wait) -}}
+{{- fail (printf `this release's pods %s. Change the TLS mode in stages:
+  1. Repeat this Helm command with --set %s
+  2. Wait until all pods are replaced:
+     %s
+  3. Repeat the original Helm command %s` .pods .first $wait .then) -}}
 {{- end -}}
 
 {{/* Name of the Secret that holds the gossip key. Empty if gossip is not encrypted. */}}
@@ -252,7 +255,7 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $unit := regexReplaceAll "^[0-9.]+" $quantity "" -}}
 {{- $factors := dict "" 1 "k" 1000 "M" 1000000 "G" 1000000000 "T" 1000000000000 "P" 1000000000000000 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 -}}
 {{- if not (hasKey $factors $unit) -}}
-{{- fail (printf "%s is no quantity of memory or storage, such as 2Gi" $quantity) -}}
+{{- fail (printf "%s is not a valid memory or storage size. Use a quantity such as 2Gi" $quantity) -}}
 {{- end -}}
 {{- mulf $number (get $factors $unit) | int64 -}}
 {{- end -}}
@@ -278,19 +281,19 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- define "mokv.checkSetting" -}}
 {{- $why := "" -}}
 {{- if and (eq .name "rpc-port") (ne .value .own) -}}
-{{- $why = printf "the probes and Services use port %s: set the value rpcPort" .own -}}
+{{- $why = printf "the probes and Services use port %s. Set rpcPort instead" .own -}}
 {{- else if and (eq .name "metrics-port") (ne .value .own) -}}
-{{- $why = printf "the Services use port %s: set the value metricsPort" .own -}}
+{{- $why = printf "the Services use port %s. Set metricsPort instead" .own -}}
 {{- else if and (eq .name "bind-addr") (not (hasSuffix (printf ":%d" (int .root.Values.serfPort)) .value)) -}}
-{{- $why = printf "the Services use port %d: set the value serfPort" (int .root.Values.serfPort) -}}
+{{- $why = printf "the Services use port %d. Set serfPort instead" (int .root.Values.serfPort) -}}
 {{- else if eq .name "node-name" -}}
-{{- $why = "each node has the name of its pod: set the value fullnameOverride" -}}
+{{- $why = "each node is named after its pod. Set fullnameOverride instead" -}}
 {{- else if eq .name "pod-uid" -}}
-{{- $why = "each node has the UID of its pod: leave pod-uid out" -}}
+{{- $why = "each node uses its pod's UID. Remove config.pod-uid" -}}
 {{- else if and (eq .name "advertise-addr") (not (contains "$(MOKV_NODE_NAME)" .value)) -}}
-{{- $why = "each node needs an address of its own: use $(MOKV_NODE_NAME), which is the name of the pod" -}}
+{{- $why = "each node needs a unique address. Include $(MOKV_NODE_NAME), which expands to the pod name" -}}
 {{- else if and (eq .name "data-dir") (not (hasPrefix "/var/lib/mokv/" .value)) -}}
-{{- $why = "the volume is mounted at /var/lib/mokv: leave data-dir out" -}}
+{{- $why = "the volume is mounted at /var/lib/mokv. Remove config.data-dir" -}}
 {{- end -}}
 {{- if $why -}}
 {{- fail (printf "config.%s can't be %s, because %s" .name .value $why) -}}

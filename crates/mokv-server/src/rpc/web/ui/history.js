@@ -64,7 +64,7 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
       restored();
       await load();
     } catch (problem) {
-      const text = isConflict(problem) ? "Nothing was restored: somebody has changed the key since." : problem.message;
+      const text = isConflict(problem) ? "Not restored: the key has changed since it was loaded." : problem.message;
       await ask("Not restored", h("p", text));
     }
   };

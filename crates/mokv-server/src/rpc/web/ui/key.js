@@ -84,7 +84,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
       refresh();
       await load();
     } catch (problem) {
-      const text = isConflict(problem) ? "Not deleted: somebody has changed the key." : problem.message;
+      const text = isConflict(problem) ? "Not deleted: the key has changed since it was loaded." : problem.message;
       await load();
       news.replaceChildren(notice(text));
     }

@@ -22,7 +22,7 @@ export function show(place, _, { signal }) {
 }
 
 function content({ locks, more }) {
-  if (locks.length === 0) return h("p.quiet", "Nobody holds or waits for a lock. To take one: mokv lock NAME COMMAND");
+  if (locks.length === 0) return h("p.quiet", "No locks are held. To acquire one, run: mokv lock NAME COMMAND");
   return [
     table("Locks", ["Name", "Holder", "Lease", "Left", "Waiting"], locks.map(row), "cards"),
     more && h("p.quiet", `Only the first ${count(locks.length)} locks are shown.`),
