@@ -1,6 +1,6 @@
 # Development commands. `make verify` checks that a change is ready to commit, without modifying files.
 
-.PHONY: help verify test lint lint-scripts docs fix compat etcd-clients sim soak mutants faults interop upgrade bench console \
+.PHONY: help verify test lint lint-scripts docs fix compat etcd-clients sim soak mutants faults interop upgrade bench compare compare-all console \
 	kind docker-build kind-load deploy redeploy undeploy logs status chart monitoring container pods release
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
@@ -22,6 +22,8 @@ planted = CARGO_TARGET_DIR=target/mutants RUSTFLAGS="--cfg tokio_unstable --cfg 
 
 # Fails with an installation hint if a tool is missing.
 need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1; }
+
+compare = tests/compare/run.py target/production/mokv --write docs/performance.md
 
 build_image = docker build --build-arg VERSION=$(TAG) --build-arg REVISION=$$(git rev-parse HEAD) -t $(IMAGE):$(TAG)
 
@@ -53,7 +55,7 @@ sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and prin
 	cargo run --locked -p mokv-sim -- $(if $(SEED),replay $(SEED),run --seeds $(SEEDS))
 
 soak: ## Run the simulator for MINUTES=480, starting at a seed derived from today's date
-	cargo run --locked --release -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
+	cargo run --locked --profile production -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
 
 mutants: ## Inject deliberate bugs and show which test catches each one, or how many seeds it takes
 	$(planted) cargo test --locked -p mokv-server -p mokv-sim planted
@@ -84,6 +86,16 @@ fix: ## Format the code and apply automatic lint fixes
 
 bench: ## Run the benchmarks
 	cargo bench --workspace
+
+compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/performance.md (OLD=path adds another mökv)
+	cargo build --locked --profile production
+	$(compare) $(if $(OLD),--beside $(OLD))
+
+compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs root) and 10 million pairs
+	$(compare) --seconds 1 --nodes 5 --only '^(Put|Range)/64'
+	$(compare) --seconds 1 --delay 1 --only '^(Put|Range)/'
+	$(compare) --seconds 1 --delay 5 --only '^(Put|Range)/'
+	tests/compare/growth.py target/production/mokv --write docs/performance.md
 
 release: ## Build a static, stripped binary and a Debian package for this machine in target/dist
 	mkdir -p target/dist

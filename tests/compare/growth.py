@@ -6,12 +6,14 @@ With 10 million pairs, this needs about 16 GB of memory and 40 GB of disk space.
 
 import argparse
 import contextlib
+import os
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from network import Host
@@ -42,9 +44,23 @@ def throughput(binary: Path, leader: Server, pairs: int) -> float:
     return report["reads_per_second"] + report["writes_per_second"]
 
 
+def slowest_sync(directory: Path, probe: subprocess.Popen[str]) -> float:
+    """Syncs a small file until `probe` ends, and returns the longest sync in ms. This shows stalls of the disk itself."""
+    slowest = 0.0
+    with tempfile.TemporaryFile(dir=directory) as file:
+        while probe.poll() is None:
+            began = time.monotonic()
+            os.pwrite(file.fileno(), b"x", 0)
+            os.fdatasync(file.fileno())
+            slowest = max(slowest, time.monotonic() - began)
+            time.sleep(0.01)
+    return slowest * 1000
+
+
 def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -> str:
     """Sends 200 calls per second while `action` runs, plus one second on each side, and returns their latency."""
     probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 20 --rate 200 --duration 1h")
+    disk = ThreadPoolExecutor().submit(slowest_sync, leader.directory.parent, probe)
     try:
         time.sleep(1)
         action()
@@ -52,7 +68,7 @@ def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -
     finally:
         probe.terminate()
     report = report_of(probe)
-    return f"{report['p99_us'] / 1000:.0f} / {report['slowest_us'] / 1000:.0f} ms"
+    return f"{report['p99_us'] / 1000:.0f} / {report['slowest_us'] / 1000:.0f} ms (disk: {disk.result():.0f} ms)"
 
 
 def start_and_catch_up(server: Server) -> float:
@@ -78,6 +94,9 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     yield ["peak memory of the leader", f"{leader.peak_megabytes():,.0f} MB"]
 
     load(binary, small.leader(), SMALL)
+    added_bytes = (leader.peak_megabytes() - small.leader().peak_megabytes()) * 1e6 / (pairs - SMALL)
+    key_bytes = statistics.mean(len(f"mokv-bench/50/{key}") for key in range(pairs // CALLERS))
+    yield ["memory per additional pair, beyond key and value", f"{added_bytes - key_bytes - len(VALUE):.0f} B"]
     rounds = [(throughput(binary, small.leader(), SMALL), throughput(binary, leader, pairs)) for _ in range(5)]
     few, many = map(statistics.median, zip(*rounds, strict=True))
     yield [f"mixed calls per second, {SMALL:,} pairs", f"{few:,.0f}"]
@@ -98,6 +117,8 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=10_000_000, help="size of the large cluster (10 million)")
     parser.add_argument("--write", type=Path, help="page whose table is replaced: docs/performance.md")
     options = parser.parse_args()
+    if options.pairs <= SMALL:
+        parser.error(f"--pairs must be larger than {SMALL}")
     rows = []
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as work,
