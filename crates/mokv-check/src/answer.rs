@@ -51,8 +51,8 @@ pub enum Answer {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         previous: Option<Pair>,
     },
-    /// Response to a write that had no effect. Either its condition was false, or it used `keep_value` on a missing
-    /// key.
+    /// The write was rejected because a precondition failed. Either its condition was false, or it asked to keep the
+    /// value of a key that does not exist.
     Unmet {
         /// The revision at which the condition was evaluated.
         revision: u64,

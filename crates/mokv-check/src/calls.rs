@@ -95,14 +95,15 @@ pub(crate) enum Fate<'a> {
     Unknown,
 }
 
-/// A successful response and the changes that it implies.
+/// A successful response, together with the changes that the call made to the store.
 pub(crate) struct Answered<'a> {
     pub(crate) answer: &'a Answer,
     /// The revision that the call wrote or read, or `None` if the response does not include one.
     pub(crate) revision: Option<u64>,
-    /// Whether the call changed any key. If not, the call is checked as a read.
+    /// Whether the call changed any key. A call that changed nothing is checked like a read.
     pub(crate) wrote: bool,
-    /// The changes made by the call, or `None` if they cannot be derived from the request and response alone.
+    /// The changes made by the call, if the request and response reveal them. For example, this is `None` when a range
+    /// delete removed keys, because the response contains only a count.
     pub(crate) changes: Option<Changes<'a>>,
 }
 
@@ -114,13 +115,13 @@ pub(crate) struct Watching<'a> {
     pub(crate) seen: Vec<(u64, &'a Seen)>,
 }
 
-/// Identifies the call and the key that a written value belongs to. Every value in a history is unique.
+/// The origin of a value: which call wrote it, and to which key. Each value is written only once in a history.
 pub(crate) struct Token<'a> {
     /// Index of the writing call in [`Calls::list`].
     pub(crate) call: usize,
     pub(crate) key: &'a str,
-    /// The transaction branch that writes the value: `true` for `then`, `false` for `otherwise`. `None` for a plain
-    /// set.
+    /// The transaction branch that writes the value, where `true` means `then` and `false` means `otherwise`. `None` if
+    /// the write is not part of a transaction.
     pub(crate) branch: Option<bool>,
 }
 
@@ -141,9 +142,10 @@ pub(crate) struct Clocks {
     slowest: u64,
 }
 
-/// Keys affected by more than plain sets and deletes, for example by a TTL, an increment or a range delete.
+/// Keys whose changes can't be tracked from client responses alone. Examples are keys with a TTL, counters, and keys
+/// covered by a range delete.
 ///
-/// Client responses do not reveal every change to these keys. Checking them requires a record of the nodes' commits.
+/// These keys are checked only if the history also records the writes that the nodes applied.
 #[derive(Clone, Default)]
 pub(crate) struct Special<'a> {
     keys: BTreeSet<&'a str>,
@@ -151,14 +153,14 @@ pub(crate) struct Special<'a> {
 }
 
 impl Clocks {
-    /// Converts a duration on the fastest node clock to real time, in microseconds. The result is a lower bound for all
-    /// nodes.
+    /// Returns the shortest real time, in microseconds, that a timer of `milliseconds` can take on any node. This is
+    /// the time on the node with the fastest clock.
     pub(crate) fn least(self, milliseconds: u64) -> u64 {
         milliseconds.saturating_mul(1000 * 100) / self.fastest
     }
 
-    /// Converts a duration on the slowest node clock to real time, in microseconds. The result is an upper bound for
-    /// all nodes.
+    /// Returns the longest real time, in microseconds, that a timer of `milliseconds` can take on any node. This is the
+    /// time on the node with the slowest clock.
     pub(crate) fn most(self, milliseconds: u64) -> u64 {
         milliseconds.saturating_mul(1000 * 100).div_ceil(self.slowest)
     }
@@ -231,7 +233,8 @@ impl<'a> Calls<'a> {
         self.tokens.get(value)
     }
 
-    /// Returns `true` if `key` can expire, or can be modified by anything other than a plain set or delete.
+    /// Returns `true` if the history uses `key` for more than plain sets and deletes, for example with a TTL or an
+    /// increment.
     pub(crate) fn is_special(&self, key: &str) -> bool {
         self.special.has(key)
     }
@@ -317,7 +320,7 @@ impl<'a> Written<'a> {
 }
 
 impl<'a> Special<'a> {
-    /// Returns `true` if `key` is in this set, either directly or through a range.
+    /// Returns `true` if `key` is one of the listed keys or falls within one of the ranges.
     pub(crate) fn has(&self, key: &str) -> bool {
         self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key))
     }
@@ -385,8 +388,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Returns the keys that the call may put and the keys that it may delete. Range deletes and lease revocations are
-    /// not included.
+    /// Returns two lists: the keys that the call may set, and the keys that it may delete. Range deletes and lease
+    /// revocations are ignored, because they don't name individual keys.
     pub(crate) fn may_change(&self) -> (Vec<&'a str>, Vec<&'a str>) {
         let (mut puts, mut deletes) = (Vec::new(), Vec::new());
         match self.op {
@@ -404,7 +407,8 @@ impl<'a> Call<'a> {
         (puts, deletes)
     }
 
-    /// Returns `true` if the call may modify `key`. A lease revocation is assumed to affect any key.
+    /// Returns `true` if the call may modify `key`. Always `true` for a lease revocation, because any key could be
+    /// attached to the lease.
     pub(crate) fn may_touch(&self, key: &str) -> bool {
         let (puts, deletes) = self.may_change();
         let mut is_in_range = false;
@@ -434,7 +438,7 @@ impl<'a> Call<'a> {
         sets
     }
 
-    /// Returns the maximum number of keys that the call writes with a TTL or a lease.
+    /// Counts the writes in this call that have a TTL or a lease. For a transaction, both branches are counted.
     pub(crate) fn expiring_writes(&self) -> usize {
         match self.op {
             Op::Increment { ttl_ms, .. } => usize::from(*ttl_ms > 0),
@@ -558,7 +562,8 @@ impl<'a> Said<'a> {
         }
     }
 
-    /// Records that `deleted` keys were removed. The response does not name the keys, so the exact changes are unknown.
+    /// Records a bulk delete, where `deleted` is the number of keys removed. The response contains only this count, so
+    /// the exact keys are unknown.
     fn some(&mut self, deleted: u64) {
         if deleted > 0 {
             (self.wrote, self.is_exact) = (true, false);

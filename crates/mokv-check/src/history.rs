@@ -65,12 +65,13 @@ pub enum Event {
     },
     /// A node removed expired keys or leases.
     ///
-    /// An expiry that deletes keys creates a revision, like any other write. It must therefore be recorded whenever
-    /// commit events are recorded.
+    /// A history that records commits must record expiries too. Deleting expired keys creates a revision, which would
+    /// otherwise be missing from the history.
     Expiry {
         /// ID of the node that applied the expiry.
         node: u64,
-        /// The time at which the recorder observed the expiry. Must be taken after the node applied the expiry.
+        /// The time at which the expiry was recorded. The recorder must read its clock after the node has applied the
+        /// expiry, or the expiry could appear to be too early.
         at: u64,
         /// The revision created by the expiry, or the store's current revision if no key was deleted.
         revision: u64,

@@ -43,7 +43,8 @@ pub enum Op {
     },
     /// Evaluates comparisons, then atomically executes one of two branches.
     Txn(Txn),
-    /// Grants a lease. Lease operations do not create a revision, unless a revocation deletes keys.
+    /// Grants a lease. This leaves the store's revision unchanged. The only lease operation that creates a revision is
+    /// a revocation that deletes keys.
     GrantLease {
         /// The lease's time to live, in milliseconds.
         ttl_ms: u64,
@@ -73,8 +74,9 @@ pub enum Op {
 pub struct Set {
     /// The key to write.
     pub key: String,
-    /// The value to write, unless `keep_value` is set. Every write must use a different value, so that the checker can
-    /// tell which write a read observed.
+    /// The value to write. Ignored if `keep_value` is set.
+    ///
+    /// Every write must use a different value, so that the checker can tell which write a read observed.
     pub value: String,
     /// The key's time to live in milliseconds, or 0 for no expiry.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -85,7 +87,8 @@ pub struct Set {
     /// An optional precondition. If it fails, nothing is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
-    /// Whether to keep the key's existing TTL or lease. By default, a set replaces or clears both.
+    /// Whether to keep the key's existing TTL or lease. If `false`, the key gets the TTL or lease given in this
+    /// request, if any.
     #[serde(default, skip_serializing_if = "is_false")]
     pub keep_ttl: bool,
     /// Whether to keep the key's existing value. If the key does not exist, nothing is written.
@@ -167,7 +170,7 @@ pub struct Read {
     /// Maximum staleness of a local read in milliseconds, or 0 for no limit.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub max_staleness_ms: u64,
-    /// The exact revision to read at, or 0 for any revision that meets the other requirements.
+    /// The exact revision to read at, or 0 to let the store choose the revision.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub at_revision: u64,
 }

@@ -54,7 +54,7 @@ pub enum ValueViolation {
     /// The history is malformed. This indicates a bug in the recorder, not in the store.
     #[error("malformed history: {0}")]
     Malformed(#[from] Malformed),
-    /// No valid ordering of the calls on a key explains their responses.
+    /// The calls on a key are not linearizable: no valid sequential order of the calls produces the recorded responses.
     #[error(
         "key {key:?} is not linearizable: after ordering {ordered} of {calls} calls, the value is {} and none of \
          the calls {stuck:?} can come next",
@@ -65,11 +65,12 @@ pub enum ValueViolation {
         key: String,
         /// Number of successful calls on the key.
         calls: usize,
-        /// Number of calls in the longest valid ordering found.
+        /// Number of successful calls that the search managed to put in order in its best attempt.
         ordered: usize,
-        /// The key's value at the end of the longest valid ordering.
+        /// The key's value at the point where the search got stuck, or `None` if the key did not exist.
         value: Option<String>,
-        /// IDs of the calls that the search tried, and failed, to append to the longest valid ordering.
+        /// IDs of the calls on which the search got stuck. One of them had to come next, but their responses contradict
+        /// the key's value.
         stuck: Vec<u64>,
     },
 }
@@ -122,7 +123,8 @@ pub fn check_values(history: &History, limits: Limits) -> Result<ValueReport, Va
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action<'a> {
     Set(&'a str),
-    /// A delete, and whether the key existed. Holds `None` if the client never learned the result.
+    /// A delete. The flag is `true` if the key existed. It is `None` if the result is unknown, for example after a
+    /// timeout.
     Delete(Option<bool>),
     Get(Option<&'a str>),
 }
@@ -147,11 +149,12 @@ struct Register<'a> {
 /// One state of the search: the calls that have been put in order so far, and the key's value after them.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct State<'a> {
-    /// Index of the first successful call that has not been linearized yet.
+    /// Index of the first successful call that the search still has to put in order.
     first: usize,
-    /// Bitset of linearized calls. Bit `i` is set if the call at index `first + i` has been linearized.
+    /// Bitset of the calls that the search has already put in order. Bit `i` stands for the call at index `first + i`.
     window: Vec<u64>,
-    /// Bitset with one bit per write whose outcome is unknown. A set bit means that the search has applied the write.
+    /// Bitset of the writes that the search assumes were applied. It has one bit for each write with an unknown
+    /// outcome, such as a timeout.
     unknown: Vec<u64>,
     value: Option<&'a str>,
 }
@@ -192,13 +195,13 @@ fn registers<'a>(calls: &Calls<'a>) -> BTreeMap<&'a str, Option<Register<'a>>> {
     registers
 }
 
-/// Returns `true` unless `op` is a transaction or a conditional write.
+/// Returns `false` for transactions and conditional writes, and `true` for all other operations.
 fn is_plain(op: &Op) -> bool {
     match op {
         Op::Set(Set { condition, .. }) | Op::Delete(Delete { condition, .. }) => condition.is_none(),
         Op::Txn(_) => false,
-        // Increments and range deletes also return `true`. This is harmless, because `Calls::is_special` already
-        // excludes their keys from the check.
+        // Increments and range deletes need no special case here. The caller filters out their keys separately, using
+        // `Calls::is_special`.
         _ => true,
     }
 }
@@ -235,8 +238,8 @@ impl<'a> Register<'a> {
     /// Keeping the write would double the search space.
     fn drop_unseen(&mut self) {
         let seen: HashSet<&str> = self.answered.iter().filter_map(|step| step.action.seen()).collect();
-        // Keep all writes if any delete found the key. A delete does not show which value it removed, so any write may
-        // have created the key.
+        // A delete can also observe a write. For example, a set times out, and a later delete reports that the key
+        // existed. The set may be the only explanation for that response, so keep all writes in this case.
         let found = self.answered.iter().any(|step| step.action == Action::Delete(Some(true)));
         if !found {
             self.unknown.retain(|step| !matches!(step.action, Action::Set(value) if !seen.contains(value)));
@@ -263,8 +266,8 @@ impl<'a> Register<'a> {
                 best = (ordered, state.clone());
             }
             let next = self.successors(&state);
-            // `open` is a stack, so push in reverse order to explore the first successor first. This tries successful
-            // calls before calls with an unknown outcome.
+            // Try successful calls first. They are at the front of `next`, so reverse the list to put them on top of
+            // the stack.
             open.extend(next.into_iter().rev().filter(|state| seen.insert(state.clone())));
         }
         let (ordered, state) = best;
@@ -272,7 +275,7 @@ impl<'a> Register<'a> {
         Found { steps, end: End::Stuck { ordered, value: state.value, stuck } }
     }
 
-    /// Returns the states reachable from `state` by linearizing one more write.
+    /// Returns the possible next states of the search, one for each write that could come next.
     fn successors(&self, state: &State<'a>) -> Vec<State<'a>> {
         let mut next = Vec::new();
         for place in self.next_answered(state) {
@@ -299,9 +302,10 @@ impl<'a> Register<'a> {
         next
     }
 
-    /// Linearizes reads and other calls that leave the current value unchanged, as early as possible.
+    /// Appends to the call order every read that can come next and matches the key's current value. A delete of a
+    /// missing key counts as a read.
     ///
-    /// These calls do not affect any other call, so the search never has to undo this step.
+    /// Reads leave the value unchanged, so placing them early is always safe and needs no backtracking.
     fn take_reads(&self, state: &mut State<'a>) {
         loop {
             let idle = |place: &usize| self.answered[*place].action.apply(state.value) == Some(state.value);
@@ -320,7 +324,8 @@ impl<'a> Register<'a> {
         begun.enumerate().filter(move |(offset, _)| !bit(&window, *offset)).map(move |(offset, _)| first + offset)
     }
 
-    /// Returns the earliest return time among the successful calls that are not linearized yet.
+    /// Returns the earliest return time of the successful calls that still have to be put in order. The next call in
+    /// the order must have started by this time.
     fn deadline(&self, state: &State<'a>) -> u64 {
         let mut deadline = u64::MAX;
         for (offset, step) in self.answered[state.first..].iter().enumerate() {
@@ -340,8 +345,10 @@ impl<'a> Register<'a> {
 }
 
 impl<'a> Action<'a> {
-    /// Applies this action to `value` and returns the new value. Returns `None` if the recorded response is
-    /// inconsistent with `value`.
+    /// Applies this action to the key's current `value` and returns the new value.
+    ///
+    /// Returns `None` if the recorded response is impossible, for example if a read returned "a" while the value is
+    /// "b".
     fn apply(self, value: Option<&'a str>) -> Option<Option<&'a str>> {
         match self {
             Self::Set(value) => Some(Some(value)),
@@ -361,10 +368,11 @@ impl<'a> Action<'a> {
 
 impl State<'_> {
     fn take(&mut self, place: usize) {
-        // Mark the call as linearized. The bitset stays small, because only concurrent calls can be reordered.
+        // Mark the call as ordered. To keep the bitset small, bit 0 stands for the call at index `first`.
         set_bit(&mut self.window, place - self.first);
-        // Shift the run of 1 bits out of the low end of the bitset, so that equivalent states compare equal. For
-        // example, `first = 4, window = 0b1011` becomes `first = 6, window = 0b10`.
+        // Advance `first` past the calls that are already ordered, and drop their bits. For example, `first = 4, window
+        // = 0b1011` becomes `first = 6, window = 0b10`. This gives each state a single representation, so the search
+        // can detect duplicates.
         let whole = self.window.iter().take_while(|word| **word == u64::MAX).count();
         let rest = self.window.get(whole).map_or(0, |word| word.trailing_ones() as usize);
         self.shift(whole * 64 + rest);

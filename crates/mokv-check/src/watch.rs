@@ -14,8 +14,8 @@ pub struct Watch {
     /// The first revision to deliver, or 0 to start from the current revision.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub start_revision: u64,
-    /// Whether the watch may start from the node's local, possibly stale revision. Only applies if `start_revision`
-    /// is 0.
+    /// Whether the watch may start at the node's own latest revision, even if the node lags behind the cluster. Ignored
+    /// if `start_revision` is set.
     #[serde(default, skip_serializing_if = "is_false")]
     pub local: bool,
     /// Whether to send the existing key-value pairs before the first event.
@@ -49,8 +49,8 @@ pub enum Watched {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Seen {
-    /// The revision that the watch has reached. All events of earlier revisions have been delivered. This revision is
-    /// also complete, unless `more` is set.
+    /// The revision up to which all events have been delivered. If `more` is set, the rest of this revision follows in
+    /// the next response.
     pub revision: u64,
     /// The events in this response, in revision order.
     pub events: Vec<WatchEvent>,

@@ -416,8 +416,8 @@ impl Client {
 fn find_omitted<'a>(answer: &'a mut TxnResponse, omitted: &mut Vec<&'a mut GetResponse>) -> bool {
     let mut ended_early = false;
     for result in answer.results.iter_mut().filter_map(|result| result.result.as_mut()) {
-        // Older servers omit values without setting `value_omitted`, so any empty value may need to be fetched. This
-        // doesn't apply to lists, because a keys-only list always has empty values.
+        // Older servers send an omitted value as an empty one, without setting `value_omitted`. To be safe, fetch every
+        // empty value again. In lists, rely on the flag alone, because a keys-only list has empty values on purpose.
         let may_be_omitted = !matches!(result, Done::List(_));
         let pairs: Vec<_> = match result {
             Done::Set(set) => set.previous.iter_mut().collect(),

@@ -14,14 +14,15 @@ use super::violation::{Violation, describe};
 use crate::calls::{Call, Calls, Changes, Fate};
 use crate::op::{Op, Set};
 
-/// Returns the revisions that have no known write ("gaps"), in ascending order.
+/// Returns the gaps in ascending order. A gap is a revision that no known write accounts for.
 ///
-/// Each gap needs a possible cause, such as a write that timed out. Fails if there are too few causes.
+/// A write that timed out or a key that expired can each explain one gap. Returns a violation if a gap is left
+/// unexplained.
 pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> Result<Vec<u64>, Violation> {
     // Collect a lower bound for the revision of each write with an unknown outcome. For example, a write that started
     // after revision 5 was acknowledged can only have created revision 6 or later.
     let mut loose: Vec<u64> = ledger.loose(calls).into_iter().map(|place| floors[place].revision).collect();
-    // A key that expires creates a revision too. Add one possible expiry for each key written with a TTL or lease.
+    // An expiring key also creates a revision. Count each key written with a TTL or lease as one more possible write.
     for (call, floor) in calls.list.iter().zip(floors).filter(|(call, _)| !matches!(call.fate, Fate::Failed)) {
         loose.extend(std::iter::repeat_n(floor.revision, call.expiring_writes()));
     }
@@ -29,8 +30,11 @@ pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> 
     let mut gaps = Vec::new();
     for gap in ledger.gaps() {
         gaps.push(gap);
-        // Each gap needs its own write: the third gap, for example, needs three writes that started early enough.
-        // Counting is sufficient, because a write that fits one gap also fits every later gap (Hall's theorem).
+        // Check that there are enough writes to explain the missing revisions so far. For example, if revisions 4 and 7
+        // are missing, at least two writes must have started in time to create revision 7.
+        //
+        // Comparing counts is enough, because a write that started in time for one revision is also in time for all
+        // later ones (Hall's theorem).
         if loose.partition_point(|floor| *floor < gap) < gaps.len() {
             return Err(Violation::Gap { revision: gap, highest: ledger.highest });
         }
@@ -38,10 +42,10 @@ pub(super) fn gaps(calls: &Calls<'_>, floors: &[Floor], ledger: &Ledger<'_>) -> 
     Ok(gaps)
 }
 
-/// Matches each commit of unknown origin with a call that could have made it, such as a delete that timed out.
+/// Finds a plausible call for each commit whose origin is still unknown.
 ///
-/// Most commits contain a unique value that identifies their call. This function handles the rest: deletes, increments
-/// and writes with `keep_value`.
+/// Most commits are easy to trace, because every set writes a unique value. Deletes, increments and `keep_value` writes
+/// carry no such value. If one of them times out, this function matches it to a commit by comparing their changes.
 pub(super) fn adopt<'a>(
     calls: &Calls<'a>,
     floors: &[Floor],
@@ -76,7 +80,8 @@ pub(super) fn adopt<'a>(
     Ok(())
 }
 
-/// Returns `true` if `call` could have produced the changes `found` at `revision`.
+/// Returns `true` if `call` could be the write that created `revision`. `found` holds the changes committed at that
+/// revision.
 fn may_be<'a>(
     call: &Call<'a>,
     calls: &Calls<'a>,
@@ -87,8 +92,8 @@ fn may_be<'a>(
 ) -> bool {
     match (effect(call, timeline, Some(lives), revision), call.op) {
         (Some(effect), _) => effect == *found,
-        // We don't know exactly which keys the revoked lease held. Accept the match if every change deletes a key that
-        // some call tried to attach to this lease.
+        // Revoking a lease deletes its keys, but the exact keys are unknown here. Fall back to a weaker check: the
+        // commit must contain only deletes, and each key must appear in a set request with this lease.
         (None, Op::RevokeLease { lease }) => {
             found.iter().all(|(key, value)| value.is_none() && may_have(calls, key, *lease))
         }
@@ -102,12 +107,12 @@ fn may_have(calls: &Calls<'_>, key: &str, lease: u64) -> bool {
     calls.list.iter().any(|call| call.sets().into_iter().any(is_it))
 }
 
-/// A bipartite matching between commits and the calls that could have produced them. It is built one commit at a time,
-/// using augmenting paths.
+/// Pairs each commit with a call that could have produced it, using each call at most once. This is the standard
+/// augmenting-path algorithm for bipartite matching.
 struct Matching {
     /// For each commit to be matched, the indices of the calls that could have produced it.
     fitting: Vec<Vec<usize>>,
-    /// Maps each assigned call to the index of its commit.
+    /// The matches made so far, as a map from call index to commit index.
     taken: BTreeMap<usize, usize>,
 }
 
@@ -119,8 +124,8 @@ impl Matching {
             self.taken.insert(call, orphan);
             return true;
         }
-        // Every candidate call is taken, so try to free one. For example, this commit needs call A, which is assigned
-        // to commit 1. If call B also fits commit 1, assign B to commit 1 and use A here.
+        // All suitable calls are already matched to other commits. Try to free one of them by finding a different call
+        // for its commit.
         for at in 0..self.fitting[orphan].len() {
             let call = self.fitting[orphan][at];
             if tried.insert(call) && self.place(self.taken[&call], tried) {

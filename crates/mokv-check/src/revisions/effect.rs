@@ -19,8 +19,8 @@ pub(super) struct Scene<'s, 'a> {
     own_ranges: Vec<&'s Range>,
 }
 
-/// Returns the changes that `call` would make if it were applied at `revision`, or `None` if they depend on unknown
-/// state.
+/// Returns the changes that `call` would make if it were applied at `revision`. Returns `None` if too little is known
+/// about the keys to predict the changes.
 pub(super) fn effect<'a>(
     call: &Call<'a>,
     timeline: &Timeline<'a>,
@@ -61,7 +61,8 @@ impl<'s, 'a> Scene<'s, 'a> {
     /// Returns the state of the store as seen by a call at `revision`. `wrote` is `true` for a write that created
     /// `revision`, and `false` for a read.
     pub(super) fn of(timeline: &'s Timeline<'a>, lives: Option<&'s Lives<'a>>, revision: u64, wrote: bool) -> Self {
-        // A write sees the state at the previous revision, whereas a read sees `revision` itself.
+        // A write that creates revision 7 runs against the state at revision 6. A read at revision 7 sees the state at
+        // revision 7.
         let before = if wrote { revision.saturating_sub(1) } else { revision };
         Self { timeline, lives, before, revision, own_keys: Vec::new(), own_ranges: Vec::new() }
     }
@@ -82,7 +83,8 @@ impl<'s, 'a> Scene<'s, 'a> {
         self.own_ranges.push(range);
     }
 
-    /// Returns the keys that exist in `range`, or `None` if the history is too incomplete to determine them.
+    /// Returns the keys that exist in `range`. This requires a record of every write, so it returns `None` for an
+    /// incomplete history.
     pub(super) fn present(&self, range: &Range) -> Option<Vec<&'a str>> {
         self.timeline.complete.then_some(())?;
         let keys = self.timeline.keys_from(range.first()).filter(|key| range.contains(key));
@@ -205,7 +207,8 @@ impl<'s, 'a> Scene<'s, 'a> {
     }
 }
 
-/// Computes a three-valued logical AND, where `None` means unknown.
+/// Combines the results with a logical AND, where `None` means unknown. A single `false` makes the result `false`, even
+/// if other inputs are unknown.
 fn all(holds: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     let mut all = Some(true);
     for one in holds {

@@ -52,7 +52,8 @@ pub(super) struct Judge<'h, 'a> {
 
 impl<'a> Judge<'_, 'a> {
     fn check_answer(&self, call: &Call<'a>, answered: &Answered<'a>) -> Result<(), Violation> {
-        // Skip responses without a revision, because they cannot be compared with a specific state.
+        // The revision determines which state of the store to compare the response with. Skip responses that have none,
+        // such as lease keep-alives.
         let Some(revision) = answered.revision else { return Ok(()) };
         let at = Place { call: call.id, revision };
         let scene = Scene::of(self.timeline, self.lives, revision, answered.wrote);
@@ -66,8 +67,8 @@ impl<'a> Judge<'_, 'a> {
             }
             (Op::Set(set), Answer::Unmet { mod_revision, .. }) => {
                 self.check_mod_revision(at, &scene, &set.key, *mod_revision)?;
-                // A `keep_value` write to a missing key fails even if its condition is true. Skip the condition check
-                // in this case.
+                // A `keep_value` write needs an existing key. If the key is missing, that alone explains why the write
+                // was rejected, so don't check the write's condition.
                 let condition = if set.keep_value && *mod_revision == 0 { None } else { set.condition };
                 self.check_condition(at, &scene, &set.key, condition, false)
             }
@@ -107,13 +108,14 @@ impl<'a> Judge<'_, 'a> {
                     _ => Ok(()),
                 }
             }
-            // The remaining responses either contain no keys to check, or were already rejected as malformed.
+            // The other valid responses, such as lease grants, contain no keys to check. Responses of the wrong type
+            // were rejected when the history was indexed.
             _ => Ok(()),
         }
     }
 
-    /// Checks that a conditional write was applied exactly when its condition was true. `done` is `true` if the write
-    /// was applied.
+    /// Checks that a conditional write was applied if its condition was true, and rejected if it was false. `done` is
+    /// `true` if the store applied the write.
     fn check_condition(
         &self,
         at: Place,
@@ -181,8 +183,8 @@ impl<'a> Judge<'_, 'a> {
             let possible = view.may_be_absent();
             return if possible { Ok(()) } else { Err(at.mismatch(key, Fact::Value, expected, "none")) };
         };
-        // The read returned a value, so the key must have a value in the reconstructed state. This holds even if the
-        // write timed out, because the state includes every write that a read observed.
+        // The read returned a value, so some known write must have set the key. Timed-out writes are no exception: an
+        // earlier pass already added them to the known writes if a read returned their value.
         let (Some(touch), Some(written)) = (view.last, view.written()) else {
             return Err(self.wrong_value(at, pair, "none".to_owned()));
         };
@@ -236,8 +238,8 @@ impl<'a> Judge<'_, 'a> {
             }
         }
         if list.keys_only && !self.timeline.complete {
-            // Only check that the keys-only list contains no values. Verifying its keys would require the nodes'
-            // commits, which were not recorded.
+            // This history may be missing some writes, so the expected keys are unknown. Just check that all values are
+            // empty, as they must be in a keys-only list.
             let valued = pairs.into_iter().find(|pair| !pair.value.is_empty());
             return valued.map_or(Ok(()), |pair| Err(phantom(at.call, pair)));
         }
@@ -247,7 +249,7 @@ impl<'a> Judge<'_, 'a> {
             Some(last) if list.reverse => key < last,
             Some(last) => key > last,
         };
-        // Walk the returned pairs and the expected keys in step. Both are sorted by key.
+        // Compare the returned keys with the expected keys. Both lists are sorted, so a single pass is enough.
         let mut listed = pairs.into_iter().filter(|pair| !self.timeline.is_open(&pair.key)).peekable();
         let keys = self.timeline.keys_from(list.range.first()).filter(|key| list.range.contains(key));
         for key in keys.filter(|key| !is_behind(key)) {
@@ -298,20 +300,22 @@ impl<'a> Judge<'_, 'a> {
                 (TxnOp::Get { key }, TxnResult::Get { pair }) => {
                     self.check_pair(at, key, &scene.view(key), pair.as_ref(), false)?;
                 }
-                // A list inside a transaction can only be checked if the history has commit events.
+                // Checking a transaction's list result requires a complete record of the writes that the nodes applied.
                 (TxnOp::List(list), TxnResult::List { pairs, more }) if self.timeline.complete => {
                     self.check_list(at, scene, list, pairs, *more)?;
                 }
                 (TxnOp::Txn(txn), TxnResult::Txn(done)) => self.check_txn(at, scene, txn, done)?,
-                // Nothing to check. Results that do not match their operation were already rejected as malformed.
+                // A result of the wrong type can't occur here, because the history has already been validated.
                 _ => {}
             }
         }
         Ok(())
     }
 
-    /// Checks that a transaction with an unknown outcome took the correct branch. `found` holds the changes of the
-    /// branch that actually ran, as inferred from later reads.
+    /// Checks that a transaction took the correct branch, even though its client never learned the result.
+    ///
+    /// For example, a transaction times out, and a later read returns a value from its `then` branch. That branch ran,
+    /// so the comparisons must have been true. `found` holds the changes of the branch that ran.
     fn check_branch_of_unknown(&self, call: &Call<'a>, revision: u64, found: &Changes<'_>) -> Result<(), Violation> {
         let Some(expected) = effect(call, self.timeline, None, revision) else { return Ok(()) };
         let sets = |changes: &Changes<'_>| {

@@ -1,9 +1,10 @@
-//! Determines which write created each revision. Each write has at most one revision, and each revision has at most one
-//! write.
+//! Determines which write created each revision. The mapping must be one-to-one.
 //!
-//! If the history has commit events, they must cover every revision and agree across nodes. Otherwise, revisions are
-//! inferred from write responses and from the values that reads observed. A revision that cannot be inferred is called
-//! a *gap*.
+//! Some histories record the writes that each node committed. These records must cover every revision, and all nodes
+//! must agree on them.
+//!
+//! Other histories record only what the clients saw. The mapping is then inferred from the responses to writes and
+//! reads. A revision whose write remains unknown is called a *gap*.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,16 +17,18 @@ use crate::op::{Delete, Op, Set, Txn, TxnOp};
 
 /// The write that created one revision.
 pub(super) struct Write<'a> {
-    /// The changes made at this revision, as reported by a node or in the response to the client.
+    /// The changes made at this revision.
     ///
-    /// If there is no such report, the changes are predicted from the request. They may then include deletes of keys
-    /// that did not exist.
+    /// They normally come from a node's commit record or from the response. As a last resort, they are predicted from
+    /// the request. A prediction lists every requested delete, even if the key was already missing.
     pub(super) changes: Changes<'a>,
-    /// Index of the call that made the write. `None` for an expiry, or until [`super::adoption`] identifies the call.
+    /// Index of the call that made the write. `None` if the write is an expiry, or if the call has not been identified
+    /// yet (see [`super::adoption`]).
     pub(super) call: Option<usize>,
     /// Whether this revision was created by a key or lease expiring. See [`super::lives`].
     pub(super) by_time: bool,
-    /// Whether the call behind this write had to be guessed. A different call might have made the same changes.
+    /// Whether the checker had to guess which call made this write. For example, if two deletes of a key timed out,
+    /// either one could have removed it.
     pub(super) is_guess: bool,
 }
 
@@ -66,12 +69,13 @@ impl<'a> Ledger<'a> {
         Ok(ledger)
     }
 
-    /// Returns the revision written by the call at index `place`, or `None` if it is not known to have written one.
+    /// Returns the revision that a call created, if known. `place` is the index of the call.
     pub(super) fn revision_of(&self, place: usize) -> Option<u64> {
         self.revisions[place]
     }
 
-    /// Returns the indices of all write calls whose outcome and revision are both unknown.
+    /// Returns the indices of the writes that may or may not have been applied. A typical case is a write that timed
+    /// out and was never read back.
     pub(super) fn loose(&self, calls: &Calls<'_>) -> Vec<usize> {
         let loose = |place: &usize| {
             let call = &calls.list[*place];
@@ -80,13 +84,15 @@ impl<'a> Ledger<'a> {
         (0..calls.list.len()).filter(loose).collect()
     }
 
-    /// Iterates over the revisions that have no known write, in ascending order. A bogus revision in a response can
-    /// make this sequence extremely long.
+    /// Iterates over the revisions that have no known write, in ascending order.
+    ///
+    /// Avoid collecting this iterator. If a faulty response reports a huge revision, the iterator yields almost every
+    /// number below it.
     pub(super) fn gaps(&self) -> impl Iterator<Item = u64> {
         (1..=self.highest).filter(|revision| !self.writes.contains_key(revision))
     }
 
-    /// Attributes `revision` to the call at index `place`.
+    /// Records that the call at index `place` created `revision`.
     pub(super) fn settle(&mut self, revision: u64, place: usize) {
         self.revisions[place] = Some(revision);
         if let Some(write) = self.writes.get_mut(&revision) {
@@ -96,8 +102,9 @@ impl<'a> Ledger<'a> {
 
     fn take_answers(&mut self, calls: &Calls<'a>, claims: &BTreeMap<u64, usize>) -> Result<(), Violation> {
         for (&revision, &place) in claims {
-            // Record no changes if the response does not name the changed keys, as with a range delete. The checker
-            // skips such keys when it has only responses to work from.
+            // Some responses don't reveal what changed. A range delete, for example, returns only a count. Use an empty
+            // set of changes for these writes. This is safe, because the affected keys are excluded from the later
+            // checks.
             let changes = calls.list[place].answered().and_then(|answered| answered.changes.clone());
             self.add(calls, revision, changes.unwrap_or_default(), place)?;
         }
@@ -119,8 +126,8 @@ impl<'a> Ledger<'a> {
                 let Some(token) = token else { return Err(phantom(call.id, pair)) };
                 let writer = &calls.list[token.call];
                 if !writer.is_unknown() {
-                    // The writer's outcome is known, so just check that it agrees with the `mod_revision` that the
-                    // reader saw.
+                    // The write that produced this value has a definite result. Check that it succeeded, and that its
+                    // revision equals the `mod_revision` returned by the read.
                     refuse_effect(calls, token.call, pair.mod_revision)?;
                     continue;
                 }
@@ -170,8 +177,8 @@ impl<'a> Ledger<'a> {
             if let Some(other) = write.call.filter(|other| *other != place) {
                 return Err(Violation::RevisionReused { revision, first: calls.list[other].id, second: call.id });
             }
-            // Check that the node committed the same changes that the response reported. Responses that do not list
-            // their changes are checked in the `judge` module.
+            // Check that the node committed the same changes that it reported to the client. Some responses, such as
+            // those to range deletes, lack this detail. The `judge` module checks those writes.
             let said = call.answered().and_then(|answered| answered.changes.as_ref());
             if let Some(said) = said.filter(|said| **said != write.changes) {
                 let (expected, found) = (describe(said), describe(&write.changes));
@@ -190,8 +197,10 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    /// Returns the index of the call that caused a commit, or `None` if it cannot be identified. Uses the recorded call
-    /// ID if there is one. Otherwise, looks the call up by the unique value that it wrote.
+    /// Returns the index of the call that caused a commit, if known.
+    ///
+    /// The commit may include the call's ID. If it doesn't, the written value identifies the call, because every call
+    /// writes a different value.
     fn writer(
         &self,
         calls: &Calls<'a>,
@@ -204,13 +213,13 @@ impl<'a> Ledger<'a> {
         }
         let values = || changes.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
         if let Some((key, token)) = values().find_map(|(key, value)| Some((key, calls.token(value)?))) {
-            // A value identifies its call only the first time it is committed. For example, call A writes "x", and call
-            // B later changes only the TTL (`keep_value`). Both commits contain "x", but only the first belongs to A.
+            // A `keep_value` write commits the key's old value again. For example, call A writes "x", and call B then
+            // updates only the TTL. Both commits contain "x", so take care to attribute only the first one to A.
             let is_kept = calls.is_special(key) && self.revisions[token.call].is_some_and(|first| first < revision);
             return Ok((!is_kept).then_some(token.call));
         }
-        // The commit contains no value that a client sent. Allow this only for keys whose value the store may compute
-        // itself, such as counters.
+        // Any value in this commit must have come from the store itself, because no client sent it. That is normal for
+        // a counter, where the store computes the sum. For an ordinary key, it is a violation.
         match values().find(|(key, _)| !calls.is_special(key)) {
             Some(_) => Err(Violation::Nobody { revision, changes: describe(changes) }),
             None => Ok(None),
@@ -225,7 +234,8 @@ impl<'a> Ledger<'a> {
         if let Some(other) =
             self.writes.insert(revision, Write { changes, call: Some(place), by_time: false, is_guess: false })
         {
-            // Two different calls claim this revision. (Duplicate reports of a single commit were merged earlier.)
+            // Another call already created this revision, which is a violation. It can't be the same commit reported
+            // twice, because duplicates have already been removed.
             let first = other.call.map_or(call, |other| calls.list[other].id);
             return Err(Violation::RevisionReused { revision, first, second: call });
         }
@@ -307,7 +317,7 @@ fn shows_no_values(op: &Op) -> bool {
     matches!(op, Op::List(list) if list.keys_only)
 }
 
-/// Returns the key-value pairs contained in a response, except those from lists inside transactions.
+/// Returns the key-value pairs in a response. For a transaction, the results of list operations are skipped.
 pub(super) fn pairs(answer: &Answer) -> Vec<&Pair> {
     match answer {
         Answer::Set { previous, .. } | Answer::Delete { previous, .. } => previous.iter().collect(),
@@ -341,9 +351,9 @@ pub(super) fn phantom(call: u64, pair: &Pair) -> Violation {
     Violation::Phantom { call, key: pair.key.clone(), value: pair.value.clone() }
 }
 
-/// Predicts the changes that `op` makes, using only the request. Every deleted key is assumed to have existed.
+/// Predicts the changes that `op` makes from the request alone, assuming that every delete finds its key.
 ///
-/// For a transaction, `branch` is `Some(true)` if the `then` branch ran.
+/// For a transaction, `branch` selects the operations: `Some(true)` for `then`, and `Some(false)` for `otherwise`.
 fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
     let put = |set: &'a Set| (set.key.as_str(), Some(Cow::Borrowed(set.value.as_str())));
     match op {
@@ -352,8 +362,8 @@ fn branch_changes<'a>(op: &'a Op, branch: Option<bool>) -> Changes<'a> {
             let change = |op: &'a TxnOp| match op {
                 TxnOp::Set(set) => Some(put(set)),
                 TxnOp::Delete(Delete { key, .. }) => Some((key.as_str(), None)),
-                // Skip range deletes and nested transactions. Their keys are checked only against recorded commits, so
-                // no prediction is needed.
+                // There is no need to predict range deletes or nested transactions. When the checker has to rely on
+                // predictions, it skips the keys that these operations write.
                 TxnOp::DeleteRange { .. } | TxnOp::Txn(_) => None,
                 TxnOp::Get { .. } | TxnOp::List(_) => None,
             };

@@ -25,7 +25,8 @@ pub(super) struct Life {
     lease: u64,
     /// The key's own TTL, if it has one.
     ttl: Option<Ttl>,
-    /// True if the key's TTL and lease are unknown, because the checker cannot tell which call wrote the key.
+    /// Whether the key's TTL and lease are unknown. Both are taken from the request that wrote the key, and the checker
+    /// can't always identify that request.
     is_open: bool,
 }
 
@@ -52,7 +53,8 @@ struct Promise {
     is_grant: bool,
 }
 
-/// An expiry of keys or leases, with the earliest time at which any node reported it.
+/// An event in which keys or leases expired. Several nodes may report the same event, and `at` is the time of the
+/// earliest report.
 struct Expiry<'h> {
     at: u64,
     revision: u64,
@@ -81,8 +83,8 @@ impl<'a> Lives<'a> {
         lives
     }
 
-    /// Returns the lease ID that `key` had after the write at revision `written`. Returns `Some(0)` if the key had no
-    /// lease, and `None` if the lease is unknown.
+    /// Returns the ID of the lease that `key` was attached to at revision `written`, or 0 for no lease. Returns `None`
+    /// if the history doesn't reveal the lease.
     pub(super) fn lease(&self, key: &str, written: u64) -> Option<u64> {
         let life = self.life(key, written);
         (!life.is_open).then_some(life.lease)
@@ -145,10 +147,11 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Checks that an expiry deleted only keys that were due, and that it deleted every key of each expired lease.
+/// Checks that an expiry deleted the right keys. It must delete all keys of the expired leases. Any other key that it
+/// deletes must have reached the end of its own TTL.
 fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -> Result<(), Violation> {
     let Expiry { at, revision, keys, leases } = *expiry;
-    // An expiry that deletes no keys does not create a new revision.
+    // Find the store's revision just before the expiry. The expiry incremented the revision only if it deleted keys.
     let before = if keys.is_empty() { revision } else { revision - 1 };
     let mut expected: BTreeSet<&str> = BTreeSet::new();
     for lease in leases {
@@ -226,12 +229,13 @@ fn check_life_of_lease(
     }
 }
 
-/// Returns the number of acknowledged grants among `promises`.
+/// Counts how many times a lease was successfully granted. Keep-alives are not counted.
 fn grants(promises: &[Promise]) -> usize {
     promises.iter().filter(|promise| promise.is_grant).count()
 }
 
-/// Returns `true` if a grant with an unknown outcome could have created a lease with this ID.
+/// Returns `true` if this lease may have been granted without the client knowing, for example by a request that timed
+/// out.
 fn may_be_granted(calls: &Calls<'_>, lease: u64) -> bool {
     let may = |call: &Call<'_>| matches!(call.op, Op::GrantLease { lease: id, .. } if *id == 0 || *id == lease);
     calls.list.iter().any(|call| call.is_unknown() && may(call))

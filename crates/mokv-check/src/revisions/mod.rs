@@ -59,7 +59,7 @@ pub struct RevisionReport {
     pub unknown_applied: usize,
     /// The highest revision in the history.
     pub revisions: u64,
-    /// Number of revisions for which no write is known.
+    /// Number of revisions that the checker could not trace back to a specific write.
     pub gaps: usize,
     /// Whether the history contained commit events.
     pub commits: bool,

@@ -20,13 +20,13 @@ use crate::op::{Consistency, Read};
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Floor {
     pub(super) revision: u64,
-    /// ID of the call or watch that received the revision. Meaningless if the revision is 0.
+    /// ID of the call or watch that received the revision. Only valid if `revision` is greater than 0.
     pub(super) by: u64,
 }
 
 /// Tracks the highest revision received by any client over time.
 pub(super) struct Floors {
-    /// Each new highest revision and the time at which it was received, in ascending order.
+    /// One `(time, revision)` entry for each time that the highest revision seen by clients increased. Sorted by time.
     steps: Vec<(u64, Floor)>,
     /// For each call in [`Calls::list`], the highest revision that any client had received before the call started.
     pub(super) of_calls: Vec<Floor>,
@@ -64,7 +64,8 @@ impl Floors {
     }
 }
 
-/// Checks the real-time ordering of all reads, and of all writes whose revision is known.
+/// Checks that revisions agree with real time. For example, a write that starts after a client has seen revision 7 must
+/// get revision 8 or higher. Calls with an unknown revision are skipped.
 pub(super) fn check(calls: &Calls<'_>, floors: &Floors, ledger: &Ledger<'_>) -> Result<(), Violation> {
     for (place, (call, floor)) in calls.list.iter().zip(&floors.of_calls).enumerate() {
         if let Some(revision) = ledger.revision_of(place) {
@@ -93,7 +94,9 @@ fn check_write(call: &Call<'_>, revision: u64, floor: Floor) -> Result<(), Viola
     Ok(())
 }
 
-/// Checks that a read is as fresh as its consistency level requires. A write that changed nothing is treated as a
+/// Checks that a read is as fresh as its consistency level requires.
+///
+/// This also covers writes that changed nothing, such as a delete of a missing key. They must be as fresh as a
 /// linearizable read.
 fn check_view(
     calls: &Calls<'_>,

@@ -27,7 +27,7 @@ pub(super) struct Touch<'a> {
 #[derive(Clone)]
 pub(super) struct Written<'a> {
     pub(super) value: Cow<'a, str>,
-    /// The key's create revision and version. `None` if they could be neither computed nor taken from a response.
+    /// The key's create revision and version, if known. They are computed from earlier writes or taken from a response.
     pub(super) versions: Option<Versions>,
 }
 
@@ -41,13 +41,13 @@ pub(super) struct Versions {
 pub(super) struct View<'t, 'a> {
     /// The last known write to the key.
     pub(super) last: Option<&'t Touch<'a>>,
-    /// Whether a call with an unknown outcome may have set the key since its last known write.
+    /// Whether the key may have been set since its last known write, for example by a request that timed out.
     pub(super) may_put: bool,
-    /// Whether a call with an unknown outcome may have deleted the key since its last known write.
+    /// Whether the key may have been deleted since its last known write, for example by a request that timed out.
     pub(super) may_delete: bool,
-    /// Whether the key's state is entirely unknown and cannot be checked.
+    /// Whether checks must skip this key, because the history doesn't show all of its changes.
     pub(super) is_open: bool,
-    /// Number of unexplained revisions since the key's last known write. Each of them may have changed the key.
+    /// Upper bound on the number of unobserved writes to the key since its last known write.
     gaps: u64,
 }
 
@@ -58,17 +58,19 @@ pub(super) struct Timeline<'a> {
     pub(super) complete: bool,
     gaps: Vec<u64>,
     loose: BTreeMap<&'a str, Loose>,
-    /// Keys that cannot be checked from client responses alone, such as keys with a TTL. Empty if the nodes' commits
-    /// were recorded.
+    /// Keys to skip because they can change unobserved, for example by expiring. Empty if the history records every
+    /// write that the nodes applied.
     open: Special<'a>,
 }
 
-/// The revisions after which a key may have been changed by a write with an unknown outcome, such as a timeout.
+/// Tracks how early a key could have been changed by unconfirmed writes, such as requests that timed out.
 #[derive(Default)]
 struct Loose {
-    /// The key may have been set at any revision after this one. `None` if no set is unaccounted for.
+    /// Exclusive lower bound on the revision at which an unconfirmed write may have set the key. `None` if there is no
+    /// such write.
     put: Option<u64>,
-    /// The key may have been deleted at any revision after this one. `None` if no delete is unaccounted for.
+    /// Exclusive lower bound on the revision at which an unconfirmed write may have deleted the key. `None` if there is
+    /// no such write.
     delete: Option<u64>,
 }
 
@@ -132,7 +134,7 @@ impl<'a> Timeline<'a> {
         view
     }
 
-    /// Returns `true` if the key's state is entirely unknown and cannot be checked.
+    /// Returns `true` if checks must skip `key`, because the history doesn't show all of its changes.
     pub(super) fn is_open(&self, key: &str) -> bool {
         self.open.has(key)
     }
@@ -172,10 +174,10 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Checks that the create revision and version in a response are plausible when the exact values are unknown.
+    /// Checks that the create revision and version in a response are within the possible range.
     ///
-    /// For example, a key is at version 3. One write times out, and the next write succeeds. The version may now be 4
-    /// or 5.
+    /// The exact numbers can be unknown. For example, a key is at version 3, one write times out, and the next
+    /// succeeds. The version is now 5 if the timed-out write was applied, and 4 if it was lost.
     fn check_witness(
         &self,
         key: &str,
@@ -190,10 +192,11 @@ impl<'a> Timeline<'a> {
         };
         let after = before.last.map_or(0, |touch| touch.revision);
         if create_revision > after {
-            // The response reports that the key was newly created. This is only possible if the key did not exist at
-            // that point.
+            // According to the response, the key was created after its last known write. The key must therefore have
+            // been missing or deleted first.
             let absent = before.written().is_none() || before.may_delete;
-            // Check whether an earlier write with an unknown outcome could have created the key at `create_revision`.
+            // An earlier write may have created the key unnoticed, for example after timing out. Check whether such a
+            // write could have been applied at `create_revision`.
             let loose = self.loose.get(key).and_then(|loose| loose.put);
             let by_loose = loose.is_some_and(|floor| create_revision > floor)
                 && create_revision < revision
@@ -208,8 +211,8 @@ impl<'a> Timeline<'a> {
             // Compute the lowest and highest version that the key can have after this write.
             let (least, most) = match create_revision == revision {
                 true => (1, 1),
-                // An earlier write created the key, so the version is at least 2. Each unexplained revision between the
-                // two writes may have added 1.
+                // The key was created earlier (version 1) and is now written again, so its version is at least 2. The
+                // version is highest if every unidentified write in between also updated this key.
                 false => (2, 1 + self.gaps_between(create_revision - 1, revision)),
             };
             if version < least || version > most {
@@ -243,7 +246,7 @@ impl<'a> View<'_, 'a> {
         self.last.and_then(|touch| touch.written.as_ref())
     }
 
-    /// Returns `true` if the key cannot have changed since its last known write.
+    /// Returns `true` if the key is definitely unchanged since its last known write.
     pub(super) fn is_certain(&self) -> bool {
         !self.may_put && !self.may_delete && !self.is_open
     }

@@ -32,7 +32,7 @@ pub enum Violation {
     DuplicateEffect {
         /// ID of the call that made the write.
         call: u64,
-        /// The revision that was acknowledged or observed first.
+        /// The first revision at which the write appeared.
         first: u64,
         /// The second revision at which the write appeared.
         second: u64,
@@ -54,7 +54,8 @@ pub enum Violation {
         first_node: u64,
         /// Description of the write that the first node applied.
         first: String,
-        /// ID of the node that reported the conflicting write. Equal to `first_node` if a node contradicted itself.
+        /// ID of the node that reported the conflicting write. This can equal `first_node`, because a node may report a
+        /// revision twice.
         second_node: u64,
         /// Description of the write that the second node applied.
         second: String,
@@ -139,7 +140,7 @@ pub enum Violation {
         revision: u64,
         /// The highest revision that any client had received before the write started.
         floor: u64,
-        /// ID of the earlier call that had received revision `floor`.
+        /// ID of the earlier call whose response contained the revision in `floor`.
         by: u64,
     },
     /// A read observed an older revision than its `min_revision`.
@@ -207,7 +208,7 @@ pub enum Violation {
         lease: u64,
         /// The revision at which the lease expired.
         revision: u64,
-        /// ID of the acknowledged grant or keep-alive whose TTL was violated.
+        /// ID of the call that granted or renewed the lease.
         call: u64,
         /// The time at which the expiry was observed, in microseconds.
         at: u64,
@@ -246,8 +247,8 @@ pub enum Violation {
         /// Description of the events that the watcher actually received.
         found: String,
     },
-    /// A watcher received revisions out of order. Also reported if an event has a higher revision than the response
-    /// that contains it.
+    /// A watcher received revisions out of order. This includes an event that is newer than its response, such as an
+    /// event for revision 8 in a response for revision 7.
     #[error("watch {watch} received revision {revision} out of order, after reaching revision {progress}")]
     WatchOutOfOrder {
         /// ID of the affected watch.
@@ -266,8 +267,10 @@ pub enum Violation {
         call: u64,
         /// The revision reported in the response.
         revision: u64,
-        /// The affected key. For [`Fact::Branch`], this is the key of the first comparison. For [`Fact::Order`], it is
-        /// the first misplaced key.
+        /// The key that the response was wrong about.
+        ///
+        /// If a transaction took the wrong branch, this is the key of its first comparison. If a list is out of order,
+        /// this is the first misplaced key.
         key: String,
         /// The part of the response that is incorrect.
         fact: Fact,
@@ -299,7 +302,7 @@ pub enum Fact {
     Lease,
     /// Whether the write's condition was met.
     Condition,
-    /// The number of keys in a range. In the reported violation, `key` is the start of the range.
+    /// The number of keys in a range. The error identifies the range by its start key.
     Count,
 }
 

@@ -1,7 +1,7 @@
 //! Checks that each watcher receives every event for its keys exactly once and in order.
 //!
-//! A response with revision R normally means that all events up to R have been delivered. The exception is a response
-//! with `more` set, whose events or initial key listing continue in the next response.
+//! A response with revision R means that all events up to R have been delivered. Large responses are split into parts,
+//! with `more` set on all but the last. Revision R is complete only once the last part arrives.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,10 @@ use crate::calls::{Calls, Changes, Watching};
 use crate::op::{List, Range};
 use crate::watch::{Seen, Watch, WatchEvent, Watched};
 
-/// Checks every watch in the history. If the nodes' commits were not recorded, the expected events are unknown, so only
-/// the order of the responses is checked.
+/// Checks every watch in the history.
+///
+/// The order of the responses is always checked. If the history records the writes that the nodes applied, the events
+/// are also compared with those writes.
 pub(super) fn check<'a>(
     calls: &Calls<'a>,
     ledger: &Ledger<'a>,
@@ -36,10 +38,12 @@ struct Watcher<'h, 'a> {
     watching: &'h Watching<'a>,
     judge: Judge<'h, 'a>,
     ledger: &'h Ledger<'a>,
-    /// The last revision that the watcher has received in full. `None` until the initial response or list is complete.
+    /// The revision up to which the watcher has received all events. `None` while the watcher is still waiting for its
+    /// starting revision or its initial list of keys.
     progress: Option<u64>,
     pairs: Vec<Pair>,
-    /// Buffered events from revisions that have not been fully received yet.
+    /// Events waiting to be checked. A revision can span several responses, so its events are buffered until all have
+    /// arrived.
     events: Vec<&'a WatchEvent>,
 }
 
@@ -117,7 +121,8 @@ impl<'a> Watcher<'_, 'a> {
         Ok(())
     }
 
-    /// Checks that the received events exactly match the changes in revisions `progress + 1..=upto`.
+    /// Checks that the watcher received exactly the expected events for the revisions from `progress + 1` through
+    /// `upto`.
     fn check_events(&self, progress: u64, upto: u64, told: &[&WatchEvent]) -> Result<(), Violation> {
         let mut found: BTreeMap<u64, Vec<&WatchEvent>> = BTreeMap::new();
         for event in told {
@@ -175,8 +180,8 @@ impl<'a> Watcher<'_, 'a> {
 
     fn check_highest(&self, revision: u64) -> Result<(), Violation> {
         let highest = self.ledger.highest;
-        // Allow a watch that starts in the future to report a revision that the store has not reached. For example, a
-        // watch from revision 100 may report revision 99 while the store is still at 50.
+        // A watch normally can't be ahead of the store. The exception is a watch that starts at a future revision. For
+        // example, a watch that starts at 100 may report 99 as its position while the store is still at 50.
         let begins_late = self.watching.watch.start_revision > revision;
         if self.ledger.complete && revision > highest && !begins_late {
             return Err(Violation::Future { call: self.watching.id, revision, highest });

@@ -38,8 +38,12 @@ async fn ask_for_promise(dir: &DataDir, cluster_id: &str) -> Result<(), Identity
     dir.amend(|identity| take(&me, identity, BootstrapRequest::Promise(proposal), false)).await
 }
 
-/// Runs a node through four starts, stopping at the first error. The node creates its identity and log, abandons one
-/// proposed cluster, joins a second one, and is renamed twice.
+/// Simulates four runs of a node on the same disk. Returns early if an identity operation fails.
+///
+/// 1. The node creates its identity and log. It agrees to form a cluster, but the attempt is abandoned.
+/// 2. The node forms a different cluster.
+/// 3. The node starts under a new name.
+/// 4. The node starts under a longer name.
 async fn live(disk: &SimDisk, promises: &mut Vec<Promise>) -> Result<(), IdentityError> {
     for (process, name) in [(1, "first"), (2, "first"), (3, "second"), (4, "a name that is longer than the others")] {
         let dir = open_as(disk, process, name).await?;

@@ -35,7 +35,8 @@ const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// revision is freed earlier if all up-to-date watchers have read it.
 const LARGE_HELD_MAX: Duration = Duration::from_secs(60);
 
-/// Polling interval while waiting for watchers to read a revision that exceeds the history's size limit.
+/// Interval between checks for whether an oversized revision can be freed. Such a revision is too large for the change
+/// history, and is only kept so that watchers can finish reading it.
 const LARGE_TICK: Duration = Duration::from_millis(200);
 
 /// Error that ends a watch.
