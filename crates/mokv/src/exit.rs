@@ -26,7 +26,7 @@ const LOOK: &str = "run `mokv status` to see which nodes are ready. List all nod
 
 /// Part of the error message that the client returns when a node has just exited, or when the port does not speak
 /// HTTP/2 (e.g. the gossip port).
-const BROKEN: &str = "the connection broke";
+const BROKEN: &str = "the connection was lost";
 const OTHER_PORT: &str = "run `mokv status` to see which nodes are ready, and check the port: by default, 8400 is for clients, 8401 is for gossip and 4000 is for metrics";
 
 /// By shell convention, a process killed by signal N has exit code 128 + N.

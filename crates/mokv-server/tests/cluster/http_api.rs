@@ -205,7 +205,7 @@ async fn rejects_foreign_origins_and_unknown_hosts() {
         assert_eq!(send(node, "GET kv/a", &headers, "").await.status, status, "{headers:?}");
     }
     let mistyped = get(node, "kv?prefx=a").await;
-    assert!(mistyped.status == 400 && mistyped.text().contains("there are prefix"), "{}", mistyped.text());
+    assert!(mistyped.status == 400 && mistyped.text().contains("parameters are prefix"), "{}", mistyped.text());
     assert_eq!(get(node, "nothing").await.status, 404);
 }
 
