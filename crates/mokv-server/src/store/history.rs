@@ -139,10 +139,9 @@ impl Past {
         self.segments.iter().map(|segment| &**segment)
     }
 
-    /// Iterates over the changes, oldest first.
-    pub(super) fn entries(&self) -> impl Iterator<Item = Entry<&Stored>> {
-        let entries = self.segments.iter().flat_map(|segment| segment.iter());
-        entries.skip_while(|entry| entry.revision <= self.after)
+    /// Iterates over the changes to the keys in `range`, oldest first.
+    pub(super) fn entries(&self, range: &KeyRange) -> impl Iterator<Item = Entry<&Stored>> {
+        self.segments().flat_map(|segment| segment.range(range)).skip_while(|entry| entry.revision <= self.after)
     }
 
     /// Builds an index of the keys that were deleted at revision `self.after + 1`, the oldest revision in this set of

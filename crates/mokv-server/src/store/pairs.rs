@@ -159,8 +159,8 @@ impl Pairs {
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], ends: Ends) -> Meta {
         let mod_revision = self.revision + 1;
         let (new, old) = self.live.put(key, |old| {
-            let (create_revision, version) = match old {
-                Some(old) => (old.create_revision(), old.version() + 1),
+            let (create_revision, version) = match old.map(Stored::meta) {
+                Some(old) => (old.create_revision, old.version + 1),
                 None => (mod_revision, if mutant!(VersionLivesOn) { 2 } else { 1 }),
             };
             Stored::new(key, value, Meta { create_revision, mod_revision, version, ends })

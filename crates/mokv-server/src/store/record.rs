@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mokv_proto::internal;
-use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+use prost::encoding::{decode_varint, encode_varint};
 use triomphe::ThinArc;
 
 use super::cluster_time::ClusterTime;
@@ -29,100 +29,74 @@ pub struct Record {
 
 /// A reference-counted record in the store. Cloning copies only the pointer.
 ///
-/// The slice holds the key's length as a varint, then the key, then the value.
-///
-/// Most keys never expire. To save memory, the lease ID and deadline are appended to the value only if one of them is
-/// set.
+/// The header is the `mod_revision`. The slice holds the key's length, the key, the create revision, the version, the
+/// lease ID, the deadline and the value. The numbers are varints, because most of them are small or zero.
 #[derive(Clone)]
-pub(super) struct Stored(ThinArc<Head, u8>);
+pub(super) struct Stored(ThinArc<u64, u8>);
 
-struct Head {
-    create_revision: u64,
-    mod_revision: u64,
-    /// The key's version. The highest bit is set if expiry settings ([`Ends`]) are stored after the value.
-    version: u64,
-}
-
-/// Flag bit in the version field that marks a record with a lease or deadline. Real versions never reach this bit.
-const HAS_ENDS: u64 = 1 << 63;
-
-/// Size in bytes of the lease ID and deadline stored after a value.
-const ENDS_BYTES: usize = 16;
+/// Maximum total size of the five varints in a record, in bytes.
+const VARINTS_BYTES_MAX: usize = 5 * 10;
 
 impl Stored {
     /// Creates a record that holds a copy of `key` and `value`.
     pub(super) fn new(key: &[u8], value: &[u8], meta: Meta) -> Self {
-        let Meta { create_revision, mod_revision, version, ends } = meta;
-        let mut head = Head { create_revision, mod_revision, version };
-        let mut slice = Vec::with_capacity(encoded_len_varint(key.len() as u64) + key.len() + value.len() + ENDS_BYTES);
+        let mut slice = Vec::with_capacity(VARINTS_BYTES_MAX + key.len() + value.len());
         encode_varint(key.len() as u64, &mut slice);
         slice.extend_from_slice(key);
-        slice.extend_from_slice(value);
-        if ends != Ends::default() {
-            head.version |= HAS_ENDS;
-            slice.extend_from_slice([ends.lease_id, ends.deadline_ms].map(u64::to_le_bytes).as_flattened());
+        for number in [meta.create_revision, meta.version, meta.ends.lease_id, meta.ends.deadline_ms] {
+            encode_varint(number, &mut slice);
         }
-        Self(ThinArc::from_header_and_slice(head, &slice))
-    }
-
-    /// Returns the key and the bytes that follow it.
-    fn split(&self) -> (&[u8], &[u8]) {
-        let mut slice = &self.0.slice;
-        let key_bytes = decode_varint(&mut slice).expect("a record starts with the length of its key");
-        slice.split_at(key_bytes as usize)
+        slice.extend_from_slice(value);
+        Self(ThinArc::from_header_and_slice(meta.mod_revision, &slice))
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        self.split().0
+        self.split_key().0
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        let slice = self.split().1;
-        if self.has_ends() { &slice[..slice.len() - ENDS_BYTES] } else { slice }
+        self.meta_and_value().1
     }
 
     pub(super) fn meta(&self) -> Meta {
-        let Head { create_revision, mod_revision, .. } = *self.head();
-        Meta { create_revision, mod_revision, version: self.version(), ends: self.ends() }
-    }
-
-    pub(super) fn create_revision(&self) -> u64 {
-        self.head().create_revision
+        self.meta_and_value().0
     }
 
     pub(super) fn mod_revision(&self) -> u64 {
-        self.head().mod_revision
-    }
-
-    pub(super) fn version(&self) -> u64 {
-        self.head().version & !HAS_ENDS
+        self.0.header.header
     }
 
     pub(super) fn ends(&self) -> Ends {
-        if !self.has_ends() {
-            return Ends::default();
-        }
-        let (words, _) = self.0.slice[self.0.slice.len() - ENDS_BYTES..].as_chunks();
-        let [lease_id, deadline_ms] = [words[0], words[1]].map(u64::from_le_bytes);
-        Ends { lease_id, deadline_ms }
+        self.meta().ends
+    }
+
+    pub(super) fn has_ends(&self) -> bool {
+        self.ends() != Ends::default()
     }
 
     /// Computes the record's contribution to the state hash. It is not cached, which saves 16 bytes per record.
     pub(super) fn hash(&self) -> u128 {
-        hash::pair(self.key(), self.value(), &self.meta())
+        let (meta, value) = self.meta_and_value();
+        hash::pair(self.key(), value, &meta)
     }
 
-    fn head(&self) -> &Head {
-        &self.0.header.header
+    /// Returns the key and the bytes that follow it.
+    fn split_key(&self) -> (&[u8], &[u8]) {
+        let mut slice = &self.0.slice;
+        let key_bytes = take_varint(&mut slice);
+        slice.split_at(key_bytes as usize)
     }
 
-    pub(super) fn has_ends(&self) -> bool {
-        self.head().version & HAS_ENDS != 0
+    fn meta_and_value(&self) -> (Meta, &[u8]) {
+        let mut rest = self.split_key().1;
+        let [create_revision, version, lease_id, deadline_ms] = std::array::from_fn(|_| take_varint(&mut rest));
+        let ends = Ends { lease_id, deadline_ms };
+        (Meta { create_revision, mod_revision: self.mod_revision(), version, ends }, rest)
     }
 
     /// Returns the size of the record's allocation, including the reference count and the length field.
     pub(super) fn heap_bytes(&self) -> usize {
-        size_of::<Head>() + 2 * size_of::<usize>() + self.0.slice.len() + ALLOCATION_BYTES
+        size_of::<u64>() + 2 * size_of::<usize>() + self.0.slice.len() + ALLOCATION_BYTES
     }
 
     /// Converts the record to a protobuf pair without copying the value. The value is left empty unless `with_value` is
@@ -140,6 +114,10 @@ impl Stored {
             value_omitted: false,
         }
     }
+}
+
+fn take_varint(slice: &mut &[u8]) -> u64 {
+    decode_varint(slice).expect("records contain only valid varints")
 }
 
 impl AsRef<[u8]> for Stored {
@@ -179,9 +157,9 @@ mod tests {
                 let ends = Ends { lease_id, deadline_ms };
                 let (stored, meta) = stored(ends);
                 assert_eq!((stored.value(), stored.meta()), (&b"value"[..], meta));
-                let more = if ends == Ends::default() { 0 } else { ENDS_BYTES };
+                let more = 9 * [lease_id, deadline_ms].iter().filter(|number| **number == u64::MAX).count();
                 assert_eq!(stored.heap_bytes(), plain.heap_bytes() + more);
-                assert_eq!(stored.hash() == plain.hash(), more == 0);
+                assert_eq!(stored.hash() == plain.hash(), ends == Ends::default());
                 let record = Record::from(stored);
                 assert_eq!((&record.value[..], record.version, record.lease_id), (&b"value"[..], 3, lease_id));
                 assert_eq!(record.deadline, ClusterTime::from_wire(deadline_ms));

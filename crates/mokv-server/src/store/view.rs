@@ -65,7 +65,8 @@ impl View {
 
     /// Returns the record for `key` as of the view's revision.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
-        let changed = self.past.as_ref().and_then(|past| past.entries().find(|entry| entry.key() == key));
+        let range = KeyRange::key(Bytes::copy_from_slice(key));
+        let changed = self.past.as_ref().and_then(|past| past.entries(&range).next());
         match changed {
             Some(entry) => entry.old.cloned().map(Record::from),
             None => self.pin.get(key),
