@@ -140,15 +140,22 @@ async fn run_link(
 ) {
     let pending = Pending::default();
     let numbered = pending.clone();
-    let requests = stream::unfold((queue, Box::pin(replaced)), |(mut queue, mut replaced)| async move {
-        let mut jobs = Vec::new();
-        let received = tokio::select! {
-            biased;
-            received = queue.recv_many(&mut jobs, ITEMS_MAX) => received,
-            () = &mut replaced => 0,
-        };
-        (received > 0).then_some((jobs, (queue, replaced)))
-    });
+    let requests =
+        stream::unfold((queue, Box::pin(replaced), false), |(mut queue, mut replaced, is_busy)| async move {
+            let mut jobs = Vec::new();
+            let received = tokio::select! {
+                biased;
+                received = queue.recv_many(&mut jobs, ITEMS_MAX) => received,
+                () = &mut replaced => 0,
+            };
+            // Under load, let the requests that have already arrived run first, so that they share this message.
+            if is_busy && received > 0 {
+                tokio::task::yield_now().await;
+                jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(ITEMS_MAX - received));
+            }
+            let is_busy = jobs.len() > 1;
+            (received > 0).then_some((jobs, (queue, replaced, is_busy)))
+        });
     let requests = requests.map(move |jobs| numbered.number(jobs));
     match peer.forward(requests.boxed()).await {
         Ok(mut answers) => {

@@ -1,6 +1,6 @@
 //! Group commit: combines concurrent writes into one log entry.
 //!
-//! A single task proposes the queued writes as one [`Batch`], in arrival order. It never waits for more writes, so an
+//! A single task proposes the queued writes as one [`Batch`], in arrival order. There is no fixed delay, so an
 //! idle node commits a single write immediately. Several batches can be in flight, so that disk I/O, replication and
 //! applying overlap.
 //!
