@@ -263,6 +263,17 @@ impl fmt::Debug for Node {
     }
 }
 
+/// Loads the latest snapshot into `store`. Doing this while the log is being read shortens a restart.
+///
+/// Errors are ignored here. If the store is still empty when Raft starts, Raft loads the snapshot and reports the error.
+async fn preload_snapshot(snapshots: &Snapshots, store: &Store) {
+    if let Some(latest) = snapshots.latest()
+        && let Ok(loaded) = snapshots.load(&latest).await
+    {
+        store.replace(loaded);
+    }
+}
+
 impl Node {
     /// Starts a node on its data directory. Must be called inside [`Tasks::scope`].
     ///
@@ -274,11 +285,13 @@ impl Node {
         let peers = Arc::new(Addresses::new(peers));
         let data_dir = DataDir::open(&tasks, disk.clone(), options.data_dir.clone(), &options.name).await?;
         let node_id = data_dir.identity().node_id;
-        let log = Log::open(&tasks, disk.clone(), data_dir.log_dir(), options.log.clone()).await?;
-        let snapshots = Snapshots::open(&tasks, disk, data_dir.snapshot_dir()).await?;
-        check_no_gap(&log, &snapshots)?;
+        let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
         let store = Store::with_history(options.history_bytes);
         store.free_on(tasks.clone());
+        let opening_log = Log::open(&tasks, disk, data_dir.log_dir(), options.log.clone());
+        let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(&snapshots, &store)).await;
+        let log = log?;
+        check_no_gap(&log, &snapshots)?;
         let last = last_entry(&log, &snapshots);
         // Count this start only after all storage checks have passed, so that a failed start does not create a new
         // incarnation.
