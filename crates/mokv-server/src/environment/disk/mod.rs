@@ -58,6 +58,12 @@ pub trait Disk: Send + Sync + 'static {
     /// Removes a file. Call [`Disk::sync_dir`] to make the removal durable.
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
+    /// Like [`Disk::remove`], but frees the space gradually, so that other writes to the disk are not blocked. The file
+    /// must not be open for writing.
+    fn remove_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+        self.remove(path)
+    }
+
     /// Syncs a directory, making file creations, renames and removals in it durable.
     fn sync_dir<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, ()>;
 

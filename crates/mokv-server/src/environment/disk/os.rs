@@ -8,7 +8,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,6 +20,10 @@ use super::{Disk, DiskFuture, File, Lock, OpenMode};
 
 /// Buffer size for zero-filling a file. Large enough to need few system calls without using much memory.
 const ZEROS_BYTES: usize = 256 * 1024;
+
+/// Number of bytes to free at a time when deleting a large file. Freeing gigabytes at once can block every sync on the
+/// same disk for hundreds of milliseconds.
+const FREE_STEP_BYTES: u64 = 16 << 20;
 
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
@@ -49,7 +53,11 @@ impl Disk for OsDisk {
             let mut options = fs::OpenOptions::new();
             options.read(true).write(mode != OpenMode::Read).mode(FILE_MODE);
             options.create_new(mode == OpenMode::CreateNew);
-            Ok(Arc::new(OsFile(options.open(path)?)) as Arc<dyn File>)
+            let file = options.open(path)?;
+            if mode == OpenMode::Read {
+                lock_for_reading(&file, path)?;
+            }
+            Ok(Arc::new(OsFile(file)) as Arc<dyn File>)
         })
     }
 
@@ -59,6 +67,16 @@ impl Disk for OsDisk {
 
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
         Box::pin(async move { fs::remove_file(path) })
+    }
+
+    fn remove_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+        Box::pin(async move {
+            let file = fs::OpenOptions::new().write(true).open(path);
+            fs::remove_file(path)?;
+            // If this fails, the kernel frees the remaining space when the file is closed.
+            file.and_then(|file| free_in_steps(&file, super::parent(path))).ok();
+            Ok(())
+        })
     }
 
     fn sync_dir<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, ()> {
@@ -110,6 +128,28 @@ fn create_dir(dir: &Path) -> io::Result<()> {
         },
         Err(error) => Err(error),
     }
+}
+
+/// Takes a shared lock on `file`, which prevents [`free_in_steps`] from shrinking it while it is being read. Fails if
+/// the file was deleted between opening and locking it.
+fn lock_for_reading(file: &fs::File, path: &Path) -> io::Result<()> {
+    // A locking error can be ignored. Either the file system has no locks, so files are never shrunk, or the file has
+    // already been deleted, which is checked next.
+    rustix::fs::flock(file, FlockOperation::NonBlockingLockShared).ok();
+    fs::metadata(path).map(drop)
+}
+
+/// Gradually frees the space of a file that was deleted from `dir`. Leaves the file intact if mökv is still reading it
+/// or if it has another hard link.
+fn free_in_steps(file: &fs::File, dir: &Path) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if metadata.nlink() > 0 || metadata.len() <= FREE_STEP_BYTES {
+        return Ok(());
+    }
+    rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive)?;
+    // Make the deletion durable first. Otherwise the file could reappear after a crash, with its end missing.
+    sync_dir(dir)?;
+    (0..metadata.len() / FREE_STEP_BYTES).rev().try_for_each(|step| file.set_len(step * FREE_STEP_BYTES))
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
@@ -193,6 +233,24 @@ impl File for OsFile {
 mod tests {
     use super::*;
     use crate::environment::disk::{read, unfinished, write_atomically};
+
+    #[tokio::test]
+    async fn deleted_file_is_shrunk_only_if_unused() {
+        const SIZE: u64 = 3 * FREE_STEP_BYTES;
+        let dir = tempfile::tempdir().expect("directory");
+        let paths = ["unused", "open", "linked"].map(|name| dir.path().join(name));
+        let files = paths.each_ref().map(|path| fs::File::create(path).expect("create"));
+        files.iter().for_each(|file| file.set_len(SIZE).expect("grow"));
+        let _reader = OsDisk.open(&paths[1], OpenMode::Read).await.expect("open");
+        fs::hard_link(&paths[2], dir.path().join("link")).expect("link");
+
+        for path in &paths {
+            OsDisk.remove_large(path).await.expect("remove");
+        }
+
+        assert_eq!(OsDisk.list(dir.path()).await.expect("list"), ["link"]);
+        assert_eq!(files.map(|file| file.metadata().expect("metadata").len()), [0, SIZE, SIZE]);
+    }
 
     #[tokio::test]
     async fn files_grow_by_zeros_and_shrink() {

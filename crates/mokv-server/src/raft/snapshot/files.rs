@@ -267,7 +267,7 @@ impl Snapshots {
         };
         for info in retired {
             let path = self.inner.dir.join(info.name());
-            if let Err(error) = self.inner.disk.remove(&path).await {
+            if let Err(error) = self.inner.disk.remove_large(&path).await {
                 // A leftover snapshot only wastes disk space, so just log the error. The next startup retries the
                 // deletion.
                 tracing::warn!(path = %path.display(), %error, "an old snapshot could not be removed");
