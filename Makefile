@@ -23,7 +23,7 @@ planted = CARGO_TARGET_DIR=target/mutants RUSTFLAGS="--cfg tokio_unstable --cfg 
 # Fails with an installation hint if a tool is missing.
 need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1; }
 
-compare = tests/compare/run.py target/production/mokv --write docs/performance.md
+compare = tests/compare/compare.py target/production/mokv --write docs/performance.md
 
 build_image = docker build --build-arg VERSION=$(TAG) --build-arg REVISION=$$(git rev-parse HEAD) -t $(IMAGE):$(TAG)
 

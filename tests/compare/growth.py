@@ -27,7 +27,7 @@ VALUE = "x" * 256
 
 def load(binary: Path, leader: Server, pairs: int) -> None:
     """Imports the keys that `mokv bench` uses."""
-    command = [str(binary), "import", "--in-flight=1024", "--endpoints", leader.address, "-"]
+    command = [str(binary), "import", "--in-flight=256", "--endpoints", leader.address, "-"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as importer:
         assert importer.stdin
         for caller in range(CALLERS):
