@@ -1,10 +1,10 @@
 //! A service that reloads its configuration whenever a setting changes.
 //!
 //! ```text
-//! cargo run --release -- dev                          # a cluster, in another terminal
+//! cargo run --profile quick -- dev                    # a cluster, in another terminal
 //! cargo run -p mokv-client --example config_reload
-//! target/release/mokv set config/log-level debug      # in a third terminal
-//! target/release/mokv delete config/log-level
+//! target/quick/mokv set config/log-level debug        # in a third terminal
+//! target/quick/mokv delete config/log-level
 //! ```
 
 #![allow(clippy::print_stdout)]

@@ -1,7 +1,7 @@
 //! Writes a key and reads it back. This is the example from the README.
 //!
 //! ```text
-//! cargo run --release -- dev                          # a cluster, in another terminal
+//! cargo run --profile quick -- dev                    # a cluster, in another terminal
 //! cargo run -p mokv-client --example greeting
 //! ```
 

@@ -1,7 +1,7 @@
 //! Elects one process as the worker. If the worker dies, another process takes over within seconds.
 //!
 //! ```text
-//! cargo run --release -- dev                          # a cluster, in another terminal
+//! cargo run --profile quick -- dev                    # a cluster, in another terminal
 //! cargo run -p mokv-client --example leader_election -- one &
 //! cargo run -p mokv-client --example leader_election -- two &
 //! kill %1

@@ -1,7 +1,7 @@
 //! Limits the number of requests per user and minute across all processes of a service.
 //!
 //! ```text
-//! cargo run --release -- dev                          # a cluster, in another terminal
+//! cargo run --profile quick -- dev                    # a cluster, in another terminal
 //! cargo run -p mokv-client --example rate_limiter
 //! ```
 

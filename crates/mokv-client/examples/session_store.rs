@@ -1,7 +1,7 @@
 //! A session store for a website. Sessions expire after 30 minutes of inactivity.
 //!
 //! ```text
-//! cargo run --release -- dev                          # a cluster, in another terminal
+//! cargo run --profile quick -- dev                    # a cluster, in another terminal
 //! cargo run -p mokv-client --example session_store
 //! ```
 
