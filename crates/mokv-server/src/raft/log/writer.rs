@@ -425,6 +425,11 @@ impl Writer {
     /// stays unchanged until the newest committed entry is synced.
     fn committed(&self) -> Option<LogId> {
         let tail = self.shared.tail();
+        // After a snapshot is installed, the in-memory log can start past the end of the log on disk. Until that purge
+        // is saved, recovery would mistake a newer commit position for lost entries.
+        if tail.purged() != self.purged {
+            return self.state.committed;
+        }
         let durable = |committed: &LogId| committed.index < tail.durable_end();
         tail.committed.filter(durable).max(self.state.committed)
     }

@@ -207,6 +207,26 @@ async fn commit_position_is_persisted_only_after_its_entry() {
     assert_eq!(crashed.read_committed().await.expect("committed"), Some(types::log_id(1, 1)));
 }
 
+/// Installing a snapshot moves the commit position past the end of the log, while an earlier append may still be queued.
+#[tokio::test]
+async fn commit_position_of_a_snapshot_is_persisted_only_after_the_purge() {
+    let disk = SimDisk::default();
+    let mut log = open(&disk).await.expect("open");
+    let snapshot = types::log_id(1, 5);
+    disk.record();
+    let queued = submit(&log, vec![entry(1, 0, 10)]).await;
+    log.save_committed(Some(snapshot)).await.expect("committed");
+    log.purge(snapshot).await.expect("purge");
+    queued.await.expect("an answer").expect("durable");
+    log.close().await.expect("close");
+
+    for moment in disk.recorded() {
+        open(&moment.crash(|_| false)).await.expect("the log should open after a power failure");
+    }
+    let mut reopened = open(&disk.crash(|_| false)).await.expect("open");
+    assert_eq!(reopened.read_committed().await.expect("committed"), Some(snapshot));
+}
+
 #[tokio::test]
 async fn log_uses_reserve_on_full_disk_and_recovers() {
     let disk = SimDisk::default();
