@@ -148,7 +148,7 @@ async fn run_link(
                 received = queue.recv_many(&mut jobs, ITEMS_MAX) => received,
                 () = &mut replaced => 0,
             };
-            // Under load, let the requests that have already arrived run first, so that they share this message.
+            // Under load, yield once so that more requests can join the queue and be forwarded in the same batch.
             if is_busy && received > 0 {
                 tokio::task::yield_now().await;
                 jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(ITEMS_MAX - received));

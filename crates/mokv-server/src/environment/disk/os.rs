@@ -133,21 +133,22 @@ fn create_dir(dir: &Path) -> io::Result<()> {
 /// Takes a shared lock on `file`, which prevents [`free_in_steps`] from shrinking it while it is being read. Fails if
 /// the file was deleted between opening and locking it.
 fn lock_for_reading(file: &fs::File, path: &Path) -> io::Result<()> {
-    // A locking error can be ignored. Either the file system has no locks, so files are never shrunk, or the file has
-    // already been deleted, which is checked next.
+    // Ignore locking errors, because some file systems do not support locks. Locking also fails while the file is being
+    // deleted, but the next line detects that case.
     rustix::fs::flock(file, FlockOperation::NonBlockingLockShared).ok();
     fs::metadata(path).map(drop)
 }
 
-/// Gradually frees the space of a file that was deleted from `dir`. Leaves the file intact if mökv is still reading it
-/// or if it has another hard link.
+/// Frees the disk space of an unlinked file by truncating it in small steps. `dir` is the file's former directory.
+///
+/// The file is not truncated if a reader has locked it, or if another hard link points to it.
 fn free_in_steps(file: &fs::File, dir: &Path) -> io::Result<()> {
     let metadata = file.metadata()?;
     if metadata.nlink() > 0 || metadata.len() <= FREE_STEP_BYTES {
         return Ok(());
     }
     rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive)?;
-    // Make the deletion durable first. Otherwise the file could reappear after a crash, with its end missing.
+    // Make the deletion durable before truncating the file. Otherwise a crash could bring back a truncated file.
     sync_dir(dir)?;
     (0..metadata.len() / FREE_STEP_BYTES).rev().try_for_each(|step| file.set_len(step * FREE_STEP_BYTES))
 }

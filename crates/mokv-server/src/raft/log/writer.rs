@@ -425,8 +425,8 @@ impl Writer {
     /// stays unchanged until the newest committed entry is synced.
     fn committed(&self) -> Option<LogId> {
         let tail = self.shared.tail();
-        // After a snapshot is installed, the in-memory log can start past the end of the log on disk. Until that purge
-        // is saved, recovery would mistake a newer commit position for lost entries.
+        // Keep the old commit position until a pending purge is on disk. The new position may come from a snapshot and
+        // lie past the end of the log. Without the purge, crash recovery would report the gap as lost entries.
         if tail.purged() != self.purged {
             return self.state.committed;
         }
