@@ -425,8 +425,8 @@ impl Writer {
     /// stays unchanged until the newest committed entry is synced.
     fn committed(&self) -> Option<LogId> {
         let tail = self.shared.tail();
-        // Keep the old commit position until a pending purge is on disk. The new position may come from a snapshot and
-        // lie past the end of the log. Without the purge, crash recovery would report the gap as lost entries.
+        // Installing a snapshot commits entries that this log never held, and marks them as purged. The purge must
+        // reach the disk before the new commit position. Otherwise crash recovery would report those entries as lost.
         if tail.purged() != self.purged {
             return self.state.committed;
         }
