@@ -113,13 +113,14 @@ def play(
     load.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
     time.sleep(2)
 
+    old_level = max(levels())
     for node in nodes[:NODES]:
-        assert levels() == {0}, "an old node would not understand more"
+        assert max(levels()) == old_level, "an old node would not understand more"
         node.stop()
         node.start(new)
         until(f"{node.name} is ready with the new release", node.is_ready)
         print(f"{node.name} runs the new release")
-    until("the cluster uses the new features", lambda: 0 not in levels())
+    until("the cluster uses the new features", lambda: min(levels()) > old_level)
     print(f"feature level {max(levels())}, now that all nodes have it")
     time.sleep(2)
 
