@@ -12,7 +12,6 @@
 pub mod admission;
 mod commit_news;
 mod contact;
-mod heartbeat_pace;
 pub mod log;
 pub mod metrics;
 pub mod network;
@@ -40,7 +39,6 @@ use openraft::{ChangeMembers, Config, Instant, Precondition, RaftMetrics, ReadPo
 use tokio::sync::watch;
 
 pub use self::contact::LeaderContact;
-use self::heartbeat_pace::ConfirmedReads;
 use self::log::Log;
 use self::metrics::ConsensusMetrics;
 use self::network::{Network, NetworkOptions};
@@ -383,7 +381,6 @@ pub struct Raft {
     /// that was interrupted. Always acquire it with `try_lock`.
     changing: Arc<tokio::sync::Mutex<()>>,
     counters: Arc<ConsensusMetrics>,
-    confirmed_reads: ConfirmedReads,
     /// The last term in which this node started a leadership transfer.
     handed_over: Arc<AtomicU64>,
 }
@@ -410,7 +407,6 @@ impl Raft {
         let counters = Arc::<ConsensusMetrics>::default();
         let state_machine = StateMachine::new(store, snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let network = Network::new(caller, peers, snapshots, options.network, counters.clone());
-        let confirmed_reads = network.confirmed_reads.clone();
         let raft = openraft::Raft::new(node_id, config, network, log, state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
@@ -426,7 +422,6 @@ impl Raft {
             contact,
             changing: Arc::default(),
             counters,
-            confirmed_reads,
             handed_over: Arc::default(),
         })
     }
@@ -554,13 +549,7 @@ impl Raft {
             return committed.as_ref().map(log_id_to_proto).ok_or(ReadIndexError::NotLeader);
         }
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => {
-                let metrics = self.raft.metrics();
-                let metrics = metrics.borrow_watched();
-                let has_pending_writes = metrics.last_log_index > Some(linearizer.read_log_id().log_id().index);
-                self.confirmed_reads.add(metrics.membership_config.voter_ids(), has_pending_writes);
-                Ok(log_id_to_proto(linearizer.read_log_id().log_id()))
-            }
+            Ok(linearizer) => Ok(log_id_to_proto(linearizer.read_log_id().log_id())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadIndexError::NotLeader),
             Err(error) => Err(ReadIndexError::NoQuorum(error.to_string())),
         }

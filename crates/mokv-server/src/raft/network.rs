@@ -30,7 +30,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use super::commit_news;
-use super::heartbeat_pace::{ConfirmedReads, HeartbeatPace};
 use super::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
     stored_membership_to_proto, vote_from_proto, vote_to_proto,
@@ -69,7 +68,6 @@ pub struct Network {
     snapshots: Snapshots,
     options: NetworkOptions,
     detours: Detours,
-    pub(super) confirmed_reads: ConfirmedReads,
     counters: Arc<ConsensusMetrics>,
 }
 
@@ -95,15 +93,7 @@ impl Network {
         options: NetworkOptions,
         counters: Arc<ConsensusMetrics>,
     ) -> Self {
-        Self {
-            caller,
-            peers,
-            snapshots,
-            options,
-            detours: Detours::default(),
-            confirmed_reads: ConfirmedReads::default(),
-            counters,
-        }
+        Self { caller, peers, snapshots, options, detours: Detours::default(), counters }
     }
 
     fn client(&self, target: NodeId, node: &MemberInfo, class: ConnectionClass) -> MemberClient {
@@ -118,7 +108,6 @@ impl Network {
             class,
             reachable: None,
             heartbeats: Mutex::default(),
-            pace: HeartbeatPace::new(target, self.confirmed_reads.clone()),
             snapshots: self.snapshots.clone(),
             options: self.options,
             counters: self.counters.clone(),
@@ -159,7 +148,6 @@ pub struct MemberClient {
     reachable: Option<bool>,
     /// The open heartbeat stream, kept for reuse if the last heartbeat succeeded.
     heartbeats: Mutex<Option<Heartbeats>>,
-    pace: HeartbeatPace,
     snapshots: Snapshots,
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
@@ -279,7 +267,6 @@ impl MemberClient {
     /// Sends a heartbeat and waits for the response. The stream is only reused after a success, because the follower
     /// closes it after a rejection.
     async fn heartbeat(&mut self, request: internal::AppendRequest) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        self.pace.wait().await;
         let (limit, began) = (self.options.append_timeout, Instant::now());
         let kept = self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let asked = async {
@@ -297,7 +284,6 @@ impl MemberClient {
             Err(_) => Err(self.timed_out(RPCTypes::AppendEntries, limit).into()),
         };
         let (heartbeats, answer) = answered?;
-        self.pace.responded(began);
         self.counters.heard(self.target, began.elapsed());
         let result = append_result(Ok(answer))?;
         if result.is_ok() {
