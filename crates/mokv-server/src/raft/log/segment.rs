@@ -12,7 +12,7 @@ use crate::environment::mutants::mutant;
 
 const SUFFIX: &str = ".seg";
 /// Number of bytes to preallocate per sync when creating a segment. A disk can write this amount in a few milliseconds.
-const PIECE_BYTES: u64 = 256 << 10;
+pub(super) const PIECE_BYTES: u64 = 256 << 10;
 /// Chunk size in bytes for reading a segment file.
 const READ_BYTES: usize = 256 << 10;
 /// Width of the zero-padded sequence number in a segment file name. Padding makes the names sort in numeric order.

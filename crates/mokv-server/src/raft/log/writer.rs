@@ -30,7 +30,7 @@ use super::mark::{Mark, MarkFile};
 use super::metrics::LogMetrics;
 use super::record::{self, RECORDS_AT, Record, State};
 use super::recovery::{Recovered, Written};
-use super::segment::{RecordLocation, Segment};
+use super::segment::{PIECE_BYTES, RecordLocation, Segment};
 use super::tail::Tail;
 use super::{LogOptions, LogStatus};
 use crate::environment::disk::Disk;
@@ -580,7 +580,11 @@ impl Writer {
         self.offset += buffer.len() as u64;
         buffer.clear();
         if let Spare::Making(_, pace) = &self.spare {
-            pace.send_replace(PACE * self.offset);
+            // Round down, so that the allocating thread is woken once per step instead of once per write.
+            let size = PACE * self.offset / PIECE_BYTES * PIECE_BYTES;
+            if size > *pace.borrow() {
+                pace.send_replace(size);
+            }
         }
         let begin = Instant::now();
         if !mutant!(SkipLogSync) {
