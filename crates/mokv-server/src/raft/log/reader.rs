@@ -11,7 +11,7 @@ use super::record::{self, Content};
 use super::tail::Located;
 use crate::raft::types::Entry;
 
-/// Maximum size in bytes of a disk read that combines adjacent records.
+/// Maximum size in bytes of a disk read that combines nearby records.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// A request to read entries from disk, with a channel for the result.
@@ -43,11 +43,12 @@ async fn read(located: &[Located]) -> io::Result<Vec<Entry>> {
     Ok(entries)
 }
 
+/// Returns whether `next` follows `one` in the same file. Other records, such as commit positions, may lie in between.
 fn are_neighbours(one: &Located, next: &Located) -> bool {
-    one.place.segment.sequence == next.place.segment.sequence && one.place.end() == u64::from(next.place.offset)
+    one.place.segment.sequence == next.place.segment.sequence && one.place.end() <= u64::from(next.place.offset)
 }
 
-/// Reads adjacent records in a single disk operation and appends the decoded entries to `entries`.
+/// Reads nearby records in a single disk operation and appends the decoded entries to `entries`.
 async fn read_neighbours(located: &[Located], entries: &mut Vec<Entry>) -> io::Result<()> {
     let (Some(first), Some(last)) = (located.first(), located.last()) else { return Ok(()) };
     let segment = &first.place.segment;
