@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::codec::{self, Block, Decoder};
 use super::files::Sink;
 use super::{SnapshotError, SnapshotInfo, Snapshots};
-use crate::environment::disk::{self, Disk, File, OpenMode};
+use crate::environment::disk::{Disk, File, OpenMode};
 use crate::environment::runtime::Tasks;
 
 /// Maximum number of snapshot chunks waiting to be written to disk. The queue lets the encoder keep working during a
@@ -168,10 +168,13 @@ impl TemporaryFile {
         Ok(())
     }
 
-    async fn remove(&self) {
+    async fn remove(self) {
+        drop(self.file);
         // A missing temporary file is not an error. The snapshot may already be complete and have its final name, in
         // which case the next startup finds it.
-        if let Err(error) = disk::remove_if_present(&*self.disk, &self.path).await {
+        if let Err(error) = self.disk.remove_large(&self.path).await
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(path = %self.path.display(), %error, "could not remove a temporary snapshot file");
         }
     }

@@ -313,7 +313,7 @@ async fn compacted_revision_cannot_be_watched() {
     }
     let from = |start_revision| WatchRequest { start_revision, ..watch("") };
     let oldest = oldest(kv.watch(from(1)).await.expect_err("compacted"));
-    assert!((50..100).contains(&oldest), "{oldest}");
+    assert!((70..100).contains(&oldest), "{oldest}");
     kv.watch(from(oldest - 1)).await.expect_err("compacted");
     let (_, mut stream) = begun(&mut kv, from(oldest)).await;
     let revisions: Vec<u64> = events_until(&mut stream, 100).await.into_iter().map(|event| event.2).collect();
