@@ -93,6 +93,10 @@ pub trait File: Send + Sync + 'static {
 
     /// Flushes the file's contents and size to disk (`fdatasync`).
     fn sync(&self) -> DiskFuture<'_, ()>;
+
+    /// Asks the operating system to drop the first `len` bytes of the file from its page cache. Unsynced data stays
+    /// cached.
+    fn evict(&self, _len: u64) {}
 }
 
 /// A guard that releases a file lock when dropped.

@@ -228,6 +228,14 @@ impl File for OsFile {
     fn sync(&self) -> DiskFuture<'_, ()> {
         Box::pin(async move { self.0.sync_data() })
     }
+
+    #[cfg(target_os = "linux")]
+    fn evict(&self, len: u64) {
+        if let Some(len) = std::num::NonZeroU64::new(len) {
+            // Ignore errors, because eviction only saves memory.
+            rustix::fs::fadvise(&self.0, 0, Some(len), rustix::fs::Advice::DontNeed).ok();
+        }
+    }
 }
 
 #[cfg(test)]

@@ -19,11 +19,11 @@ use crate::environment::runtime::Tasks;
 
 /// Maximum number of snapshot chunks waiting to be written to disk. The queue lets the encoder keep working during a
 /// sync. At 256 KiB per chunk, it holds as much data as is written between two syncs ([`SYNC_BYTES`]).
-const PARTS_AHEAD: usize = 16;
+const PARTS_AHEAD: usize = 4;
 
 /// Number of snapshot bytes to write between syncs. Kept small because a large sync would delay the Raft log, which
 /// shares the disk.
-const SYNC_BYTES: u64 = 4 << 20;
+const SYNC_BYTES: u64 = 1 << 20;
 
 /// Writes incoming chunks to a new snapshot file. Dropping the receiver before it finishes discards the snapshot.
 pub struct SnapshotReceiver {
@@ -164,6 +164,8 @@ impl TemporaryFile {
         if self.size - self.synced >= SYNC_BYTES {
             self.file.sync().await?;
             self.synced = self.size;
+            // Keep the snapshot out of the page cache, where it would use as much memory as the store itself.
+            self.file.evict(self.synced);
         }
         Ok(())
     }
