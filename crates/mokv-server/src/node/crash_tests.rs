@@ -49,10 +49,8 @@ impl Storage {
         let tasks = Tasks::new(process, DiskTasks::Inline);
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let data_dir = DataDir::open(&tasks, disk.clone(), DIR.into(), "node").await?;
-        let mut log = Log::open(&tasks, disk.clone(), data_dir.log_dir(), LOG).await?;
-        let snapshots = Snapshots::open(&tasks, disk, data_dir.snapshot_dir()).await?;
-        check_no_gap(&log, &snapshots)?;
         let store = Store::new();
+        let (mut log, snapshots) = open_storage(&tasks, disk, &data_dir, LOG, &store).await?;
         let mut state_machine =
             StateMachine::new(store.clone(), snapshots.clone(), data_dir.watch_cluster_id(), Arc::default());
         let storage = |error: String| NodeError::Raft(StartError::Storage(error));

@@ -263,6 +263,22 @@ impl fmt::Debug for Node {
     }
 }
 
+/// Opens the log and the snapshots, and checks that no entries are missing between them.
+async fn open_storage(
+    tasks: &Tasks,
+    disk: Arc<dyn Disk>,
+    data_dir: &DataDir,
+    options: LogOptions,
+    store: &Store,
+) -> Result<(Log, Snapshots), NodeError> {
+    let snapshots = Snapshots::open(tasks, disk.clone(), data_dir.snapshot_dir()).await?;
+    let opening_log = Log::open(tasks, disk, data_dir.log_dir(), options);
+    let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(&snapshots, store)).await;
+    let log = log?;
+    check_no_gap(&log, &snapshots)?;
+    Ok((log, snapshots))
+}
+
 /// Loads the latest snapshot into `store`. Doing this while the log is being read shortens a restart.
 ///
 /// Errors are ignored here. If the store is still empty when Raft starts, Raft loads the snapshot and reports the error.
@@ -285,13 +301,9 @@ impl Node {
         let peers = Arc::new(Addresses::new(peers));
         let data_dir = DataDir::open(&tasks, disk.clone(), options.data_dir.clone(), &options.name).await?;
         let node_id = data_dir.identity().node_id;
-        let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
         let store = Store::with_history(options.history_bytes);
         store.free_on(tasks.clone());
-        let opening_log = Log::open(&tasks, disk, data_dir.log_dir(), options.log.clone());
-        let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(&snapshots, &store)).await;
-        let log = log?;
-        check_no_gap(&log, &snapshots)?;
+        let (log, snapshots) = open_storage(&tasks, disk, &data_dir, options.log.clone(), &store).await?;
         let last = last_entry(&log, &snapshots);
         // Count this start only after all storage checks have passed, so that a failed start does not create a new
         // incarnation.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::deletions::Deletions;
-use super::page::Page;
+use super::page::SharedPage;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
 use super::segment::{Entry, Segment};
@@ -293,20 +293,25 @@ impl History {
         let bytes = entry.bytes();
         self.open.entries.push(entry);
         self.grow(revision, bytes);
+        drop(self.forget_surplus());
     }
 
-    /// Records the deletion of every key in `page`, without reading the records. The caller must first pass the deleted
-    /// range to [`History::note_deletions`].
-    pub(super) fn record_deleted(&mut self, revision: u64, page: &Arc<Page>) {
-        if revision <= self.oldest {
-            return self.forgotten_deletions.note_all(page.first_key(), page.last_key(), revision);
+    /// Records the deletion of every key in `pages`, without reading the records. The caller must first pass the
+    /// deleted range to [`History::note_deletions`].
+    pub(super) fn record_deleted(&mut self, revision: u64, pages: &[SharedPage]) {
+        for page in pages {
+            if revision <= self.oldest {
+                self.forgotten_deletions.note_all(page.first_key(), page.last_key(), revision);
+            } else {
+                self.open.deleted = Some((revision, page.clone()));
+                self.grow(revision, page.totals().bytes);
+            }
         }
-        self.open.deleted = Some((revision, page.clone()));
-        self.grow(revision, page.totals().bytes);
+        // Check the size limit only after the last page, because a very large delete is exempt from the limit.
+        drop(self.forget_surplus());
     }
 
-    /// Adds `bytes` to the history's size after a change was appended. Evicts the oldest changes if the history now
-    /// exceeds its size limit.
+    /// Adds `bytes` to the history's size after a change was appended.
     fn grow(&mut self, revision: u64, bytes: usize) {
         self.open.bytes += bytes;
         self.bytes += bytes;
@@ -324,7 +329,6 @@ impl History {
                 self.count_large_after(self.large[0].0);
             }
         }
-        drop(self.forget_surplus());
     }
 
     fn forget_surplus(&mut self) -> Forgotten {

@@ -13,7 +13,6 @@ use super::deletions::Deletions;
 use super::features::FEATURE_LEVEL;
 use super::hash::StateHash;
 use super::leases::Leases;
-use super::meta::{Ends, Meta};
 use super::pairs::Pairs;
 use super::record::Stored;
 use super::record_map::RecordMapBuilder;
@@ -98,6 +97,27 @@ pub struct Loader {
     pairs: RecordMapBuilder,
 }
 
+/// Consecutive pairs of a snapshot, converted to the store's format. Batches can be built in parallel.
+pub(crate) struct PairBatch {
+    pairs: RecordMapBuilder,
+    /// `false` if a key was out of order. The batch then ends before that key.
+    is_sorted: bool,
+}
+
+impl FromIterator<internal::Pair> for PairBatch {
+    fn from_iter<I: IntoIterator<Item = internal::Pair>>(items: I) -> Self {
+        let mut pairs = RecordMapBuilder::default();
+        for pair in items {
+            if !pairs.ends_before(&pair.key) {
+                return Self { pairs, is_sorted: false };
+            }
+            pairs.push(Stored::from(&pair));
+        }
+        pairs.close_page();
+        Self { pairs, is_sorted: true }
+    }
+}
+
 /// A verified snapshot, ready to be installed with [`Store::replace`](super::Store::replace).
 pub struct Loaded {
     pub(super) applied: Position,
@@ -158,14 +178,26 @@ impl Loader {
     ///
     /// Returns [`LoadError::KeyOrder`] if the key is not greater than the previous key.
     pub fn push_pair(&mut self, pair: internal::Pair) -> Result<(), LoadError> {
-        if self.pairs.last_key().is_some_and(|last| *last >= pair.key[..]) {
+        if !self.pairs.ends_before(&pair.key) {
             return Err(LoadError::KeyOrder { number: self.pairs.len() });
         }
-        let ends = Ends { lease_id: pair.lease_id, deadline_ms: pair.deadline_ms };
-        let internal::Pair { create_revision, mod_revision, version, .. } = pair;
-        let record = Stored::new(&pair.key, &pair.value, Meta { create_revision, mod_revision, version, ends });
-        self.pairs.push(record);
+        self.pairs.push(Stored::from(&pair));
         Ok(())
+    }
+
+    /// Adds the next batch of pairs from the snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LoadError::KeyOrder`] if any key is not greater than the previous key.
+    pub(crate) fn push_batch(&mut self, batch: PairBatch) -> Result<(), LoadError> {
+        if batch.pairs.first_key().is_none_or(|first| self.pairs.ends_before(first)) {
+            self.pairs.append(batch.pairs);
+            if batch.is_sorted {
+                return Ok(());
+            }
+        }
+        Err(LoadError::KeyOrder { number: self.pairs.len() })
     }
 
     /// Verifies the loaded data against the snapshot header and returns the complete state.

@@ -66,6 +66,7 @@ pub use forgotten::Search;
 pub use hash::StateHash;
 pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStats};
 pub use leases::{LEASES_MAX, Lease};
+pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
 pub use pin::{Checkpoint, ReadView};
 pub use record::Record;

@@ -4,8 +4,10 @@
 //! common prefix of its keys, and for each key a hint: the four bytes after the prefix. A search compares hints first,
 //! and reads a record only if the hints are equal.
 
+use std::num::NonZeroU64;
 use std::ops::Range;
 
+use super::hash;
 use super::key::{Key, common_prefix};
 use super::record::Stored;
 use super::scan::KeyRange;
@@ -20,11 +22,19 @@ const BYTES_MAX: usize = 1 << 20;
 /// and a share of the page's own fields and spare capacity.
 const SLOT_BYTES: usize = 20;
 
+/// Additional memory overhead of a record that has a TTL, in bytes.
+const DEADLINE_BYTES: usize = 12;
+
+/// A page of deleted records, shared by the history and the read views.
+pub(super) type SharedPage = triomphe::Arc<Page>;
+
 /// Sums over a set of records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) records: usize,
-    /// Number of records that have a lease or a deadline.
+    /// Number of records that have a lease.
+    pub(super) leased: usize,
+    /// Number of records that have a TTL.
     pub(super) expiring: usize,
     /// Estimated memory use, in bytes.
     pub(super) bytes: usize,
@@ -33,12 +43,16 @@ pub(super) struct Totals {
 
 impl Totals {
     pub(super) fn of(record: &Stored) -> Self {
-        let bytes = SLOT_BYTES + record.heap_bytes();
-        Self { records: 1, expiring: record.has_ends().into(), bytes, hash: record.hash() }
+        let (key, value, meta) = record.parts();
+        let (leased, expiring) = (usize::from(meta.ends.lease_id != 0), usize::from(meta.ends.deadline_ms != 0));
+        let bytes = SLOT_BYTES + expiring * DEADLINE_BYTES + record.heap_bytes();
+        // Recompute the hash, because storing it would cost 16 bytes per record.
+        Self { records: 1, leased, expiring, bytes, hash: hash::pair(key, value, &meta) }
     }
 
     pub(super) fn add(&mut self, other: Self) {
         self.records += other.records;
+        self.leased += other.leased;
         self.expiring += other.expiring;
         self.bytes += other.bytes;
         self.hash = self.hash.wrapping_add(other.hash);
@@ -46,6 +60,7 @@ impl Totals {
 
     pub(super) fn subtract(&mut self, other: Self) {
         self.records -= other.records;
+        self.leased -= other.leased;
         self.expiring -= other.expiring;
         self.bytes -= other.bytes;
         self.hash = self.hash.wrapping_sub(other.hash);
@@ -60,6 +75,8 @@ pub(super) struct Page {
     prefix: Key,
     hints: Vec<u32>,
     records: Vec<Stored>,
+    /// The expiry time of each record. To save memory, the list stays empty until a record has a TTL.
+    deadlines: Vec<Option<NonZeroU64>>,
     totals: Totals,
     /// A lower bound for the `mod_revision` of all records in the page.
     revision_min: u64,
@@ -70,7 +87,8 @@ impl Page {
     pub(super) fn new(records: Vec<Stored>) -> Self {
         let mut totals = Totals::default();
         records.iter().for_each(|record| totals.add(Totals::of(record)));
-        let mut page = Self { prefix: Key::new(&[]), hints: Vec::new(), records, totals, revision_min: 0 };
+        let (hints, deadlines) = Default::default();
+        let mut page = Self { prefix: Key::new(&[]), hints, records, deadlines, totals, revision_min: 0 };
         page.reindex();
         page
     }
@@ -90,6 +108,21 @@ impl Page {
 
     pub(super) fn revision_min(&self) -> u64 {
         self.revision_min
+    }
+
+    /// Returns the earliest expiry time of any record.
+    pub(super) fn next_deadline(&self) -> Option<NonZeroU64> {
+        self.deadlines.iter().flatten().copied().min()
+    }
+
+    /// Returns the first record that expires at exactly `deadline`.
+    pub(super) fn expiring_at(&self, deadline: NonZeroU64) -> Option<&Stored> {
+        self.deadlines.iter().position(|other| *other == Some(deadline)).map(|index| &self.records[index])
+    }
+
+    /// Iterates over the records that have a lease.
+    pub(super) fn leased(&self) -> impl Iterator<Item = &Stored> {
+        self.records.iter().filter(|record| record.ends().lease_id != 0).take(self.totals.leased)
     }
 
     /// Returns the smallest key. Panics if the page is empty.
@@ -136,6 +169,13 @@ impl Page {
     pub(super) fn put(&mut self, position: Result<usize, usize>, record: Stored) -> Option<Stored> {
         self.totals.add(Totals::of(&record));
         self.revision_min = self.revision_min.min(record.mod_revision());
+        if self.totals.expiring > 0 || !self.deadlines.is_empty() {
+            self.deadlines.resize(self.records.len(), None);
+            match position {
+                Ok(index) => self.deadlines[index] = deadline(&record),
+                Err(index) => self.deadlines.insert(index, deadline(&record)),
+            }
+        }
         match position {
             Ok(index) => {
                 self.totals.subtract(Totals::of(&self.records[index]));
@@ -156,12 +196,18 @@ impl Page {
     pub(super) fn remove(&mut self, index: usize) -> Stored {
         self.totals.subtract(Totals::of(&self.records[index]));
         self.hints.remove(index);
+        if !self.deadlines.is_empty() {
+            self.deadlines.remove(index);
+        }
         self.records.remove(index)
     }
 
     /// Moves some records to a new page.
     pub(super) fn drain(&mut self, indexes: Range<usize>) -> Self {
         self.hints.drain(indexes.clone());
+        if !self.deadlines.is_empty() {
+            self.deadlines.drain(indexes.clone());
+        }
         let drained = Self::new(self.records.drain(indexes).collect());
         self.totals.subtract(drained.totals);
         drained
@@ -188,15 +234,21 @@ impl Page {
         self.reindex();
     }
 
-    /// Recomputes the prefix, the hints and `revision_min`, and frees spare capacity.
+    /// Recomputes the prefix, the hints, the deadlines and `revision_min`, and frees spare capacity.
     fn reindex(&mut self) {
         self.records.shrink_to_fit();
+        self.deadlines =
+            if self.totals.expiring > 0 { self.records.iter().map(deadline).collect() } else { Vec::new() };
         let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else { return };
         let shared = common_prefix(first.key(), last.key());
         self.prefix = Key::new(&first.key()[..shared]);
         self.hints = self.records.iter().map(|record| hint(&record.key()[shared..])).collect();
         self.revision_min = self.records.iter().map(Stored::mod_revision).min().unwrap_or(0);
     }
+}
+
+fn deadline(record: &Stored) -> Option<NonZeroU64> {
+    NonZeroU64::new(record.ends().deadline_ms)
 }
 
 /// Returns the first four bytes, padded with zeros, as a number that sorts like the bytes.

@@ -4,10 +4,8 @@
 //! records are passed to [`Superseded`], which keeps them only if a read view needs them. When no view is open, a write
 //! updates just one map entry.
 
-use std::collections::BTreeSet;
 use std::mem;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use itertools::Itertools;
@@ -18,9 +16,8 @@ use super::deletions::Deletions;
 use super::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats, Past};
 use super::key::Key;
 use super::leases::Leases;
-use super::memory::map_entry_bytes;
 use super::meta::{Ends, Meta};
-use super::page::Page;
+use super::page::{Page, SharedPage};
 use super::record::Stored;
 use super::record_map::RecordMap;
 use super::scan::{ChunkLimit, Found, KeyRange, Order};
@@ -38,22 +35,18 @@ const LAST_CHANGES_BYTES_MAX: usize = 1 << 20;
 /// Minimum number of pages for which a range delete is processed page by page instead of key by key.
 const BULK_PAGES_MIN: usize = if cfg!(test) { 3 } else { 32 };
 
-const DEADLINE_BYTES: usize = map_entry_bytes(size_of::<(u64, Key)>());
-
 /// A key and the record that it had at some revision.
 type KeyAtRevision<'a> = (&'a [u8], Option<&'a Stored>);
 
-/// The key-value data, together with its leases, deadlines, history and current revision.
+/// The key-value data, together with its leases, history and current revision.
 ///
 /// Invariants:
 ///
-/// - `deadlines` contains `(deadline, key)` if and only if the key's record has that deadline.
 /// - A key is attached to a lease if and only if its record refers to that lease.
 /// - Every lease that a record refers to exists.
 #[derive(Default)]
 pub(super) struct Pairs {
     live: RecordMap,
-    deadlines: BTreeSet<(u64, Key)>,
     pub(super) leases: Leases,
     superseded: Superseded,
     history: History,
@@ -62,8 +55,6 @@ pub(super) struct Pairs {
     compacted: u64,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
-    /// Estimated memory used by `deadlines`, in bytes.
-    deadline_bytes: usize,
 }
 
 impl Pairs {
@@ -77,12 +68,11 @@ impl Pairs {
     ) -> Result<Self, u64> {
         let history = History::default().anew(revision, deletions);
         let mut loaded = Self { leases, history, revision, ..Self::default() };
-        for record in live.pages().flat_map(expiring) {
-            let ends = record.ends();
-            if ends.lease_id != 0 && !loaded.leases.contains(ends.lease_id) {
-                return Err(ends.lease_id);
+        for record in live.pages().flat_map(Page::leased) {
+            let lease_id = record.ends().lease_id;
+            if !loaded.leases.attach(lease_id, &Key::new(record.key())) {
+                return Err(lease_id);
             }
-            loaded.bind(&Key::new(record.key()), ends);
         }
         Ok(Self { live, ..loaded })
     }
@@ -91,14 +81,9 @@ impl Pairs {
     pub(super) fn load_past(&mut self, compacted: u64, last_changes: Option<&internal::LastChanges>) {
         self.compacted = compacted;
         let Some(last) = last_changes.filter(|_| self.revision > 0) else { return };
-        let stored = |pair: &internal::Pair| {
-            let ends = Ends { lease_id: pair.lease_id, deadline_ms: pair.deadline_ms };
-            let internal::Pair { create_revision, mod_revision, version, .. } = *pair;
-            Stored::new(&pair.key, &pair.value, Meta { create_revision, mod_revision, version, ends })
-        };
         let changes = last.changes.iter().map(|change| {
             let new = self.get(&change.key).filter(|new| new.mod_revision() == self.revision).cloned();
-            Entry { revision: self.revision, new, old: change.previous.as_ref().map(stored) }
+            Entry { revision: self.revision, new, old: change.previous.as_ref().map(Stored::from) }
         });
         let changes: Vec<Entry> = changes.collect();
         // If a transaction created a key and deleted it again, the snapshot lacks the created record. Treat that
@@ -186,20 +171,20 @@ impl Pairs {
             self.history.note_deletions(revision, pages[0].first_key(), pages[pages.len() - 1].last_key());
         }
         if is_bulk {
-            self.pages_removed(pages.into_iter().map(Arc::new).collect());
+            self.pages_removed(pages);
         } else {
-            pages.iter().flat_map(Page::records).for_each(|old| self.changed(None, Some(old.clone())));
+            pages.iter().flat_map(|page| page.records()).for_each(|old| self.changed(None, Some(old.clone())));
         }
         count
     }
 
-    /// Updates the leases, deadlines, read views and history after whole pages of keys were deleted. This is the bulk
+    /// Updates the leases, read views and history after whole pages of keys were deleted. This is the bulk
     /// version of [`Pairs::changed`].
-    fn pages_removed(&mut self, pages: Vec<Arc<Page>>) {
+    fn pages_removed(&mut self, pages: Vec<SharedPage>) {
         self.is_changed = true;
-        for page in &pages {
-            self.history.record_deleted(self.revision + 1, page);
-            expiring(page).for_each(|old| self.unbind(&Key::new(old.key()), old.ends(), Ends::default()));
+        self.history.record_deleted(self.revision + 1, &pages);
+        for old in pages.iter().flat_map(|page| page.leased()) {
+            self.leases.detach(old.ends().lease_id, &Key::new(old.key()));
         }
         self.superseded.keep_pages(pages, self.revision + 1);
     }
@@ -213,16 +198,17 @@ impl Pairs {
         self.revision
     }
 
-    /// Updates the leases, deadlines, read views and history after a key was written or deleted.
+    /// Updates the leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
         self.is_changed = true;
         let entry = Entry { revision: self.revision + 1, new, old };
-        let [ends, old_ends] =
-            [&entry.new, &entry.old].map(|record| record.as_ref().map(Stored::ends).unwrap_or_default());
-        if ends != old_ends {
+        let [lease_id, old_lease_id] =
+            [&entry.new, &entry.old].map(|record| record.as_ref().map_or(0, |record| record.ends().lease_id));
+        if lease_id != old_lease_id {
+            // Lease ID 0 means "no lease". Both calls ignore it.
             let key = Key::new(entry.as_ref().key());
-            self.bind(&key, ends);
-            self.unbind(&key, old_ends, ends);
+            self.leases.attach(lease_id, &key);
+            self.leases.detach(old_lease_id, &key);
         }
         if let Some(old) = &entry.old {
             self.superseded.keep(old.clone(), entry.revision);
@@ -230,39 +216,15 @@ impl Pairs {
         self.history.record(entry);
     }
 
-    /// Attaches `key` to its lease and adds it to the deadline index, as specified by `ends`.
-    fn bind(&mut self, key: &Key, ends: Ends) {
-        if ends.lease_id != 0 {
-            self.leases.attach(ends.lease_id, key);
-        }
-        if ends.deadline_ms != 0 && self.deadlines.insert((ends.deadline_ms, key.clone())) {
-            self.deadline_bytes += DEADLINE_BYTES + key.heap_bytes();
-        }
-    }
-
-    /// Detaches `key` from its old lease and cancels its old deadline. `ends` holds the old expiry settings and `now`
-    /// holds the new ones. A setting that has not changed is left in place.
-    fn unbind(&mut self, key: &Key, ends: Ends, now: Ends) {
-        if ends.lease_id != 0 && ends.lease_id != now.lease_id {
-            self.leases.detach(ends.lease_id, key);
-        }
-        if ends.deadline_ms != 0
-            && ends.deadline_ms != now.deadline_ms
-            && self.deadlines.remove(&(ends.deadline_ms, key.clone()))
-        {
-            self.deadline_bytes -= DEADLINE_BYTES + key.heap_bytes();
-        }
-    }
-
     /// Returns the key with the earliest deadline, if that deadline is at or before `now`.
     pub(super) fn due(&self, now: ClusterTime) -> Option<Key> {
-        let (deadline_ms, key) = self.deadlines.first()?;
-        (*deadline_ms <= now.as_millis() || mutant!(ExpireEarly)).then(|| key.clone())
+        let next = self.live.next_expiring()?;
+        (next.ends().deadline_ms <= now.as_millis() || mutant!(ExpireEarly)).then(|| Key::new(next.key()))
     }
 
     /// Returns the earliest expiry time of any key with a TTL.
     pub(super) fn next_deadline(&self) -> Option<ClusterTime> {
-        self.deadlines.first().map(|(deadline_ms, _)| ClusterTime::from_millis(*deadline_ms))
+        self.live.next_expiring().map(|next| ClusterTime::from_millis(next.ends().deadline_ms))
     }
 
     /// Iterates over the live pairs in `range`, in key order.
@@ -431,7 +393,7 @@ impl Pairs {
 
     /// Returns the memory used by live pairs and leases, excluding old records kept for read views.
     pub(super) fn data_bytes(&self) -> usize {
-        self.live.totals().bytes + self.deadline_bytes + self.leases.memory_bytes()
+        self.live.totals().bytes + self.leases.memory_bytes()
     }
 
     /// Recomputes [`Pairs::hash`] and [`Pairs::memory_bytes`] from scratch and checks the invariants.
@@ -443,7 +405,7 @@ impl Pairs {
         let anew = Self::from_records(copy.finish(), self.revision, leases, self.deletions().clone());
         let anew = anew.expect("every referenced lease should exist");
         assert_eq!(self.leases.recount(), (self.leases.hash(), self.leases.memory_bytes()));
-        assert_eq!(anew.deadlines, self.deadlines);
+        assert_eq!(anew.next_deadline(), self.next_deadline());
         assert!(anew.leases.iter().eq(self.leases.iter()));
         assert!(anew.leases.iter().all(|lease| anew.leases.keys(lease.id) == self.leases.keys(lease.id)));
         assert_eq!(self.history.recount(), self.history.stats());
@@ -454,9 +416,4 @@ impl Pairs {
 fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
     let end = range.end().map_or(Bound::Unbounded, |end| Bound::Excluded(end.as_ref()));
     (Bound::Included(range.start().as_ref()), end)
-}
-
-/// Iterates over the records in `page` that have a lease or a deadline.
-fn expiring(page: &Page) -> impl Iterator<Item = &Stored> {
-    page.records().iter().filter(|record| record.has_ends()).take(page.totals().expiring)
 }

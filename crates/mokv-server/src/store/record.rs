@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 use mokv_proto::internal;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 use triomphe::ThinArc;
 
 use super::cluster_time::ClusterTime;
-use super::hash;
 use super::memory::ALLOCATION_BYTES;
 use super::meta::{Ends, Meta};
 
@@ -55,11 +54,11 @@ impl Stored {
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        self.meta_and_value().1
+        self.parts().1
     }
 
     pub(super) fn meta(&self) -> Meta {
-        self.meta_and_value().0
+        self.parts().2
     }
 
     pub(super) fn mod_revision(&self) -> u64 {
@@ -70,14 +69,12 @@ impl Stored {
         self.meta().ends
     }
 
-    pub(super) fn has_ends(&self) -> bool {
-        self.ends() != Ends::default()
-    }
-
-    /// Computes the record's contribution to the state hash. It is not cached, which saves 16 bytes per record.
-    pub(super) fn hash(&self) -> u128 {
-        let (meta, value) = self.meta_and_value();
-        hash::pair(self.key(), value, &meta)
+    /// Returns the key, the value and the metadata. This is faster than reading them separately.
+    pub(super) fn parts(&self) -> (&[u8], &[u8], Meta) {
+        let (key, mut rest) = self.split_key();
+        let [create_revision, version, lease_id, deadline_ms] = std::array::from_fn(|_| take_varint(&mut rest));
+        let ends = Ends { lease_id, deadline_ms };
+        (key, rest, Meta { create_revision, mod_revision: self.mod_revision(), version, ends })
     }
 
     /// Returns the key and the bytes that follow it.
@@ -85,13 +82,6 @@ impl Stored {
         let mut slice = &self.0.slice;
         let key_bytes = take_varint(&mut slice);
         slice.split_at(key_bytes as usize)
-    }
-
-    fn meta_and_value(&self) -> (Meta, &[u8]) {
-        let mut rest = self.split_key().1;
-        let [create_revision, version, lease_id, deadline_ms] = std::array::from_fn(|_| take_varint(&mut rest));
-        let ends = Ends { lease_id, deadline_ms };
-        (Meta { create_revision, mod_revision: self.mod_revision(), version, ends }, rest)
     }
 
     /// Returns the size of the record's allocation, including the reference count and the length field.
@@ -116,8 +106,26 @@ impl Stored {
     }
 }
 
+/// Decodes a varint and advances `slice`. Skips validation, because this module wrote the bytes.
+#[inline]
 fn take_varint(slice: &mut &[u8]) -> u64 {
-    decode_varint(slice).expect("records contain only valid varints")
+    let (mut number, mut shift) = (0, 0);
+    while let Some(byte) = slice.split_off_first() {
+        number |= u64::from(byte & 0x7f) << shift;
+        if *byte < 0x80 {
+            break;
+        }
+        shift += 7;
+    }
+    number
+}
+
+impl From<&internal::Pair> for Stored {
+    fn from(pair: &internal::Pair) -> Self {
+        let internal::Pair { create_revision, mod_revision, version, lease_id, deadline_ms, .. } = *pair;
+        let ends = Ends { lease_id, deadline_ms };
+        Self::new(&pair.key, &pair.value, Meta { create_revision, mod_revision, version, ends })
+    }
 }
 
 impl AsRef<[u8]> for Stored {
@@ -144,6 +152,7 @@ impl From<Stored> for Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::page::Totals;
 
     #[test]
     fn expiry_is_stored_only_when_set() {
@@ -159,7 +168,7 @@ mod tests {
                 assert_eq!((stored.value(), stored.meta()), (&b"value"[..], meta));
                 let more = 9 * [lease_id, deadline_ms].iter().filter(|number| **number == u64::MAX).count();
                 assert_eq!(stored.heap_bytes(), plain.heap_bytes() + more);
-                assert_eq!(stored.hash() == plain.hash(), ends == Ends::default());
+                assert_eq!(Totals::of(&stored).hash == Totals::of(&plain).hash, ends == Ends::default());
                 let record = Record::from(stored);
                 assert_eq!((&record.value[..], record.version, record.lease_id), (&b"value"[..], 3, lease_id));
                 assert_eq!(record.deadline, ClusterTime::from_wire(deadline_ms));

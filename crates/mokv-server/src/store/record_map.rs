@@ -3,12 +3,15 @@
 //! Pages need about a third of the memory of one map entry per key. They also make large range deletes fast, because
 //! whole pages are removed without reading their records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::num::NonZeroU64;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
+use triomphe::UniqueArc;
+
 use super::key::Key;
-use super::page::{Page, Totals};
+use super::page::{Page, SharedPage, Totals};
 use super::record::Stored;
 use super::scan::KeyRange;
 
@@ -19,13 +22,17 @@ const FIRST_PAGE: &str = "the first page starts at the empty key";
 /// Each page is stored under a start key, and holds all keys from there up to the start key of the next page. The first
 /// page starts at the empty key and always exists.
 pub(super) struct RecordMap {
-    pages: BTreeMap<Key, Page>,
+    /// `UniqueArc` lets a range delete pass pages to the history without copying them.
+    pages: BTreeMap<Key, UniqueArc<Page>>,
+    /// The earliest expiry time and the start key of each page that contains a key with a TTL.
+    deadlines: BTreeSet<(NonZeroU64, Key)>,
     totals: Totals,
 }
 
 impl Default for RecordMap {
     fn default() -> Self {
-        Self { pages: BTreeMap::from([(Key::new(&[]), Page::new(Vec::new()))]), totals: Totals::default() }
+        let pages = BTreeMap::from([(Key::new(&[]), UniqueArc::new(Page::new(Vec::new())))]);
+        Self { pages, deadlines: BTreeSet::new(), totals: Totals::default() }
     }
 }
 
@@ -35,7 +42,13 @@ impl RecordMap {
     }
 
     pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
-        self.pages.values()
+        self.pages.values().map(|page| &**page)
+    }
+
+    /// Returns the record whose TTL expires first. Ties go to the smallest key.
+    pub(super) fn next_expiring(&self) -> Option<&Stored> {
+        let (deadline, start) = self.deadlines.first()?;
+        self.pages[start].expiring_at(*deadline)
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
@@ -70,11 +83,11 @@ impl RecordMap {
     }
 
     /// Removes all records in `range`, and returns them as non-empty pages in key order.
-    pub(super) fn remove_range(&mut self, range: &KeyRange) -> Vec<Page> {
+    pub(super) fn remove_range(&mut self, range: &KeyRange) -> Vec<SharedPage> {
         if range.is_empty() {
             return Vec::new();
         }
-        let drain = |page: &mut Page| page.drain(page.indexes(range));
+        let drain = |page: &mut Page| SharedPage::new(page.drain(page.indexes(range)));
         let mut removed = vec![self.update(range.start(), drain)];
         // The pages between the first and the last page lie completely inside the range.
         let last = range.end().map(|end| self.page_of(end).0.clone());
@@ -82,10 +95,7 @@ impl RecordMap {
             self.pages.range::<[u8], _>((Excluded(&range.start()[..]), Unbounded)).map(|(start, _)| start);
         let inner: Vec<Key> =
             after_first.take_while(|start| last.as_ref().is_none_or(|last| *start < last)).cloned().collect();
-        for page in inner.iter().filter_map(|start| self.pages.remove(start)) {
-            self.totals.subtract(page.totals());
-            removed.push(page);
-        }
+        removed.extend(inner.into_iter().map(|start| self.remove_page(start).shareable()));
         if let Some(end) = range.end() {
             removed.push(self.update(end, drain));
             self.merge_if_sparse(end);
@@ -101,21 +111,41 @@ impl RecordMap {
             Some(key) => self.pages.range(..=key),
             None => self.pages.range::<[u8], _>((Unbounded, Included(key))),
         };
-        pages.next_back().expect(FIRST_PAGE)
+        let (start, page) = pages.next_back().expect(FIRST_PAGE);
+        (start, page)
     }
 
-    /// Modifies the page that is responsible for `key`, and updates the totals.
+    /// Modifies the page that is responsible for `key`, and updates the totals and the deadline index.
     fn update<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Page) -> T) -> T {
-        let (_, page) = self.pages.range_mut(..=Key::new(key)).next_back().expect(FIRST_PAGE);
+        let (start, page) = self.pages.range_mut(..=Key::new(key)).next_back().expect(FIRST_PAGE);
         self.totals.subtract(page.totals());
+        let old_deadline = page.next_deadline();
         let result = change(page);
         self.totals.add(page.totals());
+        let new_deadline = page.next_deadline();
+        if new_deadline != old_deadline {
+            if let Some(deadline) = old_deadline {
+                self.deadlines.remove(&(deadline, start.clone()));
+            }
+            self.deadlines.extend(new_deadline.map(|deadline| (deadline, start.clone())));
+        }
         result
     }
 
     fn add_page(&mut self, page: Page) {
+        let start = Key::new(page.first_key());
         self.totals.add(page.totals());
-        self.pages.insert(Key::new(page.first_key()), page);
+        self.deadlines.extend(page.next_deadline().map(|deadline| (deadline, start.clone())));
+        self.pages.insert(start, UniqueArc::new(page));
+    }
+
+    fn remove_page(&mut self, start: Key) -> UniqueArc<Page> {
+        let page = self.pages.remove(&start).expect("the page was just found");
+        self.totals.subtract(page.totals());
+        if let Some(deadline) = page.next_deadline() {
+            self.deadlines.remove(&(deadline, start));
+        }
+        page
     }
 
     /// Merges the page of `key` into the previous page if it is at most a quarter full.
@@ -124,8 +154,7 @@ impl RecordMap {
         if start.as_slice().is_empty() || !page.is_sparse() {
             return;
         }
-        let page = self.pages.remove(&start.clone()).expect("the page was just found");
-        self.totals.subtract(page.totals());
+        let page = UniqueArc::into_inner(self.remove_page(start.clone()));
         let upper = self.update(key, |previous| {
             previous.append(page);
             previous.split_if_full()
@@ -137,7 +166,8 @@ impl RecordMap {
 /// Builds a [`RecordMap`] from records in strictly ascending key order.
 #[derive(Default)]
 pub(super) struct RecordMapBuilder {
-    map: RecordMap,
+    pages: Vec<Page>,
+    len: usize,
     /// The records of the next page.
     pending: Vec<Stored>,
     pending_bytes: usize,
@@ -145,27 +175,49 @@ pub(super) struct RecordMapBuilder {
 
 impl RecordMapBuilder {
     pub(super) fn len(&self) -> usize {
-        self.map.totals.records + self.pending.len()
+        self.len
     }
 
-    pub(super) fn last_key(&self) -> Option<&[u8]> {
-        self.pending.last().map(Stored::key)
+    pub(super) fn first_key(&self) -> Option<&[u8]> {
+        self.pages.first().map(Page::first_key).or_else(|| self.pending.first().map(Stored::key))
+    }
+
+    /// Returns whether `key` is larger than all keys added so far.
+    pub(super) fn ends_before(&self, key: &[u8]) -> bool {
+        let last = self.pending.last().map(Stored::key).or_else(|| self.pages.last().map(Page::last_key));
+        last.is_none_or(|last| last < key)
     }
 
     pub(super) fn push(&mut self, record: Stored) {
         if Page::is_full_at(self.pending.len() + 1, self.pending_bytes) {
-            self.map.add_page(Page::new(mem::take(&mut self.pending)));
-            self.pending_bytes = 0;
+            self.close_page();
         }
+        self.len += 1;
         self.pending_bytes += record.heap_bytes();
         self.pending.push(record);
     }
 
-    pub(super) fn finish(mut self) -> RecordMap {
+    /// Adds all records of `next`, whose keys must be larger than all keys added so far.
+    pub(super) fn append(&mut self, mut next: Self) {
+        self.close_page();
+        next.close_page();
+        self.len += next.len;
+        self.pages.append(&mut next.pages);
+    }
+
+    /// Turns the pending records into a page, which includes hashing them.
+    pub(super) fn close_page(&mut self) {
         if !self.pending.is_empty() {
-            self.map.add_page(Page::new(self.pending));
+            self.pages.push(Page::new(mem::take(&mut self.pending)));
+            self.pending_bytes = 0;
         }
-        self.map
+    }
+
+    pub(super) fn finish(mut self) -> RecordMap {
+        self.close_page();
+        let mut map = RecordMap::default();
+        self.pages.into_iter().for_each(|page| map.add_page(page));
+        map
     }
 }
 
@@ -175,7 +227,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::meta::Meta;
+    use crate::store::meta::{Ends, Meta};
 
     /// Generates keys with shared prefixes, trailing zeros and equal hints, both shorter and longer than inline keys.
     fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -185,6 +237,12 @@ mod tests {
 
     fn keys<'a>(records: impl Iterator<Item = &'a Stored>) -> Vec<Vec<u8>> {
         records.map(|record| record.key().to_vec()).collect()
+    }
+
+    /// Creates a record. Values of up to three bytes get a TTL, so that many records have the same deadline or none.
+    fn record(key: &[u8], value: &[u8]) -> Stored {
+        let deadline_ms = if value.len() < 4 { value.len() as u64 } else { 0 };
+        Stored::new(key, value, Meta { ends: Ends { lease_id: 0, deadline_ms }, ..Meta::default() })
     }
 
     proptest! {
@@ -200,7 +258,7 @@ mod tests {
                 prop_assert_eq!(map.get(&key).map(value), model.get(&key).cloned());
                 match kind {
                     0 => {
-                        prop_assert_eq!(keys(map.remove_range(&range).iter().flat_map(Page::records)), inside);
+                        prop_assert_eq!(keys(map.remove_range(&range).iter().flat_map(|page| page.records())), inside);
                         model.retain(|key, _| !range.contains(key));
                     }
                     1 => {
@@ -210,11 +268,14 @@ mod tests {
                     }
                     2..8 => prop_assert_eq!(map.remove(&key).as_ref().map(value), model.remove(&key)),
                     _ => {
-                        let (_, old) = map.put(&key, |_| Stored::new(&key, &other, Meta::default()));
+                        let (_, old) = map.put(&key, |_| record(&key, &other));
                         prop_assert_eq!(old.as_ref().map(value), model.insert(key, other));
                     }
                 }
-                let records = model.iter().map(|(key, value)| Stored::new(key, value, Meta::default()));
+                let records = model.iter().map(|(key, value)| record(key, value));
+                let expiring = records.clone().filter(|record| record.ends().deadline_ms > 0);
+                let next = expiring.min_by_key(|record| record.ends().deadline_ms);
+                prop_assert_eq!(map.next_expiring().map(Stored::key), next.as_ref().map(Stored::key));
                 prop_assert_eq!(map.totals(), Page::new(records.collect()).totals());
                 prop_assert!(map.pages().skip(1).all(|page| !page.records().is_empty()), "empty pages are freed");
             }

@@ -1,8 +1,6 @@
 //! Pages that a large range delete removed, kept for read views that were opened before the delete.
 
-use std::sync::Arc;
-
-use super::page::Page;
+use super::page::SharedPage;
 use super::record::Stored;
 use super::scan::KeyRange;
 
@@ -11,7 +9,7 @@ pub(super) struct RemovedPages {
     /// The revision of the delete.
     pub(super) removed_at: u64,
     /// Non-empty pages in key order. They are shared with the history.
-    pub(super) pages: Vec<Arc<Page>>,
+    pub(super) pages: Vec<SharedPage>,
 }
 
 impl RemovedPages {
@@ -31,7 +29,7 @@ impl RemovedPages {
     }
 
     /// Returns the pages that contain `key` or larger keys.
-    fn starting_at(&self, key: &[u8]) -> &[Arc<Page>] {
+    fn starting_at(&self, key: &[u8]) -> &[SharedPage] {
         &self.pages[self.pages.partition_point(|page| page.last_key() < key)..]
     }
 }

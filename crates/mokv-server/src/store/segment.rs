@@ -1,10 +1,8 @@
 //! Segments, the units in which the history stores and evicts changes.
 
-use std::sync::Arc;
-
 use super::deletions::Deletions;
 use super::memory::vec_entry_bytes;
-use super::page::Page;
+use super::page::SharedPage;
 use super::record::Stored;
 use super::scan::KeyRange;
 
@@ -56,7 +54,7 @@ pub(super) struct Segment {
     pub(super) first: u64,
     pub(super) entries: Vec<Entry>,
     /// The revision of a large range delete, and one of the pages that it removed.
-    pub(super) deleted: Option<(u64, Arc<Page>)>,
+    pub(super) deleted: Option<(u64, SharedPage)>,
     pub(super) bytes: usize,
 }
 

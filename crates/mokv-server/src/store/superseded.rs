@@ -9,16 +9,15 @@
 
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
-use std::sync::Arc;
 
 use super::key::Key;
 use super::memory::{map_entry_bytes, vec_entry_bytes};
-use super::page::Page;
+use super::page::SharedPage;
 use super::record::Stored;
 use super::removed_pages::RemovedPages;
 
 /// Data that no read view needs any more. The caller frees it after releasing the store lock.
-pub(super) type Collected = (Vec<Stored>, Vec<Arc<Page>>);
+pub(super) type Collected = (Vec<Stored>, Vec<SharedPage>);
 
 /// An old record and the revision that overwrote or deleted it.
 pub(super) struct Version {
@@ -68,7 +67,7 @@ pub(super) struct Superseded {
     /// Pages removed by large range deletes, oldest delete first.
     removed: Vec<RemovedPages>,
     /// Removed pages that no read view needs any more. [`Superseded::collect`] returns them.
-    unneeded: Vec<Arc<Page>>,
+    unneeded: Vec<SharedPage>,
     memory_bytes: usize,
 }
 
@@ -109,7 +108,7 @@ impl Superseded {
     }
 
     /// Keeps the pages that a range delete removed at `revision`, if a read view may need them.
-    pub(super) fn keep_pages(&mut self, mut pages: Vec<Arc<Page>>, revision: u64) {
+    pub(super) fn keep_pages(&mut self, mut pages: Vec<SharedPage>, revision: u64) {
         let Some((newest, _)) = self.pinned.last_key_value() else { return };
         pages.retain(|page| page.revision_min() <= *newest);
         if !pages.is_empty() {

@@ -19,16 +19,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use mokv_proto::internal::{LogId, SnapshotHead};
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::codec::{Block, DecodeError, Encoder};
+use super::codec::Encoder;
+use super::load::load_file;
 use super::reader::CheckedFile;
 use super::{SnapshotError, SnapshotReader, SnapshotReceiver};
 use crate::environment::disk::{Disk, OpenMode};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
-use crate::store::{Checkpoint, ChunkLimit, KeyRange, LoadError, Loaded, Loader};
+use crate::store::{Checkpoint, ChunkLimit, KeyRange, Loaded};
 
 /// Number of snapshots to retain. If the newest is corrupt, the state can be rebuilt from the previous snapshot and the
 /// log.
@@ -36,9 +36,6 @@ const KEPT: usize = 2;
 
 const COMPLETE: &str = ".snap";
 const TEMPORARY: &str = ".tmp";
-
-/// Maximum number of blocks buffered between the reader task and the loader task, typically 1 MiB in total.
-const BLOCKS_AHEAD: usize = 4;
 
 /// Metadata of a complete snapshot file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -360,60 +357,4 @@ where
 {
     let done = tasks.run_disk(name, async move { Ok(job.await) }).await;
     done.map_err(|source| SnapshotError::Io { path: path.into(), source })?
-}
-
-/// Loads the store contents from a snapshot file.
-pub(super) async fn load_file(tasks: &Tasks, file: CheckedFile) -> Result<Loaded, SnapshotError> {
-    let path = file.path().to_owned();
-    let (sender, blocks) = mpsc::channel(BLOCKS_AHEAD);
-    // Use two tasks, so that reading and verifying the file overlaps with building the store.
-    let reading = run(tasks, "snapshot-read", &path, file.send_blocks(sender));
-    let loading = run(tasks, "snapshot-load", &path, load(path.clone(), blocks));
-    let (read, loaded) = futures_util::future::join(reading, loading).await;
-    // Report the read error first, because a failed read also causes loading to fail.
-    read.and(loaded)
-}
-
-/// Builds the store contents from a stream of snapshot blocks.
-async fn load(path: PathBuf, mut blocks: mpsc::Receiver<Block>) -> Result<Loaded, SnapshotError> {
-    let damaged = |problem| SnapshotError::Damaged { path: path.clone(), problem };
-    let wrong = |problem| SnapshotError::WrongState { path: path.clone(), problem };
-    // The first block holds the snapshot's metadata. If it does not arrive, the task reading the file has failed and
-    // will report the actual error.
-    let Some(Block::Head(head)) = blocks.recv().await else { return Err(SnapshotError::Cancelled) };
-    let mut loader = Loader::new(*head).map_err(wrong)?;
-    while let Some(block) = blocks.recv().await {
-        push_block(&mut loader, block).map_err(|error| match error {
-            BlockError::Damaged(problem) => damaged(problem),
-            BlockError::WrongState(problem) => wrong(problem),
-        })?;
-    }
-    loader.finish().map_err(wrong)
-}
-
-/// An error from loading a snapshot block.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum BlockError {
-    #[error(transparent)]
-    Damaged(DecodeError),
-    #[error(transparent)]
-    WrongState(LoadError),
-}
-
-/// Decodes the sessions or key-value pairs in `block` and adds them to `loader`.
-pub(crate) fn push_block(loader: &mut Loader, block: Block) -> Result<(), BlockError> {
-    match block {
-        Block::Head(_) => unreachable!("the decoder rejects a second head block"),
-        Block::Sessions(sessions) => {
-            for session in sessions {
-                loader.push_session(session.map_err(BlockError::Damaged)?).map_err(BlockError::WrongState)?;
-            }
-        }
-        Block::Pairs(pairs) => {
-            for pair in pairs {
-                loader.push_pair(pair.map_err(BlockError::Damaged)?).map_err(BlockError::WrongState)?;
-            }
-        }
-    }
-    Ok(())
 }

@@ -12,6 +12,7 @@
 
 pub mod codec;
 mod files;
+mod load;
 mod reader;
 mod receiver;
 mod stream;
@@ -23,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use codec::{DecodeError, ItemTooLarge};
-pub(crate) use files::push_block;
 pub use files::{Backup, SnapshotInfo, Snapshots};
+pub(crate) use load::push_block;
 pub use reader::SnapshotReader;
 pub use receiver::SnapshotReceiver;
 pub use stream::SnapshotStream;

@@ -104,13 +104,14 @@ impl CheckedFile {
         }
     }
 
-    /// Sends decoded blocks to `blocks` until the file ends or the receiver is dropped.
-    pub(super) async fn send_blocks(mut self, blocks: mpsc::Sender<Block>) -> Result<(), SnapshotError> {
+    /// Sends the blocks to `queues` in round-robin order, until the file ends or a queue is closed.
+    pub(super) async fn send_blocks(mut self, mut queues: Vec<mpsc::Sender<Block>>) -> Result<(), SnapshotError> {
         while self.read().await?.is_some() {
             while let Some(block) = self.next_block()? {
-                if blocks.send(block).await.is_err() {
+                if queues[0].send(block).await.is_err() {
                     return Ok(());
                 }
+                queues.rotate_left(1);
             }
         }
         Ok(())
@@ -146,6 +147,7 @@ impl CheckedFile {
         let chunk = self.file.read_at(self.offset, len as usize).await;
         let chunk = chunk.map_err(|source| SnapshotError::Io { path: self.path.clone(), source })?;
         self.offset += len;
+        self.file.evict(self.offset);
         self.decoder.push(&chunk);
         Ok(Some(chunk.into()))
     }

@@ -72,3 +72,14 @@ fn evicted_range_deletes_are_reported_to_watchers_as_compacted() {
         assert!(log.store.search_forgotten(100, &KeyRange::prefix("c")).is_ok());
     }
 }
+
+#[test]
+fn a_very_large_delete_evicts_no_history_while_it_is_applied() {
+    let mut log = Log { store: Store::with_history(10_000), ..Log::new() };
+    log.store.hold_large();
+    (0..3).for_each(|_| fill(&mut log, "a", "value"));
+    let oldest = log.store.history().oldest;
+    assert!(oldest > 0, "the history should be full");
+    delete(&mut log, "a");
+    assert_eq!(log.store.history().oldest, oldest);
+}

@@ -347,3 +347,21 @@ fn a_damaged_snapshot_is_refused() {
     let newer = internal::SnapshotHead { feature_level: FEATURE_LEVEL + 1, ..head.clone() };
     assert_eq!(load(&newer, &sessions, &pairs), Err(LoadError::Newer(FEATURE_LEVEL + 1)));
 }
+
+#[test]
+fn key_order_is_checked_within_and_between_snapshot_batches() {
+    let mut log = Log::new();
+    log.apply(&["a", "b", "c", "d"].map(|key| command::set(key, "value")));
+    let checkpoint = log.checkpoint();
+    let pairs = scan_all(|range| checkpoint.scan(range, ChunkLimit::default()), KeyRange::all());
+    let load = |batches: &[&[usize]]| {
+        let mut loader = Loader::new(checkpoint.head("cluster"))?;
+        for batch in batches {
+            loader.push_batch(batch.iter().map(|index| pairs[*index].clone()).collect())?;
+        }
+        loader.finish().map(drop)
+    };
+    assert_eq!(load(&[&[0, 1], &[], &[2, 3]]), Ok(()));
+    assert_eq!(load(&[&[0, 2], &[], &[1, 3]]), Err(LoadError::KeyOrder { number: 2 }));
+    assert_eq!(load(&[&[0, 1], &[3, 2]]), Err(LoadError::KeyOrder { number: 3 }));
+}
