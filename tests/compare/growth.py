@@ -25,14 +25,15 @@ SMALL = 500_000
 VALUE = "x" * 256
 
 
-def load(binary: Path, leader: Server, pairs: int) -> None:
-    """Imports the keys that `mokv bench` uses."""
+def load(binary: Path, leader: Server, pairs: int, prefix: str = "mokv-bench", ttl_ms: int = 0) -> None:
+    """Imports pairs. By default, they have the keys that `mokv bench` uses."""
+    fields = f'"value":"{VALUE}"' + (f',"ttl_ms":{ttl_ms}' if ttl_ms else "")
     command = [str(binary), "import", "--in-flight=256", "--endpoints", leader.address, "-"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as importer:
         assert importer.stdin
         for caller in range(CALLERS):
             keys = range(pairs // CALLERS)
-            importer.stdin.writelines(f'{{"key":"mokv-bench/{caller}/{key}","value":"{VALUE}"}}\n' for key in keys)
+            importer.stdin.writelines(f'{{"key":"{prefix}/{caller}/{key}",{fields}}}\n' for key in keys)
     if importer.returncode:
         raise SystemExit("the import failed")
 
@@ -79,12 +80,24 @@ def start_and_catch_up(server: Server) -> float:
     return time.monotonic() - began
 
 
+def spread(values: list[float]) -> str:
+    """Formats the median and the range of `values`."""
+    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
 def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[list[str]]:
     """Yields the rows of the table."""
     leader, follower = large.leader(), large.followers()[0]
 
     def stall(name: str, action: Callable[[], object]) -> list[str]:
         return [f"p99 / slowest call {name}", latency_during(binary, leader, action)]
+
+    def delete(prefix: str) -> None:
+        subprocess.check_output([str(binary), "delete", "--prefix", prefix, "--endpoints", leader.address])
+
+    def restart() -> float:
+        follower.kill()
+        return start_and_catch_up(follower)
 
     # The follower misses the import, so that it needs a snapshot to catch up.
     throughput(binary, leader, CALLERS)
@@ -97,17 +110,18 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     added_bytes = (leader.peak_megabytes() - small.leader().peak_megabytes()) * 1e6 / (pairs - SMALL)
     key_bytes = statistics.mean(len(f"mokv-bench/50/{key}") for key in range(pairs // CALLERS))
     yield ["memory per additional pair, beyond key and value", f"{added_bytes - key_bytes - len(VALUE):.0f} B"]
-    rounds = [(throughput(binary, small.leader(), SMALL), throughput(binary, leader, pairs)) for _ in range(5)]
+    rounds = [(throughput(binary, small.leader(), SMALL), throughput(binary, leader, pairs)) for _ in range(9)]
     few, many = map(statistics.median, zip(*rounds, strict=True))
     yield [f"mixed calls per second, {SMALL:,} pairs", f"{few:,.0f}"]
-    yield [f"mixed calls per second, {pairs:,} pairs", f"{many:,.0f} ({many / few:.2f})"]
+    yield [f"mixed calls per second, {pairs:,} pairs", f"{many:,.0f}"]
+    yield ["ratio of the two, in nine rounds", spread([second / first for first, second in rounds])]
     small.close()
 
-    follower.kill()
-    yield ["restart after `kill -9`, until a linearizable read", f"{start_and_catch_up(follower):.1f} s"]
+    yield ["seconds from a restart to a linearizable read, in three rounds", spread([restart() for _ in range(3)])]
     # This prefix matches 11 callers: 1, and 10 to 19.
-    delete = [str(binary), "delete", "--prefix", "mokv-bench/1", "--endpoints", leader.address]
-    yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: subprocess.check_output(delete))
+    yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: delete("mokv-bench/1"))
+    load(binary, leader, pairs // 10, "expiring", ttl_ms=3_600_000)
+    yield stall(f"while {pairs // 10:,} keys with TTLs are deleted", lambda: delete("expiring/"))
 
 
 def main() -> None:
