@@ -1,10 +1,20 @@
 //! Tests graceful leaves in clusters of mokv-serf and HashiCorp agents.
 
+use std::time::Duration;
+
 use mokv_serf::serf::{Event, Status};
 
-use crate::ours::Recipe;
-use crate::pair;
+use crate::ours::{Ours, Recipe};
 use crate::theirs::{Theirs, here};
+
+/// Starts and joins one agent of each kind, with periodic state syncs postponed until after the test.
+///
+/// In Serf's protocol, a state sync during a leave reports the leave's timestamp as a join. The receiver then ignores
+/// the leave announcement. HashiCorp's agent needs no setting, because it waits 30 s before its first sync.
+fn pair() -> (Theirs, Ours) {
+    let year = Duration::from_secs(365 * 24 * 3600);
+    crate::pair_with(&Recipe { push_pull_interval: Some(year), ..Recipe::new() })
+}
 
 #[test]
 fn rust_agent_leaves_and_rejoins() {
@@ -44,9 +54,7 @@ fn go_agent_leaves_and_rejoins() {
     if !here("go_agent_leaves_and_rejoins") {
         return;
     }
-    let mut theirs = Theirs::start("a", &[]);
-    let ours = Recipe::new().start("m");
-    ours.join(theirs.addr);
+    let (mut theirs, ours) = pair();
     ours.sees("a", Status::Alive);
     theirs.run("leave", &[]);
     assert!(theirs.exit().success());

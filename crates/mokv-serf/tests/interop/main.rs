@@ -33,8 +33,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Starts a two-node cluster with a HashiCorp agent named "a" and a mokv-serf agent named "m".
 pub(crate) fn pair() -> (Theirs, Ours) {
+    pair_with(&Recipe::new())
+}
+
+/// Like [`pair`], but starts the mokv-serf agent with the given options.
+pub(crate) fn pair_with(recipe: &Recipe) -> (Theirs, Ours) {
     let theirs = Theirs::start("a", &[]);
-    let ours = Recipe::new().start("m");
+    let ours = recipe.start("m");
     ours.join(theirs.addr);
     theirs.sees("m", "alive");
     (theirs, ours)

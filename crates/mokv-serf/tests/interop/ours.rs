@@ -24,6 +24,8 @@ pub(crate) struct Recipe {
     pub(crate) compression: bool,
     /// Overrides the interval between attempts to reconnect to failed members.
     pub(crate) reconnect_interval: Option<Duration>,
+    /// Overrides the interval between full state syncs.
+    pub(crate) push_pull_interval: Option<Duration>,
     pub(crate) wrap: fn(UdpTcp) -> Arc<dyn Transport>,
 }
 
@@ -34,6 +36,7 @@ impl Recipe {
             key: None,
             compression: true,
             reconnect_interval: None,
+            push_pull_interval: None,
             wrap: |transport| Arc::new(transport),
         }
     }
@@ -71,6 +74,7 @@ impl Ours {
         let codec = Codec { keyring, compression: recipe.compression, ..Codec::default() };
         let mut config = Config::new(gossip::Config::lan(name.into(), recipe.addr), codec);
         config.reconnect_interval = recipe.reconnect_interval.unwrap_or(config.reconnect_interval);
+        config.gossip.push_pull_interval = recipe.push_pull_interval.unwrap_or(config.gossip.push_pull_interval);
         config.tags = [("rpc_addr".into(), rpc_addr(recipe.addr).as_str().into())].into();
 
         let runtime = Builder::new_current_thread().enable_all().build().expect("runtime");
