@@ -242,6 +242,11 @@ impl Store {
             let (now, later) = rest.split_at(locked_together(rest));
             let mut state = self.shared.write();
             state.cluster_time = state.cluster_time.max(cluster_time);
+            state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
+                Op::Set(set) => Some(&set.key[..]),
+                Op::Delete(delete) => Some(&delete.key[..]),
+                _ => None,
+            }));
             outcomes.extend(now.iter().map(|(command, op)| state.execute(command, op, at.term)));
             if later.is_empty() {
                 state.settle(at);

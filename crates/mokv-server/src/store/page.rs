@@ -4,6 +4,7 @@
 //! common prefix of its keys, and for each key a hint: the four bytes after the prefix. A search compares hints first,
 //! and reads a record only if the hints are equal.
 
+use std::hint::black_box;
 use std::num::NonZeroU64;
 use std::ops::Range;
 
@@ -142,11 +143,39 @@ impl Page {
             return Err(if key < prefix { 0 } else { self.records.len() });
         };
         let wanted = hint(rest);
-        // Scan linearly, because the CPU then loads all cache lines in parallel, unlike in a binary search.
-        let start = self.hints.iter().map(|hint| u32::from(*hint < wanted)).sum::<u32>() as usize;
+        let start = self.hints_below(wanted);
         let ties = self.hints[start..].iter().take_while(|hint| **hint == wanted).count();
         let found = self.records[start..start + ties].binary_search_by(|record| record.key().cmp(key));
         found.map(|index| start + index).map_err(|index| start + index)
+    }
+
+    fn hints_below(&self, wanted: u32) -> usize {
+        // Scan linearly, because the CPU then loads all cache lines in parallel, unlike in a binary search.
+        self.hints.iter().map(|hint| u32::from(*hint < wanted)).sum::<u32>() as usize
+    }
+
+    /// Loads the memory needed to update each key in its page into the CPU cache.
+    ///
+    /// A single lookup waits for several cache misses in a row. Doing each step for all keys at once lets the CPU wait
+    /// for many misses in parallel.
+    pub(super) fn prefetch(lookups: &[(&Self, &[u8])]) {
+        for (page, _) in lookups {
+            black_box((page.totals, page.records.len(), page.deadlines.len(), page.hints.first().copied()));
+        }
+        for (page, _) in lookups {
+            prefetch(&page.hints);
+        }
+        let records = lookups.iter().filter_map(|(page, key)| {
+            let rest = key.get(page.prefix.as_slice().len()..)?;
+            page.records.get(page.hints_below(hint(rest)))
+        });
+        let records: Vec<&Stored> = records.collect();
+        for record in &records {
+            black_box(record.mod_revision());
+        }
+        for record in &records {
+            prefetch(record.value());
+        }
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
@@ -244,6 +273,14 @@ impl Page {
         self.prefix = Key::new(&first.key()[..shared]);
         self.hints = self.records.iter().map(|record| hint(&record.key()[shared..])).collect();
         self.revision_min = self.records.iter().map(Stored::mod_revision).min().unwrap_or(0);
+    }
+}
+
+/// Loads up to the first 512 bytes of `items` into the CPU cache.
+fn prefetch<T: Copy>(items: &[T]) {
+    const CACHE_LINE_BYTES: usize = 64;
+    for item in items.iter().step_by(CACHE_LINE_BYTES / size_of::<T>()).take(8) {
+        black_box(*item);
     }
 }
 

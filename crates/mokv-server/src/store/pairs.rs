@@ -136,6 +136,10 @@ impl Pairs {
         self.history = self.history.anew(self.revision, Deletions::unknown_until(self.revision));
     }
 
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.live.prefetch(keys);
+    }
+
     pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
         self.live.get(key)
     }

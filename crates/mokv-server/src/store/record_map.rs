@@ -17,6 +17,9 @@ use super::scan::KeyRange;
 
 const FIRST_PAGE: &str = "the first page starts at the empty key";
 
+/// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
+const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
+
 /// Records ordered by key.
 ///
 /// Each page is stored under a start key, and holds all keys from there up to the start key of the next page. The first
@@ -53,6 +56,23 @@ impl RecordMap {
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
         self.page_of(key).1.get(key)
+    }
+
+    /// Loads the records of `keys` into the CPU cache, to speed up the writes that follow.
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        if self.totals.records < PREFETCH_RECORDS_MIN {
+            return;
+        }
+        let mut lookups: Vec<(&Page, &[u8])> = Vec::new();
+        for key in keys {
+            let page = self.page_of(key).1;
+            // Stop at two consecutive keys in the same page. Sequential writes have few cache misses anyway.
+            if lookups.last().is_some_and(|(last, _)| std::ptr::eq(*last, page)) {
+                break;
+            }
+            lookups.push((page, key));
+        }
+        Page::prefetch(&lookups);
     }
 
     /// Iterates over the records in `range`, in key order.
