@@ -55,6 +55,7 @@ impl Storage {
             StateMachine::new(store.clone(), snapshots.clone(), data_dir.watch_cluster_id(), Arc::default());
         let storage = |error: String| NodeError::Raft(StartError::Storage(error));
         drop_overruled(&mut log, &snapshots).await.map_err(|error| storage(error.to_string()))?;
+        crate::raft::replay::committed(&tasks, &mut log, &store).await.map_err(|error| storage(error.to_string()))?;
         let mut helper = StorageHelper::new(&mut log, &mut state_machine).with_id(data_dir.identity().node_id);
         helper.get_initial_state().await.map_err(|error| storage(error.to_string()))?;
         Ok(Self { tasks, data_dir, log, snapshots, store, state_machine })

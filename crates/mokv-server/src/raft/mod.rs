@@ -16,6 +16,7 @@ pub mod log;
 pub mod metrics;
 pub mod network;
 mod parts;
+pub(crate) mod replay;
 pub mod room;
 mod slow_network;
 pub mod snapshot;
@@ -403,6 +404,7 @@ impl Raft {
     ) -> Result<Self, StartError> {
         let config = Arc::new(options.config()?);
         drop_overruled(&mut log, &snapshots).await.map_err(|error| StartError::Storage(error.to_string()))?;
+        replay::committed(tasks, &mut log, &store).await.map_err(|error| StartError::Storage(error.to_string()))?;
         let node_id = caller.node_id;
         let counters = Arc::<ConsensusMetrics>::default();
         let state_machine = StateMachine::new(store, snapshots.clone(), caller.cluster_id.clone(), counters.clone());

@@ -82,7 +82,7 @@ pub(crate) fn decode_membership(encoded: &[u8]) -> io::Result<StoredMembership> 
     stored_membership_from_proto(stored).map_err(io::Error::other)
 }
 
-fn position(id: &LogId) -> Position {
+pub(super) fn position(id: &LogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
