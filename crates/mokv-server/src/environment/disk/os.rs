@@ -23,7 +23,7 @@ const ZEROS_BYTES: usize = 256 * 1024;
 
 /// Number of bytes to free at a time when deleting a large file. Freeing gigabytes at once can block every sync on the
 /// same disk for hundreds of milliseconds.
-const FREE_STEP_BYTES: u64 = 16 << 20;
+const FREE_STEP_BYTES: u64 = 1 << 20;
 
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;

@@ -392,7 +392,6 @@ impl Writer {
         if dropped.is_empty() {
             return Ok(());
         }
-        self.settle_removal().await;
         self.remove(dropped)
     }
 
@@ -400,9 +399,17 @@ impl Writer {
     fn remove(&mut self, segments: Vec<Written>) -> Result<(), LogFailure> {
         let (done, removal) = oneshot::channel();
         let (shared, disk, dir) = (self.shared.clone(), self.disk.clone(), self.dir.clone());
+        let previous = self.removal.take();
         let removing = async move {
+            if let Some(previous) = previous {
+                drop(previous.await);
+            }
             for Written { segment, .. } in segments {
-                disk.remove(&segment.path).await.map_err(LogFailure::io("remove", &segment.path))?;
+                let path = segment.path.clone();
+                // Gradual removal truncates the file, so use it only if no reader still holds the segment.
+                let is_unused = Arc::into_inner(segment).is_some();
+                let removal = if is_unused { disk.remove_large(&path) } else { disk.remove(&path) };
+                removal.await.map_err(LogFailure::io("remove", &path))?;
             }
             disk.sync_dir(&dir).await.map_err(LogFailure::io("sync", &dir))
         };
