@@ -311,11 +311,13 @@ impl RaftLogStorage<TypeConfig> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let queue = self.requests.reserve().await.map_err(|_| self.ended())?;
-        // Enqueue the request while holding the lock, so that the writer receives entries in log order.
         let mut tail = self.tail();
         for entry in &entries {
             tail.append(entry.clone()).map_err(io::Error::other)?;
         }
+        // Unlock before waking the writer, which needs the lock right away. Entries still arrive in log order, because
+        // only one task appends.
+        drop(tail);
         queue.send(Request::Append { entries, flushed: callback });
         Ok(())
     }
