@@ -10,7 +10,6 @@
 
 use std::any::Any;
 use std::convert::Infallible;
-use std::fmt;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -20,8 +19,6 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures_util::future::{Either, Ready, ready};
 use http_body_util::{BodyExt, Limited};
-use mokv_proto::api::kv_server::KvServer;
-use mokv_proto::etcd::etcdserverpb::kv_server::KvServer as EtcdKvServer;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
@@ -33,8 +30,8 @@ use tonic::{Code, Status};
 use super::call::audit::{Audited, Client};
 use super::call::caller::{Admission, STRANGER_REQUEST_BYTES_MAX};
 use super::call::{caller, status};
-use super::etcd::{self, Etcd, RequiredLeader};
-use super::kv::KvService;
+use super::direct::Direct;
+use super::etcd::{self, RequiredLeader};
 use super::port::open_connections::ConnectionInfo;
 use crate::environment::traces::CallSpan;
 use crate::node::Node;
@@ -43,7 +40,7 @@ use crate::rpc::metrics::grpc::{Call, CallType};
 use crate::store::access::Asker;
 
 /// Header that specifies how the request messages are compressed.
-const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub(super) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// Header that lists the compression formats the client accepts. Python and C++ clients always offer gzip, even when
 /// compression is not worthwhile.
@@ -97,20 +94,6 @@ pub(super) struct Edge {
     direct: Direct,
 }
 
-/// The most frequently called services. They bypass the router, because routing would add about 10% to the cost of each
-/// call.
-#[derive(Clone)]
-pub(super) struct Direct {
-    pub(super) kv: KvServer<KvService>,
-    pub(super) etcd_kv: EtcdKvServer<Etcd>,
-}
-
-impl fmt::Debug for Direct {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Direct").finish_non_exhaustive()
-    }
-}
-
 impl Edge {
     pub(super) fn new(
         node: Node,
@@ -123,12 +106,8 @@ impl Edge {
     }
 
     fn handle(&mut self, request: Request<Body>) -> Handler {
-        let path = request.uri().path();
-        if path.starts_with("/api.KV/") {
-            return Either::Right(Either::Right(self.direct.kv.call(request)));
-        }
-        match path.starts_with("/etcdserverpb.KV/") {
-            true => Either::Right(Either::Right(self.direct.etcd_kv.call(request))),
+        match Direct::serves(request.uri().path()) {
+            true => Either::Right(Either::Right(self.direct.call(request))),
             false => Either::Left(self.routes.call(request)),
         }
     }

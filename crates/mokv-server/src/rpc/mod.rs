@@ -7,6 +7,7 @@
 mod auth;
 mod call;
 mod cluster;
+mod direct;
 mod edge;
 mod etcd;
 mod health;
@@ -23,9 +24,7 @@ mod tests;
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use mokv_proto::api::kv_server::KvServer;
 use mokv_proto::auth::auth_server::AuthServer;
 use mokv_proto::cluster::cluster_server::ClusterServer;
 use mokv_proto::etcd::etcdserverpb as etcdpb;
@@ -34,7 +33,6 @@ use mokv_proto::etcd::v3lockpb::lock_server::LockServer;
 use mokv_proto::inspect::inspect_server::InspectServer;
 use mokv_proto::{ETCD_DESCRIPTORS, PUBLIC_DESCRIPTORS};
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 use tonic::service::Routes;
@@ -43,52 +41,33 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::call::audit;
 pub use self::call::status::DOMAIN;
+use self::direct::Direct;
 pub use self::edge::CLUSTER;
 pub use self::health::Health;
 pub use self::kv::{CONSISTENCY, REVISION};
 pub use self::metrics::http;
-use self::port::http1;
 use self::port::incoming::{self, Places};
 pub use self::port::incoming::{CONNECTIONS_MAX, Listener};
 pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
+use self::port::protocol;
 pub use self::port::tls::Tls;
-use self::port::{FRAME_BYTES, HEADER_BYTES_MAX};
 use crate::backup::Backup;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
 use crate::node::watches::Watches;
 use crate::rpc::metrics::GrpcMetrics;
 
-// There is deliberately no maximum connection age. When a busy connection is closed, even gracefully, common clients
-// such as tonic report their unsent requests as cancelled. The application then cannot tell whether a write was
-// applied.
-
-/// Interval and timeout for HTTP/2 keep-alive pings. Together they limit how long a connection to a dead host stays
-/// open.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum number of concurrent calls per connection, including long-lived watches. The client queues any further
-/// calls.
-const STREAMS_MAX: u32 = 16 << 10;
-
-/// HTTP/2 flow control windows. The stream window allows a few large values to be in flight. The connection window
-/// limits how much data the server buffers per connection.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-
-/// Maximum number of streams that a client may reset before the server has accepted them. Exceeding the limit closes
-/// the whole connection. The `h2` default of 20 is too low for clients that cancel many calls at once.
-const CANCELLED_MAX: usize = 4 << 10;
-
 /// Enables gzip for a generated gRPC service. A response is compressed only if the request was compressed (see
 /// [`edge`]).
 macro_rules! compressible {
     ($service:expr) => {
-        $service.accept_compressed(CompressionEncoding::Gzip).send_compressed(CompressionEncoding::Gzip)
+        $service
+            .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
+            .send_compressed(tonic::codec::CompressionEncoding::Gzip)
     };
 }
+use compressible;
 
 /// A gRPC service that can be added to the server.
 pub trait Service:
@@ -116,7 +95,7 @@ impl<S> Service for S where
 pub struct Server {
     node: Node,
     routes: Routes,
-    direct: edge::Direct,
+    direct: Direct,
     watches: Watches,
     health: Health,
     metrics: Arc<GrpcMetrics>,
@@ -137,7 +116,6 @@ impl Server {
         let request_bytes_max = node.limits().request_bytes_max;
         let (health, watches) = (Health::new(node.readiness()), node.watches().clone());
         let kv = kv::KvService::new(node.clone(), health.stopping());
-        let kv = KvServer::new(kv).max_decoding_message_size(request_bytes_max);
         let own_cluster = edge::OwnCluster::new(node.data_dir().watch_cluster_id());
         let tls = Arc::<OnceLock<Tls>>::default();
         let cluster = ClusterServer::new(cluster::ClusterService::new(node.clone(), tls.clone()));
@@ -145,8 +123,7 @@ impl Server {
         let inspect = InspectServer::new(inspect::InspectService::new(node.clone(), backup.clone()));
         let auth = AuthServer::new(auth::AuthService::new(node.clone()));
         let etcd = etcd::Etcd::new(node.clone(), health.stopping());
-        let etcd_kv = etcdpb::kv_server::KvServer::new(etcd.clone()).max_decoding_message_size(request_bytes_max);
-        let direct = edge::Direct { kv: compressible!(kv), etcd_kv: compressible!(etcd_kv) };
+        let direct = Direct::new(kv, etcd.clone(), request_bytes_max);
         let routes = Routes::default()
             .add_service(compressible!(etcdpb::watch_server::WatchServer::new(etcd.clone())))
             .add_service(compressible!(etcdpb::lease_server::LeaseServer::new(etcd.clone())))
@@ -249,7 +226,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// Returns an error if the transport fails internally. Client and network failures never cause an error.
+    /// Never fails. The `Result` keeps the signature compatible with earlier releases.
     pub async fn serve(
         self,
         listener: impl Listener,
@@ -272,21 +249,8 @@ impl Server {
         let services = edge::Edge::new(node.clone(), routes, direct, metrics, cluster);
         let (tasks, front) = (node.tasks().clone(), web::Front::new(services, node, pages));
         let connections = incoming::connections(listener, connections, places, tls);
-        transport::Server::builder()
-            .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
-            .max_concurrent_streams(STREAMS_MAX)
-            .max_frame_size(FRAME_BYTES)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_max_header_list_size(HEADER_BYTES_MAX)
-            .http2_max_pending_accept_reset_streams(Some(CANCELLED_MAX))
-            .serve_with_incoming_shutdown(
-                front.clone(),
-                http1::without_http1(connections, tasks, front, is_stopping),
-                stopping,
-            )
-            .await
+        protocol::serve(connections, tasks, front, is_stopping, stopping).await;
+        Ok(())
     }
 }
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataMap;
 
-const GRPC_TIMEOUT: &str = "grpc-timeout";
+const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The server reserves `1 / ANSWER_PART` of the client's timeout for sending the response. Without this margin, the
 /// client would time out before receiving the server's more specific error.
@@ -17,7 +18,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 /// Returns the deadline for a call, based on the client's timeout but at most `max` from now. Uses `max` if the client
 /// set no timeout.
 pub(in crate::rpc) fn of_call(metadata: &MetadataMap, max: Duration) -> Instant {
-    Instant::now() + caller_timeout(metadata).map_or(max, |timeout| max.min(answer_before(timeout)))
+    Instant::now() + caller_timeout(metadata.as_ref()).map_or(max, |timeout| max.min(answer_before(timeout)))
 }
 
 /// Returns the deadline for a pipelined operation, at most `max` from now. A `timeout_ms` of 0 means that the client
@@ -30,7 +31,7 @@ pub(in crate::rpc) fn of_operation(timeout_ms: u32, max: Duration) -> Instant {
 /// Returns a deadline based on the client's timeout, if it set one. No upper limit is applied, because streams may run
 /// indefinitely.
 pub(in crate::rpc) fn of_caller(metadata: &MetadataMap) -> Option<Instant> {
-    caller_timeout(metadata).map(|timeout| Instant::now() + answer_before(timeout))
+    caller_timeout(metadata.as_ref()).map(|timeout| Instant::now() + answer_before(timeout))
 }
 
 fn answer_before(timeout: Duration) -> Duration {
@@ -39,8 +40,8 @@ fn answer_before(timeout: Duration) -> Duration {
 
 /// Parses the `grpc-timeout` header, which consists of up to 8 digits and a unit. A malformed value is ignored, as in
 /// tonic.
-fn caller_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let text = metadata.get(GRPC_TIMEOUT)?.to_str().ok()?;
+pub(in crate::rpc) fn caller_timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;

@@ -8,13 +8,13 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::{Code, Status};
 
 use super::error;
 use crate::node::Node;
 
-const HAS_LEADER: &str = "hasleader";
+const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// Fails a call once the node has been without a leader for longer than a normal election takes.
 pub(in crate::rpc) struct RequiredLeader(BoxFuture<'static, ()>);

@@ -21,7 +21,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
-use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
@@ -333,10 +332,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
     }
 }
 
-impl<I> Connected for Connection<I> {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> ConnectionInfo {
+impl<I> Connection<I> {
+    pub(super) fn info(&self) -> ConnectionInfo {
         self.open.info()
     }
 }
@@ -408,10 +405,10 @@ mod tests {
         };
         let first = next().await;
         let (mut node, mut client) = (next().await, next().await);
-        assert_eq!([&first, &node, &client].map(|of| of.connect_info().is_for_nodes()), [false, true, true]);
+        assert_eq!([&first, &node, &client].map(|of| of.info().is_for_nodes()), [false, true, true]);
         drop(first);
-        assert!(!next().await.connect_info().is_for_nodes(), "a client slot should be free again");
-        node.connect_info().called_by_node();
+        assert!(!next().await.info().is_for_nodes(), "a client slot should be free again");
+        node.info().called_by_node();
         tokio::time::pause();
         assert_eq!(client.read_u8().await.expect_err("cut").kind(), io::ErrorKind::TimedOut);
         let later = tokio::time::timeout(NODE_TIMEOUT * 10, node.read_u8()).await;
@@ -429,7 +426,7 @@ mod tests {
             incoming.next().await.expect("never ends").expect("connection")
         };
         let (mut known, mut oldest) = (next().await, next().await);
-        known.connect_info().called_by_known();
+        known.info().called_by_known();
         let (_second, _third) = (next().await, next().await);
         assert_eq!(oldest.read_u8().await.expect_err("closed").kind(), io::ErrorKind::ConnectionAborted);
         clients[0].write_all(b"x").await.expect("write");

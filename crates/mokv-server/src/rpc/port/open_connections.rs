@@ -21,10 +21,9 @@ impl OpenConnections {
     /// Registers a connection. It counts as open until the returned [`OpenConnection`] is dropped.
     pub(super) fn open(&self, address: Option<SocketAddr>, stranger: Option<Stranger>) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
-        let (open, is_counted) = (self.clone(), Arc::new(AtomicBool::new(true)));
+        let (open, is_counted) = (self.clone(), AtomicBool::new(true));
         let (is_for_nodes, speaker) = Default::default();
-        let stranger = stranger.map(Arc::new);
-        OpenConnection(ConnectionInfo { open, is_counted, is_for_nodes, speaker, address, stranger })
+        OpenConnection(ConnectionInfo(Arc::new(State { open, is_counted, is_for_nodes, speaker, address, stranger })))
     }
 
     /// Waits until all counted connections are closed.
@@ -62,62 +61,65 @@ pub(in crate::rpc) enum Speaker {
 
 /// Information about a connection, attached to each of its requests.
 #[derive(Debug, Clone)]
-pub(in crate::rpc) struct ConnectionInfo {
+pub(in crate::rpc) struct ConnectionInfo(Arc<State>);
+
+#[derive(Debug)]
+struct State {
     open: OpenConnections,
-    is_counted: Arc<AtomicBool>,
+    is_counted: AtomicBool,
     /// Whether only cluster members may use this connection. Set if the connection was accepted after the client
     /// connection limit was reached. Cleared as soon as a member sends a request on it.
-    is_for_nodes: Arc<AtomicBool>,
+    is_for_nodes: AtomicBool,
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
-    speaker: Arc<OnceLock<Speaker>>,
+    speaker: OnceLock<Speaker>,
     address: Option<SocketAddr>,
     /// Entry in the registry of unauthenticated connections. `None` if the connection is reserved for nodes.
-    stranger: Option<Arc<Stranger>>,
+    stranger: Option<Stranger>,
 }
 
 impl ConnectionInfo {
     /// Records the client's identity. Called before the first request is read.
     pub(super) fn identify(&self, speaker: Speaker) {
         // `set` fails only if it is called twice, and each connection is identified only once.
-        drop(self.speaker.set(speaker));
+        drop(self.0.speaker.set(speaker));
     }
 
     /// Returns the client's address.
     pub(in crate::rpc) fn address(&self) -> Option<SocketAddr> {
-        self.address
+        self.0.address
     }
 
     pub(in crate::rpc) fn speaker(&self) -> Option<&Speaker> {
-        self.speaker.get()
+        self.0.speaker.get()
     }
 
     /// Records that an authenticated client has sent a request on this connection.
     pub(in crate::rpc) fn called_by_known(&self) {
-        if let Some(stranger) = &self.stranger {
+        if let Some(stranger) = &self.0.stranger {
             stranger.become_known();
         }
     }
 
     /// Reserves this connection for other nodes. Client requests on it will be rejected.
     pub(super) fn keep_for_nodes(&self) {
-        self.is_for_nodes.store(true, Ordering::Relaxed);
+        self.0.is_for_nodes.store(true, Ordering::Relaxed);
     }
 
     /// Records that another node has sent a request on this connection, which allows the connection to stay open.
     pub(in crate::rpc) fn called_by_node(&self) {
         if self.is_for_nodes() {
-            self.is_for_nodes.store(false, Ordering::Relaxed);
+            self.0.is_for_nodes.store(false, Ordering::Relaxed);
         }
     }
 
     pub(in crate::rpc) fn is_for_nodes(&self) -> bool {
-        self.is_for_nodes.load(Ordering::Relaxed)
+        self.0.is_for_nodes.load(Ordering::Relaxed)
     }
 
     /// Lets graceful shutdown proceed without waiting for this connection to close.
     pub(in crate::rpc) fn do_not_wait(&self) {
-        if self.is_counted.swap(false, Ordering::Relaxed) {
-            self.open.0.send_modify(|open| *open -= 1);
+        if self.0.is_counted.swap(false, Ordering::Relaxed) {
+            self.0.open.0.send_modify(|open| *open -= 1);
         }
     }
 }

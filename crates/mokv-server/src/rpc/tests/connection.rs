@@ -1,11 +1,14 @@
-//! Tests for behavior seen in other gRPC libraries: invalid `:authority` headers and compressed messages.
+//! Tests for behavior seen in other gRPC libraries: invalid `:authority` headers, timeouts and compressed messages.
 //!
 //! The `:authority` tests write raw HTTP/2 frames, because Rust clients refuse to send an invalid value.
+
+use std::time::Duration;
 
 use mokv_proto::api::{GetResponse, SetRequest};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::Code;
 use tonic::codec::CompressionEncoding;
 
@@ -64,6 +67,30 @@ impl Connection {
         Some(Frame { kind: head[3], stream, payload })
     }
 
+    async fn send_headers(&mut self, stream: u32, headers: &[(&str, &str)]) {
+        let block = headers.iter().flat_map(|(name, value)| {
+            // Encode the header as an HPACK literal with incremental indexing.
+            let mut field = vec![0x40, name.len() as u8];
+            field.extend(name.as_bytes());
+            field.push(value.len() as u8);
+            field.extend(value.as_bytes());
+            field
+        });
+        self.send(HEADERS, END_HEADERS, stream, &block.collect::<Vec<u8>>()).await;
+    }
+
+    /// Waits for the connection's first response, and returns the value of its header `name`.
+    async fn response_header(&mut self, name: &str) -> Option<String> {
+        loop {
+            let frame = self.receive().await.expect("a response");
+            if frame.kind == HEADERS {
+                let headers = loona_hpack::Decoder::new().decode(&frame.payload).expect("valid headers");
+                let (_, value) = headers.into_iter().find(|(found, _)| found == name.as_bytes())?;
+                return String::from_utf8(value).ok();
+            }
+        }
+    }
+
     /// Sends a `Get` request with the given `:authority`.
     async fn ask(&mut self, authority: &str, stream: u32, key: &str) {
         let headers = [
@@ -74,15 +101,7 @@ impl Connection {
             ("content-type", "application/grpc"),
             ("te", "trailers"),
         ];
-        let block = headers.map(|(name, value)| {
-            // Encode the header as an HPACK literal with incremental indexing.
-            let mut field = vec![0x40, name.len() as u8];
-            field.extend(name.as_bytes());
-            field.push(value.len() as u8);
-            field.extend(value.as_bytes());
-            field
-        });
-        self.send(HEADERS, END_HEADERS, stream, &block.concat()).await;
+        self.send_headers(stream, &headers).await;
         let request = get(key).encode_to_vec();
         let mut message = vec![0];
         message.extend((request.len() as u32).to_be_bytes());
@@ -181,4 +200,30 @@ async fn size_limit_applies_after_decompression() {
     let (code, reason, _) = super::reason(status);
     assert_eq!((code, reason.as_str()), (Code::ResourceExhausted, "REQUEST_TOO_LARGE"));
     kv.get(get("none")).await.expect_err("the connection lives");
+}
+
+#[tokio::test]
+async fn call_is_cancelled_when_its_timeout_expires() {
+    let server = Running::start(Setup::default()).await;
+    let mut connection = Connection::open(&server).await;
+    let headers = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":path", "/api.KV/Get"),
+        ("content-type", "application/grpc"),
+        ("grpc-timeout", "10m"),
+    ];
+    // The request message is never sent, so only the timeout can end the call.
+    connection.send_headers(1, &headers).await;
+    let status = timeout(Duration::from_secs(30), connection.response_header("grpc-status")).await;
+    assert_eq!(status.expect("a response").map(|code| Code::from_bytes(code.as_bytes())), Some(Code::Cancelled));
+}
+
+#[tokio::test]
+async fn http_response_has_a_date() {
+    let server = Running::start(Setup::default()).await;
+    let mut connection = Connection::open(&server).await;
+    connection.send_headers(1, &[(":method", "GET"), (":scheme", "http"), (":path", "/livez")]).await;
+    let date = connection.response_header("date").await.expect("a Date header");
+    assert!(httpdate::parse_http_date(&date).is_ok(), "{date}");
 }

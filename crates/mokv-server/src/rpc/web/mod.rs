@@ -30,26 +30,32 @@ mod watch;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
+use futures_util::{FutureExt, TryFutureExt};
 use http_body_util::Full;
 use serde_json::Value;
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::http::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, VARY,
+    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, DATE, HeaderName, HeaderValue, LOCATION,
+    VARY,
 };
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, Version};
 use tonic::codegen::{Body as HttpBody, Service};
+use tonic::{Status, TimeoutExpired};
 
 use self::caller::Caller;
 use self::login::Logins;
 use self::origin::Origins;
 use self::problem::Problem;
+use super::call::deadline::caller_timeout;
 use super::etcd::gateway;
 use super::metrics::http::Pages;
+use crate::environment::runtime::WallClock;
 use crate::node::Node;
 
 /// The content type prefix that identifies gRPC requests.
@@ -82,7 +88,8 @@ struct Web {
     logins: Logins,
 }
 
-/// Routes gRPC requests to the gRPC services and all other requests to the HTTP handlers.
+/// Routes gRPC requests to the gRPC services and all other requests to the HTTP handlers. Cancels a gRPC call that has
+/// no response when the client's timeout expires.
 #[derive(Debug, Clone)]
 pub(super) struct Front<S> {
     grpc: S,
@@ -123,11 +130,23 @@ impl<S: Services> Service<Request<Body>> for Front<S> {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let kind = request.headers().get(CONTENT_TYPE);
         if request.version() >= Version::HTTP_2 && kind.is_some_and(|kind| kind.as_bytes().starts_with(GRPC)) {
-            return Either::Left(self.grpc.call(request));
+            return match caller_timeout(request.headers()) {
+                None => Either::Left(self.grpc.call(request)),
+                Some(limit) => {
+                    let expired = |_| Ok(Status::cancelled(TimeoutExpired(()).to_string()).into_http());
+                    Either::Right(timeout(limit, self.grpc.call(request)).unwrap_or_else(expired).boxed())
+                }
+            };
         }
         let (grpc, web) = (self.grpc.clone(), self.web.clone());
-        Either::Right(answer(grpc, web, request).map(Ok).boxed())
+        Either::Right(answer(grpc, web, request).map(with_date).map(Ok).boxed())
     }
+}
+
+fn with_date(mut response: Response<Body>) -> Response<Body> {
+    let now = httpdate::fmt_http_date(UNIX_EPOCH + WallClock::System.now());
+    response.headers_mut().insert(DATE, HeaderValue::try_from(now).expect("a date is ASCII"));
+    response
 }
 
 async fn answer<S: Services>(grpc: S, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
