@@ -64,7 +64,7 @@ mod tests {
 
     fn metadata(timeout: &'static str) -> MetadataMap {
         let mut metadata = MetadataMap::new();
-        metadata.insert(GRPC_TIMEOUT, timeout.parse().expect("ascii"));
+        metadata.insert("grpc-timeout", timeout.parse().expect("ascii"));
         metadata
     }
 
@@ -84,7 +84,7 @@ mod tests {
             ("5x", None),
             ("", None),
         ] {
-            assert_eq!(caller_timeout(&metadata(text)), timeout, "{text}");
+            assert_eq!(caller_timeout(metadata(text).as_ref()), timeout, "{text}");
         }
     }
 

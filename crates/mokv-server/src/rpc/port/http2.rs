@@ -3,9 +3,11 @@
 //! This module uses hyper directly. tonic's server would clone and box the whole service for every call.
 
 use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -40,7 +42,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// the whole connection. The `h2` default of 20 is too low for clients that cancel many calls at once.
 const CANCELLED_MAX: usize = 4 << 10;
 
-/// Serves requests until the connection closes. Once `draining` is `true`, sends GOAWAY and finishes the open requests.
+/// Serves requests until the connection closes. Sends GOAWAY and finishes the open requests when `draining`
+/// becomes `true` or its sender is dropped.
 pub(super) async fn serve<I>(connection: Connection<I>, service: impl HttpService, mut draining: watch::Receiver<bool>)
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -49,7 +52,11 @@ where
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
-        service.borrow_mut().call(request)
+        // Move a panic to the request's own task, where it resets one stream instead of closing the connection.
+        match catch_unwind(AssertUnwindSafe(|| service.borrow_mut().call(request))) {
+            Ok(response) => Either::Left(response),
+            Err(panic) => Either::Right(async move { resume_unwind(panic) }),
+        }
     });
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())

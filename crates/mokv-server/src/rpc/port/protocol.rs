@@ -22,13 +22,13 @@ pub(in crate::rpc) async fn serve<I>(
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    // Each HTTP/2 connection holds a receiver of this channel.
+    // Every connection holds a receiver of this channel, unless it turns out to use HTTP/1.1.
     let draining = watch::Sender::new(false);
     {
         let mut connections = pin!(connections.take_until(shutdown));
         while let Some(connection) = connections.next().await {
             if let Ok(connection) = connection {
-                tasks.spawn(serve_one(connection, service.clone(), stopping.clone(), draining.clone()));
+                tasks.spawn(serve_one(connection, service.clone(), stopping.clone(), draining.subscribe()));
             }
         }
     }
@@ -40,7 +40,7 @@ async fn serve_one<I>(
     mut connection: Connection<I>,
     service: impl HttpService,
     mut stopping: watch::Receiver<bool>,
-    draining: watch::Sender<bool>,
+    draining: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -51,14 +51,68 @@ async fn serve_one<I>(
         () = http1::lingered(&mut stopping) => return,
     };
     match speaks_http2 {
-        Ok(true) => {
-            // Keep only a receiver, so that the connection also drains if the server is dropped.
-            let receiver = draining.subscribe();
+        Ok(true) => http2::serve(connection, service, draining).await,
+        Ok(false) => {
             drop(draining);
-            http2::serve(connection, service, receiver).await;
+            http1::serve(connection, service, stopping).await;
         }
-        Ok(false) => http1::serve(connection, service, stopping).await,
         // The client disconnected or timed out before sending a request.
         Err(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::future::{Ready, pending, poll_fn, ready};
+    use std::task::{Context, Poll};
+
+    use tokio::net::TcpListener;
+    use tonic::body::Body;
+    use tonic::codegen::Service;
+    use tonic::codegen::http::{Request, Response};
+    use tonic::transport::Endpoint;
+
+    use super::*;
+    use crate::rpc::port::incoming::{self, Places};
+    use crate::rpc::port::open_connections::{ConnectionInfo, OpenConnections};
+
+    /// Responds with the client's port in a header, and panics on the path `/panic`.
+    #[derive(Clone)]
+    struct ClientPort;
+
+    impl Service<Request<Body>> for ClientPort {
+        type Response = Response<Body>;
+        type Error = Infallible;
+        type Future = Ready<Result<Response<Body>, Infallible>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, request: Request<Body>) -> Self::Future {
+            assert_ne!(request.uri().path(), "/panic");
+            let client = request.extensions().get().and_then(ConnectionInfo::address).expect("an address");
+            ready(Ok(Response::builder().header("port", client.port()).body(Body::empty()).expect("a response")))
+        }
+    }
+
+    #[tokio::test]
+    async fn panic_while_routing_fails_one_request_and_keeps_the_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().expect("address")));
+        let connections = incoming::connections(listener, OpenConnections::default(), Places::new(8), None);
+        let (tasks, stopping) = (Tasks::from_os().expect("seed"), watch::Sender::new(false));
+        tasks.spawn(serve(connections, tasks.clone(), ClientPort, stopping.subscribe(), pending()));
+
+        let mut channel = endpoint.expect("a URI").connect().await.expect("connect");
+        let mut port_seen_at = async |path: &str| {
+            poll_fn(|cx| channel.poll_ready(cx)).await.expect("ready");
+            let response = channel.call(Request::post(path).body(Body::empty()).expect("a request")).await;
+            response.ok().map(|response| response.headers()["port"].clone())
+        };
+        let port = port_seen_at("/").await.expect("a response");
+        assert_eq!(port_seen_at("/panic").await, None);
+        assert_eq!(port_seen_at("/").await, Some(port));
     }
 }
