@@ -146,7 +146,13 @@ async fn run_link(
             let received = tokio::select! {
                 biased;
                 received = queue.recv_many(&mut jobs, ITEMS_MAX) => received,
-                () = &mut replaced => 0,
+                () = &mut replaced => {
+                    // Drain the queue instead of just dropping it. A job that is being sent at this moment would
+                    // otherwise stay in the channel, and its caller would wait until the deadline.
+                    queue.close();
+                    while queue.recv().await.is_some() {}
+                    0
+                }
             };
             // Under load, yield once so that more requests can join the queue and be forwarded in the same batch.
             if is_busy && received > 0 {

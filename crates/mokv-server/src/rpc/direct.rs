@@ -20,14 +20,16 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::CONTENT_TYPE;
-use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use tonic::codegen::{Body as HttpBody, BoxFuture, Service};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
 use super::compressible;
-use super::edge::ENCODING;
 use super::etcd::Etcd;
 use super::kv::KvService;
+
+/// Header that specifies how the request messages are compressed.
+pub(super) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 const KV: &str = "/api.KV/";
 const ETCD_KV: &str = "/etcdserverpb.KV/";

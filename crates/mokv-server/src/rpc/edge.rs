@@ -30,7 +30,7 @@ use tonic::{Code, Status};
 use super::call::audit::{Audited, Client};
 use super::call::caller::{Admission, STRANGER_REQUEST_BYTES_MAX};
 use super::call::{caller, status};
-use super::direct::Direct;
+use super::direct::{Direct, ENCODING};
 use super::etcd::{self, RequiredLeader};
 use super::port::open_connections::ConnectionInfo;
 use crate::environment::traces::CallSpan;
@@ -38,9 +38,6 @@ use crate::node::Node;
 use crate::rpc::metrics::GrpcMetrics;
 use crate::rpc::metrics::grpc::{Call, CallType};
 use crate::store::access::Asker;
-
-/// Header that specifies how the request messages are compressed.
-pub(super) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// Header that lists the compression formats the client accepts. Python and C++ clients always offer gzip, even when
 /// compression is not worthwhile.

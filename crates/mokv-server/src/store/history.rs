@@ -307,7 +307,8 @@ impl History {
                 self.grow(revision, page.totals().bytes);
             }
         }
-        // Check the size limit only after the last page, because a very large delete is exempt from the limit.
+        // Evict only after the last page. An earlier check would evict history for a delete that turns out to be so
+        // large that it does not count toward the size limit.
         drop(self.forget_surplus());
     }
 

@@ -27,7 +27,7 @@ const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
 pub(super) struct RecordMap {
     /// `UniqueArc` lets a range delete pass pages to the history without copying them.
     pages: BTreeMap<Key, UniqueArc<Page>>,
-    /// The earliest expiry time and the start key of each page that contains a key with a TTL.
+    /// One `(earliest expiry time, start key)` entry for each page that contains a key with a TTL.
     deadlines: BTreeSet<(NonZeroU64, Key)>,
     totals: Totals,
 }
@@ -66,7 +66,7 @@ impl RecordMap {
         let mut lookups: Vec<(&Page, &[u8])> = Vec::new();
         for key in keys {
             let page = self.page_of(key).1;
-            // Stop at two consecutive keys in the same page. Sequential writes have few cache misses anyway.
+            // Two consecutive keys in one page suggest sequential writes. Those rarely miss the cache, so skip the rest.
             if lookups.last().is_some_and(|(last, _)| std::ptr::eq(*last, page)) {
                 break;
             }

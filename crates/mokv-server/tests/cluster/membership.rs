@@ -15,11 +15,14 @@ async fn leadership_is_handed_over_without_a_failed_call() {
     let cluster = Cluster::start(3).await;
     let done = AtomicBool::new(false);
     let writing = |index: usize| {
-        let (node, done) = (&cluster.nodes[index], &done);
+        let (nodes, node, done) = (&cluster.nodes, &cluster.nodes[index], &done);
         async move {
             let mut count = 0;
             while !done.load(Ordering::SeqCst) {
-                node.set(&format!("key-{index}"), &count.to_string()).await.expect("no write fails");
+                if let Err(error) = node.set(&format!("key-{index}"), &count.to_string()).await {
+                    let statuses = futures_util::future::join_all(nodes.iter().map(|node| node.status())).await;
+                    panic!("write {count} through node {index} failed: {error}\n{statuses:#?}");
+                }
                 node.get(&format!("key-{index}")).await.expect("no read fails");
                 count += 1;
             }

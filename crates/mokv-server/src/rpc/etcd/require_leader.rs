@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio::task::unconstrained;
 use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::{Code, Status};
 
@@ -35,7 +36,8 @@ impl RequiredLeader {
 
     /// Returns an error if the node currently has no leader.
     pub(in crate::rpc) fn refusal(&mut self) -> Option<Status> {
-        (&mut self.0).now_or_never().map(|()| no_leader())
+        // Bypass tokio's budget for this task, because an exhausted budget would hide a missing leader.
+        unconstrained(&mut self.0).now_or_never().map(|()| no_leader())
     }
 
     /// Polls for loss of the leader, and returns the error to end the call with.
