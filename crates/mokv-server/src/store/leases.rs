@@ -3,25 +3,25 @@
 //! The state machine tracks the keys and the deadline of each lease. The leader is responsible for revoking expired
 //! leases (see [`lessor`](crate::node::leases::lessor)).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::internal;
 
+use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::hash;
 use super::key::Key;
-use super::memory::{ALLOCATION_BYTES, map_entry_bytes, map_node_bytes};
+use super::memory::{ALLOCATION_BYTES, map_entry_bytes};
+use super::scan::KeyRange;
 use crate::store::command::Rejection;
 
 /// Maximum number of leases. The limit affects the replicated state, so it must be the same on all nodes.
 pub const LEASES_MAX: usize = 100_000;
 
 const LEASE_BYTES: usize = map_entry_bytes(size_of::<(u64, Granted)>());
-const ATTACHED_BYTES: usize = map_entry_bytes(size_of::<Key>());
-/// Fixed memory overhead of a lease's key set, in bytes. It is significant because most leases have only one key.
-const KEYS_BYTES: usize = map_node_bytes(size_of::<Key>());
 
 /// A read-only summary of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ struct Granted {
     ttl_ms: u64,
     deadline: ClusterTime,
     is_renewed_in_memory: bool,
-    keys: BTreeSet<Key>,
+    keys: AttachedKeys,
     /// The user who owns the lease, or `None` if any user may use it.
     owner: Option<Arc<str>>,
 }
@@ -65,11 +65,13 @@ pub(super) struct Leases {
     next_id: u64,
     hash: u128,
     memory_bytes: usize,
+    /// Key sets that are no longer needed. See [`Leases::take_discarded`].
+    discarded: Vec<AttachedKeys>,
 }
 
 impl Default for Leases {
     fn default() -> Self {
-        Self { by_id: BTreeMap::new(), next_id: 1, hash: 0, memory_bytes: 0 }
+        Self { by_id: BTreeMap::new(), next_id: 1, hash: 0, memory_bytes: 0, discarded: Vec::new() }
     }
 }
 
@@ -86,7 +88,7 @@ impl Leases {
                 ttl_ms: lease.ttl_ms,
                 deadline: ClusterTime::from_millis(lease.deadline_ms),
                 is_renewed_in_memory: lease.renewed_in_memory,
-                keys: BTreeSet::new(),
+                keys: AttachedKeys::default(),
                 owner: owner(&lease.owner),
             };
             loaded.insert(lease.lease_id, granted);
@@ -107,7 +109,10 @@ impl Leases {
         let id = if id == 0 { self.choose() } else { id };
         let deadline = now.after(ttl_ms);
         let owner = owner(&grant.owner);
-        self.insert(id, Granted { ttl_ms, deadline, is_renewed_in_memory: false, keys: BTreeSet::new(), owner });
+        self.insert(
+            id,
+            Granted { ttl_ms, deadline, is_renewed_in_memory: false, keys: AttachedKeys::default(), owner },
+        );
         Ok(id)
     }
 
@@ -145,37 +150,48 @@ impl Leases {
     }
 
     /// Removes a lease and returns its keys, or `None` if the lease does not exist.
-    pub(super) fn revoke(&mut self, id: u64) -> Option<BTreeSet<Key>> {
+    pub(super) fn revoke(&mut self, id: u64) -> Option<AttachedKeys> {
         let granted = self.by_id.remove(&id)?;
         self.hash = self.hash.wrapping_sub(granted.hash(id));
-        let keys: usize = granted.keys.iter().map(|key| ATTACHED_BYTES + key.heap_bytes()).sum();
-        let set = if granted.keys.is_empty() { 0 } else { KEYS_BYTES };
-        self.memory_bytes -= LEASE_BYTES + owner_bytes(granted.owner.as_ref()) + set + keys;
+        self.memory_bytes -= LEASE_BYTES + owner_bytes(granted.owner.as_ref()) + granted.keys.memory_bytes();
         Some(granted.keys)
     }
 
     /// Attaches `key` to a lease. Returns `false` if the lease does not exist.
     pub(super) fn attach(&mut self, id: u64, key: &Key) -> bool {
         let Some(granted) = self.by_id.get_mut(&id) else { return false };
-        if granted.keys.insert(key.clone()) {
-            let set = if granted.keys.len() == 1 { KEYS_BYTES } else { 0 };
-            self.memory_bytes += set + ATTACHED_BYTES + key.heap_bytes();
-        }
+        self.memory_bytes -= granted.keys.memory_bytes();
+        granted.keys.insert(key);
+        self.memory_bytes += granted.keys.memory_bytes();
         true
     }
 
     /// Detaches `key` from a lease. Does nothing if the lease no longer exists.
     pub(super) fn detach(&mut self, id: u64, key: &Key) {
         let Some(granted) = self.by_id.get_mut(&id) else { return };
-        if granted.keys.remove(key) {
-            let mut bytes = ATTACHED_BYTES + key.heap_bytes();
-            if granted.keys.is_empty() {
-                // Replace the set to free its memory, because an emptied `BTreeSet` keeps its root node allocated.
-                granted.keys = BTreeSet::new();
-                bytes += KEYS_BYTES;
-            }
-            self.memory_bytes -= bytes;
+        self.memory_bytes -= granted.keys.memory_bytes();
+        granted.keys.remove(key);
+        self.memory_bytes += granted.keys.memory_bytes();
+    }
+
+    /// Detaches all keys in `range` from their leases. This visits every lease.
+    pub(super) fn detach_range(&mut self, range: &KeyRange) {
+        for granted in self.by_id.values_mut() {
+            self.memory_bytes -= granted.keys.memory_bytes();
+            self.discarded.extend(granted.keys.remove_range(range));
+            self.memory_bytes += granted.keys.memory_bytes();
         }
+    }
+
+    /// Keeps the key set of a revoked lease until [`Leases::take_discarded`] is called.
+    pub(super) fn discard(&mut self, keys: AttachedKeys) {
+        self.discarded.push(keys);
+    }
+
+    /// Returns the key sets that are no longer needed. Freeing them can be slow, so drop them after releasing the store
+    /// lock.
+    pub(super) fn take_discarded(&mut self) -> Vec<AttachedKeys> {
+        mem::take(&mut self.discarded)
     }
 
     pub(super) fn contains(&self, id: u64) -> bool {
@@ -192,7 +208,7 @@ impl Leases {
     }
 
     /// Returns the keys attached to a lease, or `None` if the lease does not exist.
-    pub(super) fn keys(&self, id: u64) -> Option<&BTreeSet<Key>> {
+    pub(super) fn keys(&self, id: u64) -> Option<&AttachedKeys> {
         self.by_id.get(&id).map(|granted| &granted.keys)
     }
 
@@ -234,7 +250,7 @@ impl Leases {
     pub(super) fn recount(&self) -> (u128, usize) {
         let mut anew = Self::load(self.next_id, &self.export()).expect("exported leases should load");
         for (id, granted) in &self.by_id {
-            for key in &granted.keys {
+            for key in granted.keys.iter() {
                 assert!(anew.attach(*id, key));
             }
         }

@@ -19,6 +19,7 @@
 //! A panic under the lock may leave the state inconsistent. All later calls then panic too, and the process must exit.
 
 pub mod access;
+mod attached_keys;
 mod cluster_time;
 pub mod command;
 mod deletions;
@@ -81,6 +82,7 @@ use crate::store::command::{Command, Op, Outcome, Rejection};
 use crate::types::NodeId;
 use crate::types::Start;
 use access::Access;
+use attached_keys::AttachedKeys;
 use state::{State, garbage_bytes};
 use superseded::Collected;
 
@@ -250,6 +252,9 @@ impl Store {
             outcomes.extend(now.iter().map(|(command, op)| state.execute(command, op, at.term)));
             if later.is_empty() {
                 state.settle(at);
+                let garbage = state.pairs.leases.take_discarded();
+                drop(state);
+                self.shared.free(garbage.iter().map(AttachedKeys::memory_bytes).sum(), garbage);
                 break;
             }
             rest = later;

@@ -5,12 +5,12 @@
 //! updates just one map entry.
 
 use std::mem;
-use std::ops::Bound;
 
 use bytes::Bytes;
 use itertools::Itertools;
 use mokv_proto::internal::{self, CompactOutcome};
 
+use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deletions::Deletions;
 use super::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats, Past};
@@ -34,6 +34,9 @@ const LAST_CHANGES_BYTES_MAX: usize = 1 << 20;
 
 /// Minimum number of pages for which a range delete is processed page by page instead of key by key.
 const BULK_PAGES_MIN: usize = if cfg!(test) { 3 } else { 32 };
+
+/// Minimum number of a revoked lease's keys that are removed as one range.
+const ADJACENT_KEYS_MIN: usize = if cfg!(test) { 16 } else { 8192 };
 
 /// A key and the record that it had at some revision.
 type KeyAtRevision<'a> = (&'a [u8], Option<&'a Stored>);
@@ -168,29 +171,75 @@ impl Pairs {
 
     /// Removes all keys in `range` as part of the write in progress. Returns the number of removed keys.
     pub(super) fn remove_range(&mut self, range: &KeyRange) -> usize {
-        let (revision, pages) = (self.revision + 1, self.live.remove_range(range));
+        let pages = self.live.remove_range(range);
+        let leased: usize = pages.iter().map(|page| page.totals().leased).sum();
+        // Visit either every lease or every leased key, whichever is cheaper.
+        if leased > self.leases.len() / 2 {
+            self.leases.detach_range(range);
+        } else {
+            for old in pages.iter().flat_map(|page| page.leased()) {
+                self.leases.detach(old.ends().lease_id, &Key::new(old.key()));
+            }
+        }
+        self.pages_removed(pages)
+    }
+
+    /// Removes the keys of a revoked lease as part of the write in progress.
+    ///
+    /// Removing a range is much faster than removing single keys. So this first tries all keys as one range, and then
+    /// each chunk of keys.
+    pub(super) fn remove_attached(&mut self, keys: &AttachedKeys) {
+        if self.remove_if_adjacent(keys.iter()) {
+            return;
+        }
+        for chunk in &keys.iter().chunks(ADJACENT_KEYS_MIN) {
+            let chunk: Vec<&Key> = chunk.collect();
+            if !self.remove_if_adjacent(chunk.iter().copied()) {
+                for key in chunk {
+                    self.remove(key.as_slice());
+                }
+            }
+        }
+    }
+
+    /// Removes `keys` as one range, if there are many and no other key lies between them. Returns whether they were
+    /// removed. The keys must be sorted and exist in the store.
+    fn remove_if_adjacent<'a>(
+        &mut self,
+        mut keys: impl DoubleEndedIterator<Item = &'a Key> + ExactSizeIterator,
+    ) -> bool {
+        let count = keys.len();
+        let (true, Some(first), Some(last)) = (count >= ADJACENT_KEYS_MIN, keys.next(), keys.next_back()) else {
+            return false;
+        };
+        let after_last = [last.as_slice(), &[0]].concat();
+        let range = KeyRange::of_bounds(&Bytes::copy_from_slice(first.as_slice()), &after_last.into());
+        let has_other_keys = self.live.range(&range).nth(count).is_some();
+        if !has_other_keys {
+            let pages = self.live.remove_range(&range);
+            self.pages_removed(pages);
+        }
+        !has_other_keys
+    }
+
+    /// Updates the read views and the history after pages of keys were deleted. Returns the number of keys.
+    fn pages_removed(&mut self, pages: Vec<SharedPage>) -> usize {
+        let revision = self.revision + 1;
         let count = pages.iter().map(|page| page.records().len()).sum();
         let is_bulk = pages.len() >= BULK_PAGES_MIN;
         if is_bulk || count > NOTED_ONE_BY_ONE_MAX {
             self.history.note_deletions(revision, pages[0].first_key(), pages[pages.len() - 1].last_key());
         }
         if is_bulk {
-            self.pages_removed(pages);
+            self.is_changed = true;
+            self.history.record_deleted(revision, &pages);
+            self.superseded.keep_pages(pages, revision);
         } else {
-            pages.iter().flat_map(|page| page.records()).for_each(|old| self.changed(None, Some(old.clone())));
+            for old in pages.iter().flat_map(|page| page.records()) {
+                self.record_change(Entry { revision, new: None, old: Some(old.clone()) });
+            }
         }
         count
-    }
-
-    /// Updates the leases, read views and history after whole pages of keys were deleted. This is the bulk
-    /// version of [`Pairs::changed`].
-    fn pages_removed(&mut self, pages: Vec<SharedPage>) {
-        self.is_changed = true;
-        self.history.record_deleted(self.revision + 1, &pages);
-        for old in pages.iter().flat_map(|page| page.leased()) {
-            self.leases.detach(old.ends().lease_id, &Key::new(old.key()));
-        }
-        self.superseded.keep_pages(pages, self.revision + 1);
     }
 
     /// Finishes the current write and returns the resulting revision. The revision is incremented only if a key
@@ -204,7 +253,6 @@ impl Pairs {
 
     /// Updates the leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
-        self.is_changed = true;
         let entry = Entry { revision: self.revision + 1, new, old };
         let [lease_id, old_lease_id] =
             [&entry.new, &entry.old].map(|record| record.as_ref().map_or(0, |record| record.ends().lease_id));
@@ -214,6 +262,12 @@ impl Pairs {
             self.leases.attach(lease_id, &key);
             self.leases.detach(old_lease_id, &key);
         }
+        self.record_change(entry);
+    }
+
+    /// Adds a change to the history, and keeps the old record for read views.
+    fn record_change(&mut self, entry: Entry) {
+        self.is_changed = true;
         if let Some(old) = &entry.old {
             self.superseded.keep(old.clone(), entry.revision);
         }
@@ -297,7 +351,7 @@ impl Pairs {
     ) -> impl Iterator<Item = KeyAtRevision<'a>> {
         let visible = move |record: &'a Stored| (record.key(), (record.mod_revision() <= revision).then_some(record));
         let is_before = move |a: &KeyAtRevision<'a>, b: &KeyAtRevision<'a>| order.is_before(a.0, b.0);
-        let versions = order.apply(self.superseded.range(bounds(range)));
+        let versions = order.apply(self.superseded.range(range.bounds()));
         let versions = versions.map(move |(key, versions)| (key.as_slice(), Version::at(versions, revision)));
         let removed =
             self.superseded.removed_after(revision).map(move |pages| order.apply(pages.range(range)).map(visible));
@@ -415,9 +469,4 @@ impl Pairs {
         assert_eq!(self.history.recount(), self.history.stats());
         (anew.hash(), anew.memory_bytes() + self.superseded.recount())
     }
-}
-
-fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    let end = range.end().map_or(Bound::Unbounded, |end| Bound::Excluded(end.as_ref()));
-    (Bound::Included(range.start().as_ref()), end)
 }

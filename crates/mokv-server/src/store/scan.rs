@@ -1,6 +1,7 @@
 //! Key ranges, limits and result types for range scans.
 
 use std::iter;
+use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
 use mokv_proto::internal;
@@ -82,6 +83,11 @@ impl KeyRange {
     /// Returns the exclusive end of the range, or `None` if the range is unbounded.
     pub fn end(&self) -> Option<&Bytes> {
         self.end.as_ref()
+    }
+
+    /// Returns the range as bounds for `BTreeMap::range`, which panics if the start is greater than the end.
+    pub(super) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+        (Bound::Included(&self.start[..]), self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
     /// Returns the key if this is a single-key range, such as one created by [`KeyRange::key`].

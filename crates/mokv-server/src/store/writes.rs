@@ -132,10 +132,10 @@ impl Pairs {
 
     fn revoke_uncommitted(&mut self, lease_id: u64) -> u64 {
         let keys = self.leases.revoke(lease_id).unwrap_or_default();
-        for key in &keys {
-            self.remove(key.as_slice());
-        }
-        keys.len() as u64
+        self.remove_attached(&keys);
+        let deleted = keys.len() as u64;
+        self.leases.discard(keys);
+        deleted
     }
 
     pub(super) fn renew_leases(&mut self, renewal: &RenewLeases, now: ClusterTime) -> RenewLeasesOutcome {

@@ -83,3 +83,55 @@ fn a_very_large_delete_evicts_no_history_while_it_is_applied() {
     delete(&mut log, "a");
     assert_eq!(log.store.history().oldest, oldest);
 }
+
+/// Grants the leases 1 to `leases`, and attaches the keys `a00…` to `a99…` to them. `lease_of` picks each key's lease.
+fn with_leases(leases: u64, lease_of: impl Fn(u64) -> u64) -> Log {
+    let mut log = Log::new();
+    for lease_id in 1..=leases {
+        log.one(command::of(Op::GrantLease(internal::GrantLease { lease_id, ttl_ms: 1000, ..Default::default() })));
+    }
+    for n in 0..100 {
+        let set = internal::Set { key: long_key(n), lease_id: lease_of(n), ..Default::default() };
+        log.one(command::of(Op::Set(set)));
+    }
+    log
+}
+
+/// Returns a key that is too long to be stored inline.
+fn long_key(n: u64) -> Bytes {
+    format!("a{n:02}{:30}", "").into()
+}
+
+#[test]
+fn a_range_delete_detaches_exactly_its_keys_from_their_leases() {
+    for (leases, prefix) in [(3, "a"), (3, "a0"), (3, "a1"), (3, "a4"), (3, "a05"), (3, "a9"), (300, "a"), (300, "a4")]
+    {
+        let lease_of = |n| if n < 10 { 1 } else { 2 + n % 2 };
+        let mut log = with_leases(leases, lease_of);
+        delete(&mut log, prefix);
+        for lease in 1..=3 {
+            let attached = (0..100).filter(|n| lease_of(*n) == lease).map(long_key);
+            let left = attached.filter(|key| !key.starts_with(prefix.as_bytes()));
+            assert_eq!(log.store.lease_keys(lease), Some(left.collect()), "{leases} leases, prefix {prefix}");
+        }
+    }
+}
+
+#[test]
+fn revoking_a_large_lease_deletes_exactly_its_keys() {
+    // Key 100 does not exist, so the lease has all keys in that case.
+    for spared in 0..=100 {
+        let mut log = with_leases(1, |n| u64::from(n != spared));
+        let view = log.store.view(0).expect("the current revision");
+        let before = pairs(&view);
+        log.one(command::of(Op::RevokeLease(internal::RevokeLease { lease_id: 1 })));
+        check_counters(&log.store);
+
+        let found = log.store.changes(Cursor::after(100), &KeyRange::all(), ChunkLimit::default()).expect("changes");
+        assert!(found.changes.iter().all(|change| change.revision == 101 && change.new.is_none()));
+        let deleted = (0..100).filter(|n| *n != spared).map(long_key);
+        assert!(found.changes.into_iter().map(|change| change.key).eq(deleted), "key {spared} should be spared");
+        assert_eq!(log.store.stats().keys, u64::from(spared < 100));
+        assert_eq!(pairs(&view), before);
+    }
+}

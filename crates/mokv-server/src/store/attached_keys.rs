@@ -1,0 +1,75 @@
+//! The set of keys that are attached to one lease.
+
+use std::collections::{BTreeSet, btree_set};
+use std::mem;
+
+use super::key::Key;
+use super::memory::{map_entry_bytes, map_node_bytes};
+use super::scan::KeyRange;
+
+const ENTRY_BYTES: usize = map_entry_bytes(size_of::<Key>());
+/// Fixed memory overhead of a non-empty set, in bytes. It is significant because most leases have only one key.
+const SET_BYTES: usize = map_node_bytes(size_of::<Key>());
+
+/// The set is split if a range contains at least `1 / SPLIT_FRACTION` of its keys. Fewer keys are removed one by one.
+const SPLIT_FRACTION: usize = 8;
+
+/// An ordered set of keys that tracks its memory use.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct AttachedKeys {
+    keys: BTreeSet<Key>,
+    /// Total size of the keys that are too long to be stored inline.
+    heap_bytes: usize,
+}
+
+impl AttachedKeys {
+    pub(super) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Iterates over the keys in ascending order.
+    pub(super) fn iter(&self) -> btree_set::Iter<'_, Key> {
+        self.keys.iter()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        if self.keys.is_empty() { 0 } else { SET_BYTES + self.len() * ENTRY_BYTES + self.heap_bytes }
+    }
+
+    pub(super) fn insert(&mut self, key: &Key) {
+        if self.keys.insert(key.clone()) {
+            self.heap_bytes += key.heap_bytes();
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &Key) {
+        if self.keys.remove(key) {
+            self.heap_bytes -= key.heap_bytes();
+        }
+        if self.keys.is_empty() {
+            // Replace the set to free its memory, because an emptied `BTreeSet` keeps its root node allocated.
+            self.keys = BTreeSet::new();
+        }
+    }
+
+    /// Removes the keys in `range`. If they are a large part of the set, returns them for the caller to free later.
+    pub(super) fn remove_range(&mut self, range: &KeyRange) -> Option<Self> {
+        if range.contains(self.keys.first()?.as_slice()) && range.contains(self.keys.last()?.as_slice()) {
+            return Some(mem::take(self));
+        }
+        let inside = self.keys.range::<[u8], _>(range.bounds());
+        let (count, heap_bytes) =
+            inside.clone().fold((0, 0), |(count, bytes), key| (count + 1, bytes + key.heap_bytes()));
+        // Splitting takes time for the remaining keys too, so it only pays off for a large part.
+        if count < self.len() / SPLIT_FRACTION || count == 0 {
+            inside.cloned().collect::<Vec<_>>().iter().for_each(|key| self.remove(key));
+            return None;
+        }
+        let mut keys = self.keys.split_off(&range.start()[..]);
+        if let Some(end) = range.end() {
+            self.keys.append(&mut keys.split_off(&end[..]));
+        }
+        self.heap_bytes -= heap_bytes;
+        Some(Self { keys, heap_bytes })
+    }
+}
