@@ -11,8 +11,10 @@ use crate::environment::disk::{self, Disk, File, OpenMode};
 use crate::environment::mutants::mutant;
 
 const SUFFIX: &str = ".seg";
-/// Number of bytes to preallocate per sync when creating a segment. A disk can write this amount in a few milliseconds.
+/// Minimum number of bytes to preallocate per sync. A disk can write this amount in a few milliseconds.
 pub(super) const PIECE_BYTES: u64 = 256 << 10;
+/// Maximum number of bytes to preallocate per sync. Larger steps need fewer syncs when the log grows quickly.
+const STEP_BYTES_MAX: u64 = 4 * PIECE_BYTES;
 /// Chunk size in bytes for reading a segment file.
 const READ_BYTES: usize = 256 << 10;
 /// Width of the zero-padded sequence number in a segment file name. Padding makes the names sort in numeric order.
@@ -64,10 +66,10 @@ impl Segment {
         let filled = async {
             let mut filled = 0;
             while filled + PIECE_BYTES < size {
-                filled += PIECE_BYTES;
                 // Wait until the log writer allows the file to grow. A closed channel means that no writer is competing
                 // for the disk, so continue at full speed.
-                drop(wanted.wait_for(|wanted| *wanted >= filled).await);
+                drop(wanted.wait_for(|wanted| *wanted >= filled + PIECE_BYTES).await);
+                filled += wanted.borrow().saturating_sub(filled).clamp(PIECE_BYTES, STEP_BYTES_MAX).min(size - filled);
                 file.set_size(filled).await?;
                 file.sync().await?;
             }
