@@ -128,7 +128,7 @@ pub(in crate::rpc) fn connections<L: Listener>(
     open: OpenConnections,
     places: Places,
     tls: Option<Tls>,
-) -> impl Stream<Item = io::Result<Connection<L::Io>>> {
+) -> impl Stream<Item = Connection<L::Io>> {
     let Places { free, strangers, .. } = places;
     let for_nodes = Arc::new(Semaphore::new(NODE_CONNECTIONS));
     let listening = open.open(None, None);
@@ -148,7 +148,7 @@ pub(in crate::rpc) fn connections<L: Listener>(
             let (stranger, closed) = (!is_for_nodes).then(|| strangers.add()).unzip();
             let counted = open.open(L::address(&io), stranger);
             let connection = Connection::new(io, tls, permit, counted, closed);
-            Some((Ok(connection), (listener, listening)))
+            Some((connection, (listener, listening)))
         }
     })
 }
@@ -386,7 +386,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let client = TcpStream::connect(listener.local_addr().expect("address")).await.expect("connect");
         let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(1), None));
-        (client, incoming.next().await.expect("never ends").expect("connection"))
+        (client, incoming.next().await.expect("never ends"))
     }
 
     #[tokio::test]
@@ -399,7 +399,7 @@ mod tests {
             let mut client = TcpStream::connect(address).await.expect("connect");
             client.write_all(&[0; PREFACE.len()]).await.expect("write");
             clients.push(client);
-            let mut connection = incoming.next().await.expect("never ends").expect("connection");
+            let mut connection = incoming.next().await.expect("never ends");
             connection.read_exact(&mut [0; PREFACE.len()]).await.expect("read");
             connection
         };
@@ -423,7 +423,7 @@ mod tests {
         let mut clients = Vec::new();
         let mut next = async || {
             clients.push(TcpStream::connect(address).await.expect("connect"));
-            incoming.next().await.expect("never ends").expect("connection")
+            incoming.next().await.expect("never ends")
         };
         let (mut known, mut oldest) = (next().await, next().await);
         known.info().called_by_known();

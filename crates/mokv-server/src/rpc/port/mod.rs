@@ -22,9 +22,13 @@ pub(super) const FRAME_BYTES: u32 = 256 << 10;
 /// Maximum size of a request's headers. Large enough for a query string with two percent-encoded 4 KiB keys.
 pub(super) const HEADER_BYTES_MAX: u32 = 32 << 10;
 
-/// Trait alias for the service that handles the requests of a connection. It must always be ready for a call.
+/// Trait alias for a service that handles HTTP or gRPC requests. It must always be ready for a call.
 pub(super) trait HttpService:
-    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static> + Clone + Send + 'static
+    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+    + Clone
+    + Send
+    + Sync
+    + 'static
 {
 }
 
@@ -32,6 +36,7 @@ impl<S> HttpService for S where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
         + Clone
         + Send
+        + Sync
         + 'static
 {
 }

@@ -1,6 +1,5 @@
 //! Starts a task for each connection, which detects the HTTP version and serves the requests.
 
-use std::io;
 use std::pin::pin;
 
 use futures_util::stream::{Stream, StreamExt};
@@ -14,7 +13,7 @@ use crate::environment::runtime::Tasks;
 /// Serves `connections` until `shutdown` completes. Then closes the listener, and waits for the HTTP/2 connections to
 /// finish their open requests. HTTP/1.1 connections start to close when `stopping` becomes `true`.
 pub(in crate::rpc) async fn serve<I>(
-    connections: impl Stream<Item = io::Result<Connection<I>>>,
+    connections: impl Stream<Item = Connection<I>>,
     tasks: Tasks,
     service: impl HttpService,
     stopping: watch::Receiver<bool>,
@@ -27,9 +26,7 @@ pub(in crate::rpc) async fn serve<I>(
     {
         let mut connections = pin!(connections.take_until(shutdown));
         while let Some(connection) = connections.next().await {
-            if let Ok(connection) = connection {
-                tasks.spawn(serve_one(connection, service.clone(), stopping.clone(), draining.subscribe()));
-            }
+            tasks.spawn(serve_one(connection, service.clone(), stopping.clone(), draining.subscribe()));
         }
     }
     draining.send_replace(true);

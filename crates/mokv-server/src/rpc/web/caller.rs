@@ -18,7 +18,7 @@ use tonic::codegen::http::{Request, Response, StatusCode, Uri};
 use tonic::codegen::{Body as HttpBody, Service};
 
 use super::problem::Problem;
-use super::{Services, Web};
+use super::{HttpService, Web};
 use crate::node::Node;
 use crate::rpc::call::caller::{Admission, admit};
 use crate::rpc::call::status;
@@ -37,7 +37,7 @@ pub(super) struct Caller<S> {
     traceparent: Option<HeaderValue>,
 }
 
-impl<S: Services> Caller<S> {
+impl<S: HttpService> Caller<S> {
     /// Creates a caller from the request's `Authorization` header or session cookie. Basic credentials, as sent by
     /// `curl -u`, are exchanged for a token.
     pub(super) async fn of(grpc: S, web: &Web, head: &Parts) -> Result<Self, Problem> {
@@ -125,7 +125,7 @@ impl<S: Services> Caller<S> {
     }
 }
 
-impl<S: Services> Service<Request<Body>> for Caller<S> {
+impl<S: HttpService> Service<Request<Body>> for Caller<S> {
     type Response = Response<Body>;
     type Error = S::Error;
     type Future = S::Future;

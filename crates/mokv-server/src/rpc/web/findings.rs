@@ -4,11 +4,11 @@ use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{DiagnoseRequest, Event, Finding, NodeReport};
 use serde_json::{Value, json};
 
-use super::Services;
+use super::HttpService;
 use super::caller::Caller;
 use super::problem::Problem;
 
-pub(super) async fn diagnose<S: Services>(caller: &Caller<S>) -> Result<Value, Problem> {
+pub(super) async fn diagnose<S: HttpService>(caller: &Caller<S>) -> Result<Value, Problem> {
     let answer = caller.inspect().diagnose(DiagnoseRequest {}).await?.into_inner();
     Ok(json!({
         "findings": answer.findings.iter().map(finding).collect::<Vec<_>>(),

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::caller::Caller;
 use super::parameters::{Parameters, key_of_path};
 use super::problem::Problem;
-use super::{Services, Web, json, respond};
+use super::{HttpService, Web, json, respond};
 
 /// Interval between progress notifications while a key's history is read through a watch. A notification may be the
 /// only sign that the history is complete, so a long interval would delay the response.
@@ -21,7 +21,7 @@ const SILENCE_MS: u64 = 100;
 /// Default limit on the number of changes in a response.
 const LIMIT: u64 = 100;
 
-pub(super) async fn of_key<S: Services>(
+pub(super) async fn of_key<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     path: &str,
@@ -74,7 +74,7 @@ pub(super) async fn of_key<S: Services>(
 }
 
 /// Returns the key's last modification revision, or the current store revision if the key does not exist.
-async fn last_change<S: Services>(caller: &Caller<S>, key: &str) -> Result<u64, Problem> {
+async fn last_change<S: HttpService>(caller: &Caller<S>, key: &str) -> Result<u64, Problem> {
     match caller.kv().get(GetRequest { key: key.to_owned(), ..GetRequest::default() }).await {
         Ok(found) => Ok(found.into_inner().mod_revision),
         Err(status) if status.code() == Code::NotFound => {

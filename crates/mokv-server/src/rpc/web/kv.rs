@@ -14,7 +14,7 @@ use tonic::codegen::http::{Method, Response, StatusCode};
 use super::caller::Caller;
 use super::parameters::{Parameters, key_of_path};
 use super::problem::Problem;
-use super::{Services, Web, json, not_allowed, respond};
+use super::{HttpService, Web, json, not_allowed, respond};
 
 const REVISION: HeaderName = HeaderName::from_static("mokv-revision");
 const MOD_REVISION: HeaderName = HeaderName::from_static("mokv-mod-revision");
@@ -27,7 +27,7 @@ const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
 /// `client_id/sequence/first_unanswered`.
 const REQUEST: HeaderName = HeaderName::from_static("mokv-request");
 
-pub(super) async fn answer<S: Services>(
+pub(super) async fn answer<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     path: &str,
@@ -38,7 +38,7 @@ pub(super) async fn answer<S: Services>(
 }
 
 /// Handles a request for a single key, which was given either in the path or in the `key` query parameter.
-pub(super) async fn of_key<S: Services>(
+pub(super) async fn of_key<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     key: String,
@@ -62,7 +62,7 @@ pub(super) fn consistency(parameters: &Parameters) -> Result<Consistency, Proble
     }
 }
 
-async fn get<S: Services>(caller: &Caller<S>, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn get<S: HttpService>(caller: &Caller<S>, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
     let known = ["key", "revision", "consistency", "min_revision", "max_staleness"];
     let parameters = Parameters::parse(head.uri.query(), &known)?;
     let found = GetRequest {
@@ -107,7 +107,7 @@ fn describe(headers: &mut HeaderMap, found: &GetResponse) {
     }
 }
 
-async fn put<S: Services>(
+async fn put<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     key: String,
@@ -137,7 +137,7 @@ async fn put<S: Services>(
     Ok(response)
 }
 
-async fn delete<S: Services>(caller: &Caller<S>, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn delete<S: HttpService>(caller: &Caller<S>, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
     Parameters::parse(head.uri.query(), &["key"])?;
     let condition = condition(&head.headers)?;
     let request_id = request_id(&head.headers)?;

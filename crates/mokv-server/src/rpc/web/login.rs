@@ -15,7 +15,7 @@ use tonic::codegen::http::{Method, Response};
 
 use super::caller::{Caller, bearer, check_is_json, read_body};
 use super::problem::Problem;
-use super::{Services, Web, json, not_allowed, respond};
+use super::{HttpService, Web, json, not_allowed, respond};
 use crate::node::Node;
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 
@@ -35,7 +35,7 @@ pub(super) struct Logins(Mutex<BTreeMap<Vec<u8>, (HeaderValue, Instant)>>);
 
 impl Logins {
     /// Exchanges a user name and password for a bearer token, using the cache if possible.
-    pub(super) async fn log_in<S: Services>(
+    pub(super) async fn log_in<S: HttpService>(
         &self,
         caller: &Caller<S>,
         user: &str,
@@ -77,7 +77,7 @@ fn cookie_name(node: &Node) -> String {
 }
 
 /// Handles `POST /v1/login`. Expects `{"user": ..., "password": ...}` and sets the session cookie.
-pub(super) async fn log_in<S: Services>(
+pub(super) async fn log_in<S: HttpService>(
     grpc: S,
     web: &Web,
     head: &Parts,
@@ -119,7 +119,7 @@ fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u6
 }
 
 /// Handles `GET /v1/me`, which returns the caller's user name, roles and permissions.
-pub(super) async fn who_am_i<S: Services>(caller: &Caller<S>, web: &Web) -> Result<Response<Body>, Problem> {
+pub(super) async fn who_am_i<S: HttpService>(caller: &Caller<S>, web: &Web) -> Result<Response<Body>, Problem> {
     let me = match web.node.store().has_permissions() {
         true => caller.auth().who_am_i(WhoAmIRequest {}).await?.into_inner(),
         // Skip the lookup when permissions are disabled, so that the request also works without a leader.

@@ -55,6 +55,7 @@ use self::problem::Problem;
 use super::call::deadline::caller_timeout;
 use super::etcd::gateway;
 use super::metrics::http::Pages;
+use super::port::HttpService;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
 
@@ -103,22 +104,7 @@ impl<S> Front<S> {
     }
 }
 
-/// Trait alias for the service that handles all gRPC requests.
-pub(super) trait Services:
-    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + Sync + 'static
-{
-}
-
-impl<S> Services for S where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
-        + Clone
-        + Send
-        + Sync
-        + 'static
-{
-}
-
-impl<S: Services> Service<Request<Body>> for Front<S> {
+impl<S: HttpService> Service<Request<Body>> for Front<S> {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
@@ -149,7 +135,7 @@ fn with_date(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-async fn answer<S: Services>(grpc: S, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
+async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path();
     if let Some(path) = path.strip_prefix("/v1/") {
         let path = path.to_owned();
@@ -170,7 +156,7 @@ async fn answer<S: Services>(grpc: S, web: Arc<Web>, request: Request<Body>) -> 
 }
 
 /// Converts the request's Basic credentials or session cookie to a bearer token in the `Authorization` header.
-async fn with_token<S: Services>(grpc: &S, web: &Web, request: Request<Body>) -> Result<Request<Body>, Problem> {
+async fn with_token<S: HttpService>(grpc: &S, web: &Web, request: Request<Body>) -> Result<Request<Body>, Problem> {
     let (mut head, body) = request.into_parts();
     if let Some(token) = Caller::of(grpc.clone(), web, &head).await?.authorization() {
         head.headers.insert(AUTHORIZATION, token.clone());
@@ -190,7 +176,7 @@ fn index(request: &Request<Body>, has_console: bool) -> Response<Body> {
     response
 }
 
-async fn answer_v1<S: Services>(grpc: S, web: &Web, path: &str, request: Request<Body>) -> Response<Body> {
+async fn answer_v1<S: HttpService>(grpc: S, web: &Web, path: &str, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let allowed_origin = match web.origins.check(&head, &web.node) {
         Ok(allowed) => allowed,
@@ -216,7 +202,7 @@ async fn answer_v1<S: Services>(grpc: S, web: &Web, path: &str, request: Request
     response
 }
 
-async fn route<S: Services>(
+async fn route<S: HttpService>(
     grpc: S,
     web: &Web,
     path: &str,
@@ -231,7 +217,7 @@ async fn route<S: Services>(
     answered.map_err(|problem| if caller.is_stranger() { problem.of_stranger() } else { problem })
 }
 
-async fn answer_caller<S: Services>(
+async fn answer_caller<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     path: &str,

@@ -9,12 +9,12 @@ use tonic::codegen::http::{Method, Response};
 use super::caller::Caller;
 use super::parameters::{Parameters, query};
 use super::problem::Problem;
-use super::{Services, Web, json, kv, not_allowed, respond};
+use super::{HttpService, Web, json, kv, not_allowed, respond};
 
 /// The query parameters accepted when listing keys.
 const LIST: [&str; 8] = ["prefix", "delimiter", "after", "limit", "values", "revision", "consistency", "min_revision"];
 
-pub(super) async fn answer<S: Services>(
+pub(super) async fn answer<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     head: &Parts,
@@ -36,7 +36,7 @@ pub(super) async fn answer<S: Services>(
     }
 }
 
-async fn list<S: Services>(caller: &Caller<S>, text: &str) -> Result<Response<Body>, Problem> {
+async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(Some(text), &LIST)?;
     let with_values = parameters.flag("values")?;
     let (prefix, delimiter) = (parameters.text("prefix")?.unwrap_or_default(), parameters.text("delimiter")?);
@@ -80,7 +80,7 @@ fn next(text: &str, after: &[u8], revision: u64) -> String {
     format!("?{}", parts.join("&"))
 }
 
-async fn delete<S: Services>(caller: &Caller<S>, text: &str) -> Result<Response<Body>, Problem> {
+async fn delete<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(Some(text), &["prefix", "start", "end", "all", "dry_run"])?;
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
     let (prefix, start, end) = (text("prefix")?, text("start")?, text("end")?);

@@ -12,9 +12,9 @@ use tonic::codegen::http::request::Parts;
 use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{Services, Web, findings, json, respond, unknown_path};
+use super::{HttpService, Web, findings, json, respond, unknown_path};
 
-pub(super) async fn answer<S: Services>(
+pub(super) async fn answer<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     path: &str,
@@ -41,7 +41,7 @@ pub(super) async fn answer<S: Services>(
     Ok(respond(&answer))
 }
 
-async fn status<S: Services>(caller: &Caller<S>, web: &Web) -> Result<Value, Problem> {
+async fn status<S: HttpService>(caller: &Caller<S>, web: &Web) -> Result<Value, Problem> {
     let status = caller.cluster().status(StatusRequest {}).await?.into_inner();
     let limits = web.node.limits();
     Ok(json!({
@@ -70,7 +70,7 @@ async fn status<S: Services>(caller: &Caller<S>, web: &Web) -> Result<Value, Pro
     }))
 }
 
-async fn members<S: Services>(caller: &Caller<S>) -> Result<Value, Problem> {
+async fn members<S: HttpService>(caller: &Caller<S>) -> Result<Value, Problem> {
     let members = caller.cluster().list_members(ListMembersRequest {}).await?.into_inner().members;
     Ok(json!({ "members": members.iter().map(member).collect::<Vec<_>>() }))
 }
@@ -100,7 +100,7 @@ fn member(member: &Member) -> Value {
     })
 }
 
-async fn locks<S: Services>(caller: &Caller<S>, prefix: &str) -> Result<Value, Problem> {
+async fn locks<S: HttpService>(caller: &Caller<S>, prefix: &str) -> Result<Value, Problem> {
     let answer = caller.inspect().list_locks(ListLocksRequest { prefix: prefix.to_owned() }).await?.into_inner();
     let locks = answer
         .locks
@@ -109,7 +109,7 @@ async fn locks<S: Services>(caller: &Caller<S>, prefix: &str) -> Result<Value, P
     Ok(json!({ "locks": locks.collect::<Vec<_>>(), "more": answer.more }))
 }
 
-async fn usage<S: Services>(caller: &Caller<S>, parameters: &Parameters) -> Result<Value, Problem> {
+async fn usage<S: HttpService>(caller: &Caller<S>, parameters: &Parameters) -> Result<Value, Problem> {
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
     let limit = u32::try_from(parameters.number("limit")?).unwrap_or(u32::MAX);
     let asked = GetUsageRequest { prefix: text("prefix")?, delimiter: text("delimiter")?, limit };

@@ -19,14 +19,14 @@ use tonic::codegen::http::request::Parts;
 
 use super::caller::{Caller, check_is_json};
 use super::problem::Problem;
-use super::{Services, Web, json, respond};
+use super::{HttpService, Web, json, respond};
 
 static TXN: LazyLock<MessageDescriptor> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(PUBLIC_DESCRIPTORS).expect("generated descriptors should be valid");
     pool.get_message_by_name("api.TxnRequest").expect("kv.proto should define TxnRequest")
 });
 
-pub(super) async fn run<S: Services>(
+pub(super) async fn run<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     head: &Parts,
@@ -40,7 +40,7 @@ pub(super) async fn run<S: Services>(
 }
 
 /// Handles `POST /v1/sessions`. Opens a session and returns the client ID to use in the `mokv-request` header.
-pub(super) async fn open_session<S: Services>(caller: &Caller<S>) -> Result<Response<Body>, Problem> {
+pub(super) async fn open_session<S: HttpService>(caller: &Caller<S>) -> Result<Response<Body>, Problem> {
     let opened = caller.kv().open_session(OpenSessionRequest {}).await?.into_inner();
     Ok(respond(&json!({ "client_id": opened.client_id.to_string() })))
 }

@@ -28,7 +28,7 @@ use tonic::{Status, Streaming};
 use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{Services, Web, json};
+use super::{HttpService, Web, json};
 use crate::node::{Freshness, Node};
 use crate::rpc::call::status;
 
@@ -41,7 +41,7 @@ const RETRY_MS: u64 = 1_000;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-pub(super) async fn follow<S: Services>(
+pub(super) async fn follow<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
     head: &Parts,
@@ -124,7 +124,7 @@ struct Watch<S> {
     needs_list: bool,
 }
 
-impl<S: Services> Watch<S> {
+impl<S: HttpService> Watch<S> {
     async fn open(&self) -> Result<Streaming<WatchResponse>, Problem> {
         Ok(self.caller.kv().watch(self.asked.clone()).await?.into_inner())
     }
