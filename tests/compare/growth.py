@@ -5,7 +5,9 @@ With 10 million pairs, this needs about 16 GB of memory and 40 GB of disk space.
 """
 
 import argparse
+import base64
 import contextlib
+import functools
 import os
 import statistics
 import subprocess
@@ -22,6 +24,7 @@ from stores import PORT, Server, Store, report_of, start_bench, start_mokv, wait
 
 CALLERS = 100
 SMALL = 500_000
+TXN_PUTS = 125
 VALUE = "x" * 256
 
 
@@ -36,6 +39,21 @@ def load(binary: Path, leader: Server, pairs: int, prefix: str = "mokv-bench", t
             importer.stdin.writelines(f'{{"key":"{prefix}/{caller}/{key}",{fields}}}\n' for key in keys)
     if importer.returncode:
         raise SystemExit("the import failed")
+
+
+def load_leased(leader: Server, pairs: int) -> str:
+    """Writes pairs under `leased/`, all attached to one new lease. Returns the lease's ID."""
+    lease: str = leader.call("lease/grant", {"TTL": "3600"})["ID"]
+    value = base64.b64encode(VALUE.encode()).decode()
+
+    def write(first: int) -> None:
+        keys = (base64.b64encode(b"leased/%d" % key).decode() for key in range(first, min(first + TXN_PUTS, pairs)))
+        puts = [{"request_put": {"key": key, "value": value, "lease": lease}} for key in keys]
+        leader.call("kv/txn", {"success": puts})
+
+    with ThreadPoolExecutor(4) as writers:
+        list(writers.map(write, range(0, pairs, TXN_PUTS)))
+    return lease
 
 
 def throughput(binary: Path, leader: Server, pairs: int) -> float:
@@ -122,6 +140,11 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: delete("mokv-bench/1"))
     load(binary, leader, pairs // 10, "expiring", ttl_ms=3_600_000)
     yield stall(f"while {pairs // 10:,} keys with TTLs are deleted", lambda: delete("expiring/"))
+    load_leased(leader, pairs // 10)
+    yield stall(f"while {pairs // 10:,} keys with a lease are deleted", lambda: delete("leased/"))
+    lease = load_leased(leader, pairs // 10)
+    revoke = functools.partial(leader.call, "lease/revoke", {"ID": lease})
+    yield stall(f"while a lease with {pairs // 10:,} keys is revoked", revoke)
 
 
 def main() -> None:

@@ -57,7 +57,7 @@ class Server:
         with socket.socket() as probe:
             return probe.connect_ex((self.host.address, self.port)) == 0
 
-    def call(self, path: str, request: dict[str, str]) -> Any:
+    def call(self, path: str, request: dict[str, Any]) -> Any:
         """Calls etcd's JSON API."""
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"http://{self.address}/v3/{path}", json.dumps(request).encode(), timeout=5) as response:
