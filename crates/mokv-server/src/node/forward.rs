@@ -102,8 +102,7 @@ impl Forwarder {
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
         let (reply, answer) = oneshot::channel();
-        let jobs = self.jobs(leader);
-        if jobs.send(Job { asker, call, deadline, reply }).await.is_err() {
+        if self.jobs(leader).send(Job { asker, call, deadline, reply }).await.is_err() {
             return Err(ForwardFailure::NotLeader);
         }
         // If the reply channel was dropped, the request was never sent, so it is safe to retry.
@@ -122,7 +121,15 @@ impl Forwarder {
         let replaced = leader_changed(self.raft.leadership(), leader.0);
         let raft = self.raft.clone();
         let unapplied = Unapplied::new(self.progress.clone(), move |committed| raft.learn_commit(committed));
-        self.tasks.spawn(run_link(peer, queue, replaced, unapplied));
+        let (current, own) = (Arc::downgrade(&self.link), jobs.downgrade());
+        self.tasks.spawn(async move {
+            run_link(peer, queue, replaced, unapplied).await;
+            // Forget the link, so that the next request opens a new stream. This also drops the queue's last sender,
+            // which fails any request that is still in the queue.
+            if let (Some(current), Some(own)) = (current.upgrade(), own.upgrade()) {
+                current.lock().unwrap_or_else(PoisonError::into_inner).take_if(|link| link.jobs.same_channel(&own));
+            }
+        });
         *link = Some(Link { leader: leader.clone(), jobs: jobs.clone() });
         jobs
     }
@@ -249,6 +256,8 @@ struct Unanswered {
     jobs: BTreeMap<u64, (bool, oneshot::Sender<Result<LeaderAnswer, ForwardFailure>>)>,
     /// When `jobs` grows to this size, cancelled requests are removed from it.
     sweep_at: usize,
+    /// Whether the response stream has ended. Later requests must not be sent, because nobody would read the responses.
+    has_failed: bool,
 }
 
 impl Pending {
@@ -265,8 +274,8 @@ impl Pending {
         let now = Instant::now();
         let mut items = Vec::with_capacity(jobs.len());
         for job in jobs {
-            // Don't send a request that its caller has already cancelled.
-            if job.reply.is_closed() {
+            // Don't send a request if nobody would receive the response.
+            if job.reply.is_closed() || unanswered.has_failed {
                 continue;
             }
             unanswered.last_number += 1;
@@ -293,7 +302,9 @@ impl Pending {
     }
 
     fn fail(&self, reason: &str) {
-        for (is_write, reply) in std::mem::take(&mut self.lock().jobs).into_values() {
+        let mut unanswered = self.lock();
+        unanswered.has_failed = true;
+        for (is_write, reply) in std::mem::take(&mut unanswered.jobs).into_values() {
             let failure = if is_write && !mutant!(UnknownSaidToHaveFailed) {
                 ForwardFailure::Unknown(reason.to_owned())
             } else {
@@ -457,5 +468,9 @@ mod tests {
         pending.fail("cut");
         assert_eq!(write_answer.await.expect("answer"), Err(ForwardFailure::Unknown("cut".into())));
         assert_eq!(read_answer.await.expect("answer"), Err(ForwardFailure::NotLeader));
+
+        let (late, mut late_answer) = job(Call::Command(crate::store::command::set("k", "v")));
+        assert_eq!(pending.number(vec![late]).items, [], "nothing should be sent after the stream has failed");
+        assert_eq!(late_answer.try_recv(), Err(oneshot::error::TryRecvError::Closed));
     }
 }
