@@ -11,7 +11,7 @@ const ENTRY_BYTES: usize = map_entry_bytes(size_of::<Key>());
 /// Fixed memory overhead of a non-empty set, in bytes. It is significant because most leases have only one key.
 const SET_BYTES: usize = map_node_bytes(size_of::<Key>());
 
-/// The set is split if a range contains at least `1 / SPLIT_FRACTION` of its keys. Fewer keys are removed one by one.
+/// [`AttachedKeys::remove_range`] splits the set when it removes at least `1 / SPLIT_FRACTION` of the keys.
 const SPLIT_FRACTION: usize = 8;
 
 /// An ordered set of keys that tracks its memory use.
@@ -60,7 +60,7 @@ impl AttachedKeys {
         let inside = self.keys.range::<[u8], _>(range.bounds());
         let (count, heap_bytes) =
             inside.clone().fold((0, 0), |(count, bytes), key| (count + 1, bytes + key.heap_bytes()));
-        // Splitting takes time for the remaining keys too, so it only pays off for a large part.
+        // Splitting the set costs time proportional to its whole size, so remove a small range key by key.
         if count < self.len() / SPLIT_FRACTION || count == 0 {
             inside.cloned().collect::<Vec<_>>().iter().for_each(|key| self.remove(key));
             return None;

@@ -35,7 +35,7 @@ const LAST_CHANGES_BYTES_MAX: usize = 1 << 20;
 /// Minimum number of pages for which a range delete is processed page by page instead of key by key.
 const BULK_PAGES_MIN: usize = if cfg!(test) { 3 } else { 32 };
 
-/// Minimum number of a revoked lease's keys that are removed as one range.
+/// When a lease is revoked, its keys are removed as a range if at least this many of them are adjacent.
 const ADJACENT_KEYS_MIN: usize = if cfg!(test) { 16 } else { 8192 };
 
 /// A key and the record that it had at some revision.
