@@ -45,6 +45,10 @@ fn pool_is_quiet(key: Option<&'static str>, compression: bool) {
     ours[1].join(ours[0].addr);
     theirs[1].run("join", &[&ours[1].addr.to_string()]);
     theirs[0].run("join", &[&ours[2].addr.to_string()]);
+    // Gossip can miss a node that joins at the same time, and the next periodic state sync takes up to a minute. So let
+    // `b` sync with `a` to learn all members, and then let our nodes sync with `b`.
+    theirs[1].run("join", &[&theirs[0].addr.to_string()]);
+    ours.iter().for_each(|node| node.join(theirs[1].addr));
     for name in ["a", "b", "m", "n", "o"] {
         theirs.iter().for_each(|node| drop(node.sees(name, "alive")));
         ours.iter().for_each(|node| drop(node.sees(name, Status::Alive)));
