@@ -1,5 +1,6 @@
 //! A test cluster of three `mokv` processes.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
@@ -139,21 +140,26 @@ impl Cluster {
             }
         })
         .await;
-        let pairs = eventually("a list works", async || self.nodes[0].pairs().await).await;
-        for node in &self.nodes[1..] {
-            let others = eventually("a list works", async || node.pairs().await).await;
-            let same = pairs
-                .iter()
-                .zip(&others)
-                .all(|(one, other)| Pair { revision: 0, ..one.clone() } == Pair { revision: 0, ..other.clone() });
-            assert!(
-                same && pairs.len() == others.len(),
-                "{} has different data than {}",
-                node.name,
-                self.nodes[0].name
-            );
+        let mut lists = eventually("all nodes list the same revision", async || self.lists().await).await;
+        for (node, list) in self.nodes.iter().zip(&lists).skip(1) {
+            let names = format!("{} and {}", self.nodes[0].name, node.name);
+            let difference = lists[0].iter().zip(list).find(|(one, other)| one != other);
+            assert_eq!(difference, None, "{names} have different data");
+            assert_eq!(lists[0].len(), list.len(), "{names} have different numbers of pairs");
         }
-        pairs
+        lists.swap_remove(0)
+    }
+
+    /// Lists the pairs of each node. Fails if the lists are from different revisions.
+    ///
+    /// The revision can change even after all clients have stopped, because a write that timed out may arrive late.
+    async fn lists(&self) -> Result<Vec<Vec<Pair>>, String> {
+        let mut lists = Vec::new();
+        for node in &self.nodes {
+            lists.push(node.pairs().await.map_err(|error| error.to_string())?);
+        }
+        let revisions: BTreeSet<u64> = lists.iter().filter_map(|list| Some(list.first()?.revision)).collect();
+        if revisions.len() > 1 { Err(format!("the lists have the revisions {revisions:?}")) } else { Ok(lists) }
     }
 
     /// Waits for the cluster to recover, then checks the recorded client history against the final state. Panics on any
