@@ -64,6 +64,14 @@ pub struct Forwarder {
 struct Link {
     leader: (NodeId, MemberInfo),
     jobs: mpsc::Sender<Job>,
+    pending: Pending,
+}
+
+impl Link {
+    /// Returns whether the stream can still send requests and receive responses.
+    fn is_open(&self) -> bool {
+        !self.jobs.is_closed() && !self.pending.lock().has_failed
+    }
 }
 
 struct Job {
@@ -112,7 +120,7 @@ impl Forwarder {
     /// Returns the request queue of the stream to `leader`, opening a new stream if needed.
     fn jobs(&self, leader: &(NodeId, MemberInfo)) -> mpsc::Sender<Job> {
         let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(link) = link.as_ref().filter(|link| link.leader == *leader && !link.jobs.is_closed()) {
+        if let Some(link) = link.as_ref().filter(|link| link.leader == *leader && link.is_open()) {
             return link.jobs.clone();
         }
         let (jobs, queue) = mpsc::channel(QUEUE_MAX);
@@ -121,16 +129,17 @@ impl Forwarder {
         let replaced = leader_changed(self.raft.leadership(), leader.0);
         let raft = self.raft.clone();
         let unapplied = Unapplied::new(self.progress.clone(), move |committed| raft.learn_commit(committed));
-        let (current, own) = (Arc::downgrade(&self.link), jobs.downgrade());
+        let pending = Pending::default();
+        let running = run_link(peer, queue, pending.clone(), replaced, unapplied);
+        let current = Arc::downgrade(&self.link);
         self.tasks.spawn(async move {
-            run_link(peer, queue, replaced, unapplied).await;
-            // Forget the link, so that the next request opens a new stream. This also drops the queue's last sender,
-            // which fails any request that is still in the queue.
-            if let (Some(current), Some(own)) = (current.upgrade(), own.upgrade()) {
-                current.lock().unwrap_or_else(PoisonError::into_inner).take_if(|link| link.jobs.same_channel(&own));
+            running.await;
+            // Drop the closed link now, so that requests left in its queue fail instead of waiting for their deadline.
+            if let Some(current) = current.upgrade() {
+                current.lock().unwrap_or_else(PoisonError::into_inner).take_if(|link| !link.is_open());
             }
         });
-        *link = Some(Link { leader: leader.clone(), jobs: jobs.clone() });
+        *link = Some(Link { leader: leader.clone(), jobs: jobs.clone(), pending });
         jobs
     }
 }
@@ -142,10 +151,10 @@ impl Forwarder {
 async fn run_link(
     peer: Arc<dyn Peer>,
     queue: mpsc::Receiver<Job>,
+    pending: Pending,
     replaced: impl Future<Output = ()> + Send + 'static,
     mut unapplied: Unapplied<impl Fn(&LogId) + Send + 'static>,
 ) {
-    let pending = Pending::default();
     let numbered = pending.clone();
     let requests =
         stream::unfold((queue, Box::pin(replaced), false), |(mut queue, mut replaced, is_busy)| async move {
@@ -452,6 +461,22 @@ mod tests {
         let answer = LeaderAnswer::ReadIndex(LogId::default());
         assert_eq!(applied(Ok(answer)).await, Some(LogId { term: 1, index: 9 }));
         assert_eq!(applied(Err(ForwardFailure::NotLeader)).await, None);
+    }
+
+    #[test]
+    fn link_closes_when_either_direction_ends() {
+        let open = || {
+            let (jobs, queue) = mpsc::channel(1);
+            (Link { leader: Default::default(), jobs, pending: Pending::default() }, queue)
+        };
+        let (link, queue) = open();
+        assert!(link.is_open());
+        drop(queue);
+        assert!(!link.is_open(), "the request stream has ended");
+
+        let (link, _queue) = open();
+        link.pending.fail("cut");
+        assert!(!link.is_open(), "the response stream has ended");
     }
 
     #[tokio::test]
