@@ -158,7 +158,7 @@ impl Cluster {
         for node in &self.nodes {
             lists.push(node.pairs().await.map_err(|error| error.to_string())?);
         }
-        let revisions: BTreeSet<u64> = lists.iter().filter_map(|list| Some(list.first()?.revision)).collect();
+        let revisions: BTreeSet<Option<u64>> = lists.iter().map(|list| Some(list.first()?.revision)).collect();
         if revisions.len() > 1 { Err(format!("the lists have the revisions {revisions:?}")) } else { Ok(lists) }
     }
 
