@@ -1,15 +1,12 @@
 //! A page: a short, sorted run of records. Pages are the leaves of the [`RecordMap`](super::record_map::RecordMap).
-//!
-//! Keys are stored inside the records, so comparing a key usually causes a cache miss. To avoid that, a page stores the
-//! common prefix of its keys, and for each key a hint: the four bytes after the prefix. A search compares hints first,
-//! and reads a record only if the hints are equal.
 
 use std::hint::black_box;
 use std::num::NonZeroU64;
 use std::ops::Range;
 
 use super::hash;
-use super::key::{Key, common_prefix};
+use super::hints::Hints;
+use super::memory::CACHE_LINE_BYTES;
 use super::record::Stored;
 use super::scan::KeyRange;
 
@@ -25,6 +22,9 @@ const SLOT_BYTES: usize = 20;
 
 /// Additional memory overhead of a record that has a TTL, in bytes.
 const DEADLINE_BYTES: usize = 12;
+
+/// Maximum number of bytes of a value that [`Page::prefetch`] loads.
+const PREFETCHED_BYTES_MAX: usize = 512;
 
 /// A page of deleted records, shared by the history and the read views.
 pub(super) type SharedPage = triomphe::Arc<Page>;
@@ -69,12 +69,8 @@ impl Totals {
 }
 
 /// A short list of records in ascending key order.
-///
-/// Every key starts with `prefix`. To speed up searches, `hints[i]` caches the next four bytes of the key of
-/// `records[i]`.
 pub(super) struct Page {
-    prefix: Key,
-    hints: Vec<u32>,
+    hints: Hints,
     records: Vec<Stored>,
     /// The expiry time of each record. To save memory, the list stays empty until a record has a TTL.
     deadlines: Vec<Option<NonZeroU64>>,
@@ -88,8 +84,8 @@ impl Page {
     pub(super) fn new(records: Vec<Stored>) -> Self {
         let mut totals = Totals::default();
         records.iter().for_each(|record| totals.add(Totals::of(record)));
-        let (hints, deadlines) = Default::default();
-        let mut page = Self { prefix: Key::new(&[]), hints, records, deadlines, totals, revision_min: 0 };
+        let (hints, deadlines) = (Hints::new(std::iter::empty()), Vec::new());
+        let mut page = Self { hints, records, deadlines, totals, revision_min: 0 };
         page.reindex();
         page
     }
@@ -138,20 +134,9 @@ impl Page {
 
     /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let prefix = self.prefix.as_slice();
-        let Some(rest) = key.strip_prefix(prefix) else {
-            return Err(if key < prefix { 0 } else { self.records.len() });
-        };
-        let wanted = hint(rest);
-        let start = self.hints_below(wanted);
-        let ties = self.hints[start..].iter().take_while(|hint| **hint == wanted).count();
-        let found = self.records[start..start + ties].binary_search_by(|record| record.key().cmp(key));
+        let Range { start, end } = self.hints.candidates(key);
+        let found = self.records[start..end].binary_search_by(|record| record.key().cmp(key));
         found.map(|index| start + index).map_err(|index| start + index)
-    }
-
-    fn hints_below(&self, wanted: u32) -> usize {
-        // Scan linearly, because the CPU then loads all cache lines in parallel, unlike in a binary search.
-        self.hints.iter().map(|hint| u32::from(*hint < wanted)).sum::<u32>() as usize
     }
 
     /// Loads the memory needed to update each key in its page into the CPU cache.
@@ -160,21 +145,20 @@ impl Page {
     /// for many misses in parallel.
     pub(super) fn prefetch(lookups: &[(&Self, &[u8])]) {
         for (page, _) in lookups {
-            black_box((page.totals, page.records.len(), page.deadlines.len(), page.hints.first().copied()));
+            black_box((page.totals, page.records.len(), page.deadlines.len(), page.hints.as_slice().first().copied()));
         }
         for (page, _) in lookups {
-            prefetch(&page.hints);
+            page.hints.prefetch();
         }
-        let records = lookups.iter().filter_map(|(page, key)| {
-            let rest = key.get(page.prefix.as_slice().len()..)?;
-            page.records.get(page.hints_below(hint(rest)))
-        });
+        let records = lookups.iter().filter_map(|(page, key)| page.records.get(page.hints.candidates(key).start));
         let records: Vec<&Stored> = records.collect();
         for record in &records {
             black_box(record.mod_revision());
         }
         for record in &records {
-            prefetch(record.value());
+            for byte in record.value().iter().take(PREFETCHED_BYTES_MAX).step_by(CACHE_LINE_BYTES) {
+                black_box(*byte);
+            }
         }
     }
 
@@ -211,11 +195,9 @@ impl Page {
                 return Some(std::mem::replace(&mut self.records[index], record));
             }
             Err(index) => {
-                let hint = record.key().strip_prefix(self.prefix.as_slice()).map(hint);
                 self.records.insert(index, record);
-                match hint {
-                    Some(hint) => self.hints.insert(index, hint),
-                    None => self.reindex(),
+                if !self.hints.try_insert(index, self.records[index].key()) {
+                    self.reindex();
                 }
             }
         }
@@ -224,7 +206,7 @@ impl Page {
 
     pub(super) fn remove(&mut self, index: usize) -> Stored {
         self.totals.subtract(Totals::of(&self.records[index]));
-        self.hints.remove(index);
+        self.hints.remove(index..index + 1);
         if !self.deadlines.is_empty() {
             self.deadlines.remove(index);
         }
@@ -233,7 +215,7 @@ impl Page {
 
     /// Moves some records to a new page.
     pub(super) fn drain(&mut self, indexes: Range<usize>) -> Self {
-        self.hints.drain(indexes.clone());
+        self.hints.remove(indexes.clone());
         if !self.deadlines.is_empty() {
             self.deadlines.drain(indexes.clone());
         }
@@ -263,32 +245,16 @@ impl Page {
         self.reindex();
     }
 
-    /// Recomputes the prefix, the hints, the deadlines and `revision_min`, and frees spare capacity.
+    /// Recomputes the hints, the deadlines and `revision_min`, and frees spare capacity.
     fn reindex(&mut self) {
         self.records.shrink_to_fit();
         self.deadlines =
             if self.totals.expiring > 0 { self.records.iter().map(deadline).collect() } else { Vec::new() };
-        let (Some(first), Some(last)) = (self.records.first(), self.records.last()) else { return };
-        let shared = common_prefix(first.key(), last.key());
-        self.prefix = Key::new(&first.key()[..shared]);
-        self.hints = self.records.iter().map(|record| hint(&record.key()[shared..])).collect();
+        self.hints = Hints::new(self.records.iter().map(Stored::key));
         self.revision_min = self.records.iter().map(Stored::mod_revision).min().unwrap_or(0);
-    }
-}
-
-/// Loads up to the first 512 bytes of `items` into the CPU cache.
-fn prefetch<T: Copy>(items: &[T]) {
-    const CACHE_LINE_BYTES: usize = 64;
-    for item in items.iter().step_by(CACHE_LINE_BYTES / size_of::<T>()).take(8) {
-        black_box(*item);
     }
 }
 
 fn deadline(record: &Stored) -> Option<NonZeroU64> {
     NonZeroU64::new(record.ends().deadline_ms)
-}
-
-/// Returns the first four bytes, padded with zeros, as a number that sorts like the bytes.
-fn hint(bytes: &[u8]) -> u32 {
-    u32::from_be_bytes(std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0)))
 }

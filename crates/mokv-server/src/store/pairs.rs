@@ -209,11 +209,11 @@ impl Pairs {
         mut keys: impl DoubleEndedIterator<Item = &'a Key> + ExactSizeIterator,
     ) -> bool {
         let count = keys.len();
-        let (true, Some(first), Some(last)) = (count >= ADJACENT_KEYS_MIN, keys.next(), keys.next_back()) else {
+        if count < ADJACENT_KEYS_MIN {
             return false;
-        };
-        let after_last = [last.as_slice(), &[0]].concat();
-        let range = KeyRange::of_bounds(&Bytes::copy_from_slice(first.as_slice()), &after_last.into());
+        }
+        let (Some(first), Some(last)) = (keys.next(), keys.next_back()) else { return false };
+        let range = KeyRange::spanning(first.as_slice(), last.as_slice());
         let has_other_keys = self.live.range(&range).nth(count).is_some();
         if !has_other_keys {
             let pages = self.live.remove_range(&range);

@@ -1,42 +1,30 @@
-//! The ordered map of live records: a `BTreeMap` of pages.
+//! The ordered map of live records: an index of pages.
 //!
 //! Pages need about a third of the memory of one map entry per key. They also make large range deletes fast, because
 //! whole pages are removed without reading their records.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
 use std::num::NonZeroU64;
-use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use triomphe::UniqueArc;
 
 use super::key::Key;
 use super::page::{Page, SharedPage, Totals};
+use super::page_index::{PageIndex, Slot};
 use super::record::Stored;
 use super::scan::KeyRange;
-
-const FIRST_PAGE: &str = "the first page starts at the empty key";
 
 /// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
 const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
 
 /// Records ordered by key.
-///
-/// Each page is stored under a start key, and holds all keys from there up to the start key of the next page. The first
-/// page starts at the empty key and always exists.
+#[derive(Default)]
 pub(super) struct RecordMap {
-    /// `UniqueArc` lets a range delete pass pages to the history without copying them.
-    pages: BTreeMap<Key, UniqueArc<Page>>,
+    pages: PageIndex,
     /// One `(earliest expiry time, start key)` entry for each page that contains a key with a TTL.
     deadlines: BTreeSet<(NonZeroU64, Key)>,
     totals: Totals,
-}
-
-impl Default for RecordMap {
-    fn default() -> Self {
-        let pages = BTreeMap::from([(Key::new(&[]), UniqueArc::new(Page::new(Vec::new())))]);
-        Self { pages, deadlines: BTreeSet::new(), totals: Totals::default() }
-    }
 }
 
 impl RecordMap {
@@ -45,17 +33,17 @@ impl RecordMap {
     }
 
     pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
-        self.pages.values().map(|page| &**page)
+        self.pages.covering(&KeyRange::all()).map(|slot| &*slot.page)
     }
 
     /// Returns the record whose TTL expires first. Ties go to the smallest key.
     pub(super) fn next_expiring(&self) -> Option<&Stored> {
         let (deadline, start) = self.deadlines.first()?;
-        self.pages[start].expiring_at(*deadline)
+        self.pages.find(start.as_slice()).page.expiring_at(*deadline)
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
-        self.page_of(key).1.get(key)
+        self.pages.find(key).page.get(key)
     }
 
     /// Loads the records of `keys` into the CPU cache, to speed up the writes that follow.
@@ -63,25 +51,19 @@ impl RecordMap {
         if self.totals.records < PREFETCH_RECORDS_MIN {
             return;
         }
-        let mut lookups: Vec<(&Page, &[u8])> = Vec::new();
-        for key in keys {
-            let page = self.page_of(key).1;
-            // Two consecutive keys in one page suggest sequential writes. Those rarely miss the cache, so skip the rest.
-            if lookups.last().is_some_and(|(last, _)| std::ptr::eq(*last, page)) {
-                break;
-            }
-            lookups.push((page, key));
+        let keys: Vec<&[u8]> = keys.collect();
+        // If the first two keys are in one page, the writes are probably sequential. Those rarely miss the cache.
+        if let [first, second, ..] = keys[..]
+            && !std::ptr::eq(self.pages.find(first), self.pages.find(second))
+        {
+            Page::prefetch(&self.pages.find_all(&keys));
         }
-        Page::prefetch(&lookups);
     }
 
     /// Iterates over the records in `range`, in key order.
     pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Stored> {
-        let pages = (!range.is_empty()).then(|| {
-            let start = Included(self.page_of(range.start()).0.as_slice());
-            self.pages.range::<[u8], _>((start, range.end().map_or(Unbounded, |end| Excluded(&end[..]))))
-        });
-        pages.into_iter().flatten().flat_map(|(_, page)| page.range(range))
+        let slots = (!range.is_empty()).then(|| self.pages.covering(range));
+        slots.into_iter().flatten().flat_map(|slot| slot.page.range(range))
     }
 
     /// Stores the record that `make` builds from the key's current record. Returns the new and the old record.
@@ -110,12 +92,13 @@ impl RecordMap {
         let drain = |page: &mut Page| SharedPage::new(page.drain(page.indexes(range)));
         let mut removed = vec![self.update(range.start(), drain)];
         // The pages between the first and the last page lie completely inside the range.
-        let last = range.end().map(|end| self.page_of(end).0.clone());
-        let after_first =
-            self.pages.range::<[u8], _>((Excluded(&range.start()[..]), Unbounded)).map(|(start, _)| start);
-        let inner: Vec<Key> =
-            after_first.take_while(|start| last.as_ref().is_none_or(|last| *start < last)).cloned().collect();
-        removed.extend(inner.into_iter().map(|start| self.remove_page(start).shareable()));
+        let mut inner: Vec<Key> = self.pages.covering(range).skip(1).map(|slot| slot.start.clone()).collect();
+        if range.end().is_some() {
+            inner.pop();
+        }
+        // Remove the last page first, because removing a page shifts the pages after it.
+        removed.extend(inner.iter().rev().map(|start| self.remove_page(start.as_slice()).shareable()));
+        removed[1..].reverse();
         if let Some(end) = range.end() {
             removed.push(self.update(end, drain));
             self.merge_if_sparse(end);
@@ -125,19 +108,9 @@ impl RecordMap {
         removed
     }
 
-    /// Returns the page that is responsible for `key`, along with the page's start key.
-    fn page_of(&self, key: &[u8]) -> (&Key, &Page) {
-        let mut pages = match Key::inline(key) {
-            Some(key) => self.pages.range(..=key),
-            None => self.pages.range::<[u8], _>((Unbounded, Included(key))),
-        };
-        let (start, page) = pages.next_back().expect(FIRST_PAGE);
-        (start, page)
-    }
-
     /// Modifies the page that is responsible for `key`, and updates the totals and the deadline index.
     fn update<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Page) -> T) -> T {
-        let (start, page) = self.pages.range_mut(..=Key::new(key)).next_back().expect(FIRST_PAGE);
+        let (start, page) = self.pages.find_mut(key);
         self.totals.subtract(page.totals());
         let old_deadline = page.next_deadline();
         let result = change(page);
@@ -156,11 +129,11 @@ impl RecordMap {
         let start = Key::new(page.first_key());
         self.totals.add(page.totals());
         self.deadlines.extend(page.next_deadline().map(|deadline| (deadline, start.clone())));
-        self.pages.insert(start, UniqueArc::new(page));
+        self.pages.insert(start, page);
     }
 
-    fn remove_page(&mut self, start: Key) -> UniqueArc<Page> {
-        let page = self.pages.remove(&start).expect("the page was just found");
+    fn remove_page(&mut self, key: &[u8]) -> UniqueArc<Page> {
+        let Slot { start, page } = self.pages.remove(key);
         self.totals.subtract(page.totals());
         if let Some(deadline) = page.next_deadline() {
             self.deadlines.remove(&(deadline, start));
@@ -170,11 +143,11 @@ impl RecordMap {
 
     /// Merges the page of `key` into the previous page if it is at most a quarter full.
     fn merge_if_sparse(&mut self, key: &[u8]) {
-        let (start, page) = self.page_of(key);
+        let Slot { start, page } = self.pages.find(key);
         if start.as_slice().is_empty() || !page.is_sparse() {
             return;
         }
-        let page = UniqueArc::into_inner(self.remove_page(start.clone()));
+        let page = UniqueArc::into_inner(self.remove_page(key));
         let upper = self.update(key, |previous| {
             previous.append(page);
             previous.split_if_full()
@@ -243,6 +216,8 @@ impl RecordMapBuilder {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::collection::vec;
     use proptest::prelude::*;
 

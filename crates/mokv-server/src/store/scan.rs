@@ -46,6 +46,11 @@ impl KeyRange {
         Self { start, end }
     }
 
+    /// Returns the range from `first` to `last`, including both.
+    pub(super) fn spanning(first: &[u8], last: &[u8]) -> Self {
+        Self { start: Bytes::copy_from_slice(first), ..Self::key(Bytes::copy_from_slice(last)) }
+    }
+
     /// Creates a range from the bounds stored in commands and snapshots. An empty `end` means that there is no upper
     /// bound.
     pub fn of_bounds(start: &Bytes, end: &Bytes) -> Self {

@@ -1,0 +1,68 @@
+//! Speeds up searches in a short, sorted list of keys.
+//!
+//! Comparing a key usually causes a cache miss. To avoid that, [`Hints`] stores the common prefix of the keys, and for
+//! each key a hint: the four bytes after the prefix. A search compares hints first, and reads a key only if the hints
+//! are equal.
+
+use std::hint::black_box;
+use std::ops::Range;
+
+use super::key::{Key, common_prefix};
+use super::memory::CACHE_LINE_BYTES;
+
+/// The common prefix of a sorted list of keys, and one hint for each key. The caller stores the keys themselves.
+pub(super) struct Hints {
+    prefix: Key,
+    hints: Vec<u32>,
+}
+
+impl Hints {
+    /// Computes the hints of `keys`, which must be in ascending order.
+    pub(super) fn new<'a>(keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> Self {
+        let first = keys.clone().next().unwrap_or_default();
+        let shared = common_prefix(first, keys.clone().next_back().unwrap_or_default());
+        Self { prefix: Key::new(&first[..shared]), hints: keys.map(|key| hint(&key[shared..])).collect() }
+    }
+
+    pub(super) fn as_slice(&self) -> &[u32] {
+        &self.hints
+    }
+
+    /// Loads all hints into the CPU cache.
+    pub(super) fn prefetch(&self) {
+        for hint in self.hints.iter().step_by(CACHE_LINE_BYTES / size_of::<u32>()) {
+            black_box(*hint);
+        }
+    }
+
+    /// Returns the indexes of the keys that may equal `key`. All earlier keys are smaller, and all later keys are larger.
+    pub(super) fn candidates(&self, key: &[u8]) -> Range<usize> {
+        let prefix = self.prefix.as_slice();
+        let Some(rest) = key.strip_prefix(prefix) else {
+            let index = if key < prefix { 0 } else { self.hints.len() };
+            return index..index;
+        };
+        let wanted = hint(rest);
+        // Scan linearly, because the CPU then loads all cache lines in parallel, unlike in a binary search.
+        let start = self.hints.iter().map(|hint| u32::from(*hint < wanted)).sum::<u32>() as usize;
+        start..start + self.hints[start..].iter().take_while(|hint| **hint == wanted).count()
+    }
+
+    /// Inserts the hint for a new key. Returns `false` if the key lacks the common prefix. The caller must then
+    /// recompute all hints.
+    #[must_use]
+    pub(super) fn try_insert(&mut self, index: usize, key: &[u8]) -> bool {
+        let Some(rest) = key.strip_prefix(self.prefix.as_slice()) else { return false };
+        self.hints.insert(index, hint(rest));
+        true
+    }
+
+    pub(super) fn remove(&mut self, indexes: Range<usize>) {
+        self.hints.drain(indexes);
+    }
+}
+
+/// Returns the first four bytes, padded with zeros, as a number that sorts like the bytes.
+fn hint(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes(std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0)))
+}
