@@ -76,10 +76,27 @@ def slowest_sync(directory: Path, probe: subprocess.Popen[str]) -> float:
     return slowest * 1000
 
 
+def stolen_seconds() -> float:
+    """Returns how long the host of this virtual machine has withheld its cores so far, on average per core."""
+    ticks = int(Path("/proc/stat").read_text().split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
+def most_stolen(probe: subprocess.Popen[str]) -> float:
+    """Returns the largest share of CPU time that the host withheld in any one second, until `probe` ends."""
+    most = 0.0
+    while probe.poll() is None:
+        began, stolen = time.monotonic(), stolen_seconds()
+        time.sleep(1)
+        most = max(most, (stolen_seconds() - stolen) / (time.monotonic() - began))
+    return most
+
+
 def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -> str:
     """Sends 200 calls per second while `action` runs, plus one second on each side, and returns their latency."""
     probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 20 --rate 200 --duration 1h")
-    disk = ThreadPoolExecutor().submit(slowest_sync, leader.directory.parent, probe)
+    monitors = ThreadPoolExecutor()
+    disk, steal = monitors.submit(slowest_sync, leader.directory.parent, probe), monitors.submit(most_stolen, probe)
     try:
         time.sleep(1)
         action()
@@ -87,7 +104,8 @@ def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -
     finally:
         probe.terminate()
     report = report_of(probe)
-    return f"{report['p99_us'] / 1000:.0f} / {report['slowest_us'] / 1000:.0f} ms (disk: {disk.result():.0f} ms)"
+    machine = f"disk: {disk.result():.0f} ms, steal: {steal.result():.0%}"
+    return f"{report['p99_us'] / 1000:.0f} / {report['slowest_us'] / 1000:.0f} ms ({machine})"
 
 
 def start_and_catch_up(server: Server) -> float:
