@@ -35,7 +35,8 @@ impl Hints {
         }
     }
 
-    /// Returns the indexes of the keys that may equal `key`. All earlier keys are smaller, and all later keys are larger.
+    /// Returns the range of indexes where `key` may be. Keys before that range are smaller than `key`, and keys after
+    /// it are larger.
     pub(super) fn candidates(&self, key: &[u8]) -> Range<usize> {
         let prefix = self.prefix.as_slice();
         let Some(rest) = key.strip_prefix(prefix) else {
@@ -43,7 +44,7 @@ impl Hints {
             return index..index;
         };
         let wanted = hint(rest);
-        // Scan linearly, because the CPU then loads all cache lines in parallel, unlike in a binary search.
+        // A linear scan is faster here than a binary search, which would wait for one cache miss after another.
         let start = self.hints.iter().map(|hint| u32::from(*hint < wanted)).sum::<u32>() as usize;
         start..start + self.hints[start..].iter().take_while(|hint| **hint == wanted).count()
     }
@@ -62,7 +63,7 @@ impl Hints {
     }
 }
 
-/// Returns the first four bytes, padded with zeros, as a number that sorts like the bytes.
+/// Reads the first four of `bytes` as a big-endian number. Shorter input is padded with zeros.
 fn hint(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0)))
 }

@@ -245,7 +245,7 @@ impl Page {
         self.reindex();
     }
 
-    /// Recomputes the hints, the deadlines and `revision_min`, and frees spare capacity.
+    /// Recomputes the fields that are derived from the records, except the totals. Also frees spare capacity.
     fn reindex(&mut self) {
         self.records.shrink_to_fit();
         self.deadlines =

@@ -18,7 +18,7 @@ const GROUP_PAGES_MAX: usize = if cfg!(test) { 4 } else { 256 };
 /// A page and the key at which it starts.
 pub(super) struct Slot {
     pub(super) start: Key,
-    /// `UniqueArc` lets a range delete pass the page to the history without copying it.
+    /// Stored in a `UniqueArc`, so that a deleted page can be turned into a shared `Arc` without copying it.
     pub(super) page: UniqueArc<Page>,
 }
 
@@ -91,8 +91,7 @@ impl PageIndex {
         (start, page)
     }
 
-    /// Iterates over the pages from the one that holds the start of `range` to the one that holds its end. The range
-    /// must not be empty.
+    /// Iterates over the pages that cover `range`, including the page of its end key. The range must not be empty.
     pub(super) fn covering(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Slot> + use<'_> {
         let (first_group, first_slot) = self.position(range.start());
         let (last_group, last_slot) = range.end().map_or_else(|| self.last_position(), |end| self.position(end));

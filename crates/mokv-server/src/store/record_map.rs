@@ -1,7 +1,7 @@
 //! The ordered map of live records: an index of pages.
 //!
-//! Pages need about a third of the memory of one map entry per key. They also make large range deletes fast, because
-//! whole pages are removed without reading their records.
+//! Compared with a map that has one entry per key, pages cut the memory overhead to about a third. They also make large
+//! range deletes fast, because whole pages are removed without reading their records.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -52,7 +52,7 @@ impl RecordMap {
             return;
         }
         let keys: Vec<&[u8]> = keys.collect();
-        // If the first two keys are in one page, the writes are probably sequential. Those rarely miss the cache.
+        // Prefetch only for random writes. If the first two keys share a page, assume that the writes are sequential.
         if let [first, second, ..] = keys[..]
             && !std::ptr::eq(self.pages.find(first), self.pages.find(second))
         {
