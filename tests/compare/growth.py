@@ -23,6 +23,7 @@ from page import publish, table
 from stores import PORT, Server, Store, report_of, start_bench, start_mokv, wait_for
 
 CALLERS = 100
+ROUNDS = 60
 SMALL = 500_000
 TXN_PUTS = 125
 VALUE = "x" * 256
@@ -58,9 +59,14 @@ def load_leased(leader: Server, pairs: int) -> str:
 
 def throughput(binary: Path, leader: Server, pairs: int) -> float:
     """Returns the calls per second for an even mix of reads and writes on random keys."""
-    arguments = f"--keep-keys --clients {CALLERS} --keys {pairs // CALLERS} --duration 3s"
+    arguments = f"--keep-keys --clients {CALLERS} --keys {pairs // CALLERS} --duration 1s"
     report = report_of(start_bench(binary, leader.address, arguments))
     return report["reads_per_second"] + report["writes_per_second"]
+
+
+def is_writing_snapshot(store: Store) -> bool:
+    """Returns whether any node of the cluster has an unfinished snapshot file."""
+    return any(any(server.directory.glob("snapshots/*.tmp")) for server in store.servers)
 
 
 def slowest_sync(directory: Path, probe: subprocess.Popen[str]) -> float:
@@ -135,6 +141,12 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
         follower.kill()
         return start_and_catch_up(follower)
 
+    def turn(store: Store, size: int) -> float:
+        calls = throughput(binary, store.leader(), size)
+        # A snapshot that is still being written would slow down the other cluster's turn.
+        wait_for("the snapshots to finish", lambda: not is_writing_snapshot(store))
+        return calls
+
     # The follower misses the import, so that it needs a snapshot to catch up.
     throughput(binary, leader, CALLERS)
     follower.kill()
@@ -146,14 +158,16 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     added_bytes = (leader.peak_megabytes() - small.leader().peak_megabytes()) * 1e6 / (pairs - SMALL)
     key_bytes = statistics.mean(len(f"mokv-bench/50/{key}") for key in range(pairs // CALLERS))
     yield ["memory per additional pair, beyond key and value", f"{added_bytes - key_bytes - len(VALUE):.0f} B"]
-    rounds = [(throughput(binary, small.leader(), SMALL), throughput(binary, leader, pairs)) for _ in range(9)]
+    yield ["seconds from a restart to a linearizable read, in three rounds", spread([restart() for _ in range(3)])]
+
+    rounds = [(turn(small, SMALL), turn(large, pairs)) for _ in range(ROUNDS)]
     few, many = map(statistics.median, zip(*rounds, strict=True))
     yield [f"mixed calls per second, {SMALL:,} pairs", f"{few:,.0f}"]
     yield [f"mixed calls per second, {pairs:,} pairs", f"{many:,.0f}"]
-    yield ["ratio of the two, in nine rounds", spread([second / first for first, second in rounds])]
+    lower, median, upper = statistics.quantiles(second / first for first, second in rounds)
+    yield [f"ratio of the two in {ROUNDS} rounds: median (quartiles)", f"{median:.2f} ({lower:.2f} to {upper:.2f})"]
     small.close()
 
-    yield ["seconds from a restart to a linearizable read, in three rounds", spread([restart() for _ in range(3)])]
     # This prefix matches 11 callers: 1, and 10 to 19.
     yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: delete("mokv-bench/1"))
     load(binary, leader, pairs // 10, "expiring", ttl_ms=3_600_000)

@@ -10,7 +10,7 @@ use std::ops::Range;
 use super::key::{Key, common_prefix};
 use super::memory::CACHE_LINE_BYTES;
 
-/// The common prefix of a sorted list of keys, and one hint for each key. The caller stores the keys themselves.
+/// The common prefix of a sorted list of keys, and the next four bytes of each key. The caller stores the full keys.
 pub(super) struct Hints {
     prefix: Key,
     hints: Vec<u32>,
