@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{free_port, free_ports, mokv, run};
+use crate::{free_ports, mokv, run};
 
 /// Starts a single-node dev cluster, waits until it is ready, then stops it. Returns the client's TLS directory if TLS
 /// is enabled.
@@ -47,7 +47,8 @@ fn a_port_in_use_is_named_before_anything_starts() {
     let place = ["--nodes", "1", "--data-dir", data_dir.to_str().expect("UTF-8")];
 
     for (flag, other) in [("--rpc-port", "--metrics-port"), ("--metrics-port", "--rpc-port")] {
-        let ports = [flag, &port.to_string(), other, &free_port().to_string()];
+        // Reserve two ports, because a node uses the port after its RPC port for gossip.
+        let ports = [flag, &port.to_string(), other, &free_ports(2).to_string()];
         let ended = run(&[&["dev"], &place[..], &ports[..]].concat());
         assert_eq!(ended.code, 1, "{}", ended.err);
         assert!(ended.err.contains(&format!("port {port} (")) && ended.err.contains(flag), "{}", ended.err);
