@@ -4,11 +4,9 @@
 //! each key a hint: the four bytes after the prefix. A search compares hints first, and reads a key only if the hints
 //! are equal.
 
-use std::hint::black_box;
 use std::ops::Range;
 
 use super::key::{Key, common_prefix};
-use super::memory::CACHE_LINE_BYTES;
 
 /// The common prefix of a sorted list of keys, and the next four bytes of each key. The caller stores the full keys.
 pub(super) struct Hints {
@@ -26,13 +24,6 @@ impl Hints {
 
     pub(super) fn as_slice(&self) -> &[u32] {
         &self.hints
-    }
-
-    /// Loads all hints into the CPU cache.
-    pub(super) fn prefetch(&self) {
-        for hint in self.hints.iter().step_by(CACHE_LINE_BYTES / size_of::<u32>()) {
-            black_box(*hint);
-        }
     }
 
     /// Returns the range of indexes where `key` may be. Keys before that range are smaller than `key`, and keys after

@@ -10,9 +10,6 @@ use crate::store::command::{Outcome, OutcomeResult};
 /// Estimated overhead per allocation: an 8-byte header, plus 8 bytes of padding on average for 16-byte alignment.
 pub(super) const ALLOCATION_BYTES: usize = 16;
 
-/// Size of a CPU cache line on most machines.
-pub(super) const CACHE_LINE_BYTES: usize = 64;
-
 /// Estimates the memory used by one `BTreeMap` entry of `size` bytes.
 ///
 /// On average, 7 of a node's 11 slots are in use. The added constant covers node headers and child pointers.

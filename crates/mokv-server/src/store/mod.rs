@@ -38,6 +38,7 @@ mod page;
 mod page_index;
 mod pairs;
 mod pin;
+mod prefetch;
 mod record;
 mod record_map;
 mod removed_pages;

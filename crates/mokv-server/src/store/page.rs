@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::hash;
 use super::hints::Hints;
-use super::memory::CACHE_LINE_BYTES;
+use super::prefetch::prefetch;
 use super::record::Stored;
 use super::scan::KeyRange;
 
@@ -148,7 +148,7 @@ impl Page {
             black_box((page.totals, page.records.len(), page.deadlines.len(), page.hints.as_slice().first().copied()));
         }
         for (page, _) in lookups {
-            page.hints.prefetch();
+            prefetch(page.hints.as_slice());
         }
         let records = lookups.iter().filter_map(|(page, key)| page.records.get(page.hints.candidates(key).start));
         let records: Vec<&Stored> = records.collect();
@@ -156,9 +156,8 @@ impl Page {
             black_box(record.mod_revision());
         }
         for record in &records {
-            for byte in record.value().iter().take(PREFETCHED_BYTES_MAX).step_by(CACHE_LINE_BYTES) {
-                black_box(*byte);
-            }
+            let value = record.value();
+            prefetch(&value[..value.len().min(PREFETCHED_BYTES_MAX)]);
         }
     }
 

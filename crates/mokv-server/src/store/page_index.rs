@@ -10,6 +10,7 @@ use triomphe::UniqueArc;
 use super::hints::Hints;
 use super::key::Key;
 use super::page::Page;
+use super::prefetch::prefetch;
 use super::scan::KeyRange;
 
 /// Number of pages at which a group is split. Unit tests use tiny groups, so that a few keys already cause splits.
@@ -78,7 +79,7 @@ impl PageIndex {
             black_box((group.slots.len(), group.hints.as_slice().first().copied()));
         }
         for group in &groups {
-            group.hints.prefetch();
+            prefetch(group.hints.as_slice());
         }
         let slots: Vec<&Slot> = groups.iter().zip(keys).map(|(group, key)| &group.slots[group.slot_of(key)]).collect();
         slots.iter().zip(keys).map(|(slot, key)| (&*slot.page, *key)).collect()
@@ -170,12 +171,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    /// Generates keys with shared prefixes, trailing zeros and equal hints, both shorter and longer than inline keys.
-    fn key() -> impl Strategy<Value = Vec<u8>> {
-        let part = prop_oneof![Just(vec![0]), Just(vec![1]), Just(vec![255]), Just(vec![1; 11])];
-        vec(part, 0..5).prop_map(|parts| parts.concat())
-    }
+    use crate::store::record_map::tests::key;
 
     proptest! {
         #[test]

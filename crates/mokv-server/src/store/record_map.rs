@@ -215,7 +215,7 @@ impl RecordMapBuilder {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::collections::BTreeMap;
 
     use proptest::collection::vec;
@@ -225,7 +225,7 @@ mod tests {
     use crate::store::meta::{Ends, Meta};
 
     /// Generates keys with shared prefixes, trailing zeros and equal hints, both shorter and longer than inline keys.
-    fn key() -> impl Strategy<Value = Vec<u8>> {
+    pub(in crate::store) fn key() -> impl Strategy<Value = Vec<u8>> {
         let part = prop_oneof![Just(vec![0]), Just(vec![1]), Just(vec![255]), Just(vec![1; 11])];
         vec(part, 0..5).prop_map(|parts| parts.concat())
     }
