@@ -2,7 +2,7 @@
 //! is harmless.
 //!
 //! A snapshot always contains the full state. To bound write amplification for large stores, the next snapshot is taken
-//! only after the log has grown by a fixed fraction of the previous snapshot's size.
+//! only after the log has grown by a fixed fraction of the store's size.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::store::Position;
 /// Interval between checks of the log size.
 const TICK: Duration = Duration::from_millis(500);
 
-/// The next snapshot is taken only after the log has grown by a third (`1 / GROWTH_PART`) of the last snapshot's size.
+/// The next snapshot is taken once the log has grown by a quarter (`1 / GROWTH_PART`) of the store's size.
 ///
-/// This limits write amplification. Each byte added to the store causes at most four bytes of snapshot writes. It also
-/// causes two bytes of log writes: one to pre-fill the log file, and one for the data.
-const GROWTH_PART: u64 = 3;
+/// Each byte added to the log therefore causes about four bytes of snapshot writes. Waiting longer would reduce these
+/// writes, but a restart would have more of the log to replay.
+const GROWTH_PART: u64 = 4;
 
 /// The leader keeps log entries for a lagging member only if the member has responded within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
@@ -39,8 +39,17 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
         ticks.tick().await;
         let snapshot_bytes = snapshots.latest().map_or(0, |snapshot| snapshot.size);
         let backed_up = hold.borrow().unwrap_or(u64::MAX);
-        compact_log(&parts, snapshot_bytes, snapshot_log_bytes.max(snapshot_bytes / GROWTH_PART), backed_up).await;
+        let growth = snapshot_log_bytes.max(allowed_growth(snapshot_bytes, parts.store.content_bytes()));
+        compact_log(&parts, snapshot_bytes, growth, backed_up).await;
     }
+}
+
+/// Returns by how many bytes the log may grow before the next snapshot is due.
+///
+/// Uses the larger of two estimates of the store's size. `snapshot_bytes` misses the keys added since the last snapshot,
+/// and `content_bytes` misses the sessions and leases.
+fn allowed_growth(snapshot_bytes: u64, content_bytes: u64) -> u64 {
+    snapshot_bytes.max(content_bytes) / GROWTH_PART
 }
 
 /// Takes a snapshot once the log has grown by `growth` bytes, and purges old log entries.
@@ -87,6 +96,25 @@ fn held_by_all(members: &[Member], last_log: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::raft::types::MemberInfo;
+    use crate::store::command::{self, Batch};
+    use crate::store::{ClusterTime, Store};
+
+    #[test]
+    fn a_growing_store_waits_longer_for_its_snapshot() {
+        assert_eq!(allowed_growth(1200, 1150), 300, "keys were overwritten");
+        assert_eq!(allowed_growth(1200, 1600), 400, "keys were added");
+    }
+
+    /// If memory overhead counted, tiny pairs could raise the limit faster than the log grows. A snapshot would then
+    /// never be due.
+    #[test]
+    fn tiny_pairs_do_not_postpone_the_snapshot_forever() {
+        let commands: Vec<_> = (0..1000_u16).map(|number| command::set(number.to_be_bytes().to_vec(), "")).collect();
+        let (store, time) = (Store::new(), ClusterTime::default());
+        store.apply(Position { term: 1, index: 1 }, time, &commands).expect("apply");
+        let log_bytes = Batch::new(&commands, time).encoded().len() as u64;
+        assert!((1..log_bytes / 2).contains(&allowed_growth(0, store.content_bytes())));
+    }
 
     #[test]
     fn snapshot_requires_newly_applied_entries() {

@@ -108,7 +108,7 @@ pub struct NodeOptions {
     pub limits: Limits,
     /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota: Option<u64>,
-    /// A snapshot is taken when the log has grown by this many bytes, or by a third of the last snapshot's size if that
+    /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that
     /// is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
     /// Maximum size of the change history in bytes. The history serves reads at older revisions, and watches that lag

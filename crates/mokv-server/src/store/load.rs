@@ -13,6 +13,7 @@ use super::deletions::Deletions;
 use super::features::FEATURE_LEVEL;
 use super::hash::StateHash;
 use super::leases::Leases;
+use super::pair_ref::PairRef;
 use super::pairs::Pairs;
 use super::record::Stored;
 use super::record_map::RecordMapBuilder;
@@ -104,14 +105,14 @@ pub(crate) struct PairBatch {
     is_sorted: bool,
 }
 
-impl FromIterator<internal::Pair> for PairBatch {
-    fn from_iter<I: IntoIterator<Item = internal::Pair>>(items: I) -> Self {
+impl<'a> FromIterator<PairRef<'a>> for PairBatch {
+    fn from_iter<I: IntoIterator<Item = PairRef<'a>>>(items: I) -> Self {
         let mut pairs = RecordMapBuilder::default();
         for pair in items {
-            if !pairs.ends_before(&pair.key) {
+            if !pairs.ends_before(pair.key) {
                 return Self { pairs, is_sorted: false };
             }
-            pairs.push(Stored::from(&pair));
+            pairs.push(Stored::from(pair));
         }
         pairs.close_page();
         Self { pairs, is_sorted: true }

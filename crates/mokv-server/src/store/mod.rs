@@ -36,6 +36,7 @@ mod memory;
 mod meta;
 mod page;
 mod page_index;
+mod pair_ref;
 mod pairs;
 mod pin;
 mod prefetch;
@@ -72,6 +73,7 @@ pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStat
 pub use leases::{LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
+pub use pair_ref::PairRef;
 pub use pin::{Checkpoint, ReadView};
 pub use record::Record;
 pub use scan::{Chunk, ChunkLimit, KeyRange, Pair};
@@ -507,6 +509,11 @@ impl Store {
     /// kept for read views.
     pub fn data_bytes(&self) -> u64 {
         self.shared.read().data_bytes() as u64
+    }
+
+    /// Returns the total size of the keys, values and their metadata. A snapshot needs slightly more space for them.
+    pub(crate) fn content_bytes(&self) -> u64 {
+        self.shared.read().pairs.content_bytes() as u64
     }
 
     /// Subscribes to the applied position and revision, which are updated after each log entry. Use this to wait until

@@ -6,8 +6,9 @@ use std::ops::Range;
 
 use super::hash;
 use super::hints::Hints;
+use super::pair_ref::PairRef;
 use super::prefetch::prefetch;
-use super::record::Stored;
+use super::record::{RECORD_OVERHEAD_BYTES, Stored};
 use super::scan::KeyRange;
 
 /// Maximum number of records in a page. Unit tests use tiny pages, so that a few keys already cause splits and merges.
@@ -44,11 +45,16 @@ pub(super) struct Totals {
 
 impl Totals {
     pub(super) fn of(record: &Stored) -> Self {
-        let (key, value, meta) = record.parts();
+        let PairRef { key, value, meta } = record.parts();
         let (leased, expiring) = (usize::from(meta.ends.lease_id != 0), usize::from(meta.ends.deadline_ms != 0));
         let bytes = SLOT_BYTES + expiring * DEADLINE_BYTES + record.heap_bytes();
         // Recompute the hash, because storing it would cost 16 bytes per record.
         Self { records: 1, leased, expiring, bytes, hash: hash::pair(key, value, &meta) }
+    }
+
+    /// Returns the size of the keys, values and metadata, without any memory overhead.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.bytes - self.records * (SLOT_BYTES + RECORD_OVERHEAD_BYTES) - self.expiring * DEADLINE_BYTES
     }
 
     pub(super) fn add(&mut self, other: Self) {

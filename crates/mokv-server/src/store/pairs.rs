@@ -454,6 +454,10 @@ impl Pairs {
         self.live.totals().bytes + self.leases.memory_bytes()
     }
 
+    pub(super) fn content_bytes(&self) -> usize {
+        self.live.totals().content_bytes()
+    }
+
     /// Recomputes [`Pairs::hash`] and [`Pairs::memory_bytes`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {

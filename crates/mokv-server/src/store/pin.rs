@@ -177,6 +177,11 @@ impl Checkpoint {
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.pin.scan(range, limit)
     }
+
+    /// Like [`Checkpoint::scan`], but faster, because the returned chunk only lends out its keys and values.
+    pub(crate) fn scan_borrowed(&self, range: &KeyRange, limit: ChunkLimit) -> Found {
+        self.pin.find(range, limit, Order::Ascending)
+    }
 }
 
 impl fmt::Debug for Checkpoint {

@@ -8,6 +8,7 @@ use triomphe::ThinArc;
 use super::cluster_time::ClusterTime;
 use super::memory::ALLOCATION_BYTES;
 use super::meta::{Ends, Meta};
+use super::pair_ref::PairRef;
 
 /// A value and its metadata, as returned to readers. Later writes to the key do not affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,6 +34,9 @@ pub struct Record {
 #[derive(Clone)]
 pub(super) struct Stored(ThinArc<u64, u8>);
 
+/// Memory that a record uses beyond its slice: the header, the reference count, the length and the allocator's overhead.
+pub(super) const RECORD_OVERHEAD_BYTES: usize = size_of::<u64>() + 2 * size_of::<usize>() + ALLOCATION_BYTES;
+
 /// Maximum total size of the five varints in a record, in bytes.
 const VARINTS_BYTES_MAX: usize = 5 * 10;
 
@@ -54,11 +58,11 @@ impl Stored {
     }
 
     pub(super) fn value(&self) -> &[u8] {
-        self.parts().1
+        self.parts().value
     }
 
     pub(super) fn meta(&self) -> Meta {
-        self.parts().2
+        self.parts().meta
     }
 
     pub(super) fn mod_revision(&self) -> u64 {
@@ -70,11 +74,11 @@ impl Stored {
     }
 
     /// Returns the key, the value and the metadata. This is faster than reading them separately.
-    pub(super) fn parts(&self) -> (&[u8], &[u8], Meta) {
+    pub(super) fn parts(&self) -> PairRef<'_> {
         let (key, mut rest) = self.split_key();
         let [create_revision, version, lease_id, deadline_ms] = std::array::from_fn(|_| take_varint(&mut rest));
         let ends = Ends { lease_id, deadline_ms };
-        (key, rest, Meta { create_revision, mod_revision: self.mod_revision(), version, ends })
+        PairRef { key, value: rest, meta: Meta { create_revision, mod_revision: self.mod_revision(), version, ends } }
     }
 
     /// Returns the key and the bytes that follow it.
@@ -86,7 +90,7 @@ impl Stored {
 
     /// Returns the size of the record's allocation, including the reference count and the length field.
     pub(super) fn heap_bytes(&self) -> usize {
-        size_of::<u64>() + 2 * size_of::<usize>() + self.0.slice.len() + ALLOCATION_BYTES
+        RECORD_OVERHEAD_BYTES + self.0.slice.len()
     }
 
     /// Converts the record to a protobuf pair without copying the value. The value is left empty unless `with_value` is
@@ -122,9 +126,13 @@ fn take_varint(slice: &mut &[u8]) -> u64 {
 
 impl From<&internal::Pair> for Stored {
     fn from(pair: &internal::Pair) -> Self {
-        let internal::Pair { create_revision, mod_revision, version, lease_id, deadline_ms, .. } = *pair;
-        let ends = Ends { lease_id, deadline_ms };
-        Self::new(&pair.key, &pair.value, Meta { create_revision, mod_revision, version, ends })
+        PairRef::from(pair).into()
+    }
+}
+
+impl From<PairRef<'_>> for Stored {
+    fn from(pair: PairRef<'_>) -> Self {
+        Self::new(pair.key, pair.value, pair.meta)
     }
 }
 

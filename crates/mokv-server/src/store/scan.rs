@@ -8,6 +8,7 @@ use mokv_proto::internal;
 
 use super::cluster_time::ClusterTime;
 use super::key::Key;
+use super::pair_ref::PairRef;
 use super::record::{Record, Stored};
 
 /// Maximum number of characters of a key to show in a message.
@@ -216,22 +217,36 @@ pub struct Chunk {
     pub next: Option<Bytes>,
 }
 
-/// Scan results collected while holding the store lock. They are converted to a [`Chunk`] after the lock is released.
-pub(super) struct Found {
+/// Scan results collected while holding the store lock. They are read, or converted to a [`Chunk`], after the lock is
+/// released.
+pub(crate) struct Found {
     pub(super) pairs: Vec<Stored>,
     /// The key to resume from, or `None` if the scan is complete. See [`Chunk::next`].
     pub(super) next: Option<Key>,
 }
 
+impl Found {
+    /// Iterates over the pairs in scan order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = PairRef<'_>> {
+        self.pairs.iter().map(Stored::parts)
+    }
+
+    /// Returns the key to resume from, or `None` if the scan is complete.
+    pub(crate) fn next_key(&self) -> Option<Bytes> {
+        self.next.as_ref().map(|key| Bytes::copy_from_slice(key.as_slice()))
+    }
+}
+
 impl From<Found> for Chunk {
     fn from(found: Found) -> Self {
+        let next = found.next_key();
         // Copy all keys into one shared buffer to avoid an allocation per key.
         let mut keys = BytesMut::with_capacity(found.pairs.iter().map(|stored| stored.key().len()).sum());
         let pairs = found.pairs.into_iter().map(|stored| {
             keys.extend_from_slice(stored.key());
             Pair { key: keys.split().freeze(), record: stored.into() }
         });
-        Self { pairs: pairs.collect(), next: found.next.map(|key| Bytes::copy_from_slice(key.as_slice())) }
+        Self { pairs: pairs.collect(), next }
     }
 }
 

@@ -33,6 +33,9 @@ use std::marker::PhantomData;
 use bytes::{Buf, Bytes, BytesMut};
 use mokv_proto::internal::{LogId, Pair, Session, SnapshotHead};
 use prost::Message;
+use prost::encoding::encode_varint;
+
+use crate::store::PairRef;
 
 const MAGIC: [u8; 8] = *b"mokvsnap";
 const VERSION: u32 = 1;
@@ -111,7 +114,8 @@ impl Encoder {
         encoder.out.extend_from_slice(&MAGIC);
         encoder.out.extend_from_slice(&VERSION.to_le_bytes());
         encoder.put_checksum(0);
-        encoder.put_item(Kind::Head, head)?;
+        encoder.begin_item(Kind::Head, head.encoded_len())?;
+        head.encode(&mut encoder.out).expect("a Vec grows as needed");
         encoder.close_block();
         Ok(encoder)
     }
@@ -126,7 +130,9 @@ impl Encoder {
     ///
     /// Sessions must be added before key-value pairs. Panics if a block of pairs is open.
     pub fn session(&mut self, session: &Session) -> Result<Option<Vec<u8>>, ItemTooLarge> {
-        self.add(Kind::Sessions, session)
+        self.begin_item(Kind::Sessions, session.encoded_len())?;
+        session.encode(&mut self.out).expect("a Vec grows as needed");
+        Ok(self.take_full_block())
     }
 
     /// Adds a key-value pair. Returns the next chunk of the file if a block was completed.
@@ -134,8 +140,11 @@ impl Encoder {
     /// # Errors
     ///
     /// Fails if the pair exceeds the item size limit.
-    pub fn pair(&mut self, pair: &Pair) -> Result<Option<Vec<u8>>, ItemTooLarge> {
-        self.add(Kind::Pairs, pair)
+    pub fn pair<'a>(&mut self, pair: impl Into<PairRef<'a>>) -> Result<Option<Vec<u8>>, ItemTooLarge> {
+        let pair = pair.into();
+        self.begin_item(Kind::Pairs, pair.encoded_len())?;
+        pair.encode(&mut self.out);
+        Ok(self.take_full_block())
     }
 
     /// Writes the end block and returns the remaining bytes of the file.
@@ -146,19 +155,19 @@ impl Encoder {
         self.out
     }
 
-    fn add(&mut self, kind: Kind, item: &impl Message) -> Result<Option<Vec<u8>>, ItemTooLarge> {
-        self.put_item(kind, item)?;
+    /// If the current block is full, closes it and returns the buffered output.
+    fn take_full_block(&mut self) -> Option<Vec<u8>> {
         if self.out.len() < self.block_bytes {
-            return Ok(None);
+            return None;
         }
         self.close_block();
         // Reserve extra capacity to avoid a reallocation, since the last item usually overshoots the block size.
         let next = Vec::with_capacity(self.block_bytes + self.block_bytes / 8);
-        Ok(Some(std::mem::replace(&mut self.out, next)))
+        Some(std::mem::replace(&mut self.out, next))
     }
 
-    fn put_item(&mut self, kind: Kind, item: &impl Message) -> Result<(), ItemTooLarge> {
-        let len = item.encoded_len();
+    /// Writes the length prefix of an item, first opening a block if necessary. The caller must then append the item.
+    fn begin_item(&mut self, kind: Kind, len: usize) -> Result<(), ItemTooLarge> {
         if len > ITEM_BYTES_MAX {
             return Err(ItemTooLarge { len });
         }
@@ -170,7 +179,7 @@ impl Encoder {
                 self.open_block(kind);
             }
         }
-        item.encode_length_delimited(&mut self.out).expect("a Vec grows as needed");
+        encode_varint(len as u64, &mut self.out);
         Ok(())
     }
 
@@ -263,6 +272,23 @@ pub struct Items<T> {
 impl<T> Items<T> {
     fn new(payload: Bytes, offset: u64) -> Self {
         Self { payload, offset, item: PhantomData }
+    }
+}
+
+impl Items<Pair> {
+    /// Iterates over the pairs as references into the block, which is faster than decoding owned pairs.
+    pub(super) fn borrowed(&self) -> impl Iterator<Item = Result<PairRef<'_>, DecodeError>> {
+        let mut rest = &self.payload[..];
+        std::iter::from_fn(move || {
+            if rest.is_empty() {
+                return None;
+            }
+            let offset = self.offset + (self.payload.len() - rest.len()) as u64;
+            Some(PairRef::decode_length_delimited(&mut rest).map_err(|error| {
+                rest = &[];
+                DecodeError { offset, problem: Problem::MalformedItem(error) }
+            }))
+        })
     }
 }
 
@@ -532,6 +558,14 @@ mod tests {
             // truncation.
             assert!(error.offset <= (bit / 8) as u64 || error.problem == Problem::Cut, "bit {bit}: {error}");
         }
+    }
+
+    #[test]
+    fn malformed_pair_is_reported_at_its_offset() {
+        let valid = Pair { key: "key".into(), ..Default::default() }.encode_length_delimited_to_vec();
+        let items = Items::<Pair>::new([&valid[..], &[1, 0xff], &valid[..]].concat().into(), 100);
+        let borrowed: Vec<_> = items.borrowed().map(|pair| pair.err().map(|error| error.offset)).collect();
+        assert_eq!(borrowed, [None, Some(100 + valid.len() as u64)]);
     }
 
     #[test]

@@ -335,13 +335,13 @@ pub(super) async fn encode(
         if cancelled.is_cancelled() {
             return Err(SnapshotError::Cancelled);
         }
-        let chunk = checkpoint.scan(&rest, ChunkLimit::default());
-        for pair in chunk.pairs {
-            if let Some(bytes) = encoder.pair(&pair.into())? {
+        let chunk = checkpoint.scan_borrowed(&rest, ChunkLimit::default());
+        for pair in chunk.iter() {
+            if let Some(bytes) = encoder.pair(pair)? {
                 sink.write(bytes.into()).await?;
             }
         }
-        range = chunk.next.map(|key| rest.starting_at(key));
+        range = chunk.next_key().map(|key| rest.starting_at(key));
     }
     // The checkpoint forces the store to keep overwritten values in memory, so release it before waiting for the final
     // write.

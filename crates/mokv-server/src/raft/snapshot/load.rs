@@ -37,7 +37,7 @@ impl Decoded {
         Ok(match block {
             Block::Head(head) => Self::Head(head),
             Block::Sessions(sessions) => Self::Sessions(sessions.collect::<Result<_, _>>()?),
-            Block::Pairs(pairs) => Self::Pairs(pairs.collect::<Result<_, _>>()?),
+            Block::Pairs(pairs) => Self::Pairs(pairs.borrowed().collect::<Result<_, _>>()?),
         })
     }
 

@@ -287,7 +287,7 @@ pub const SETTINGS: &[Setting] = &[
         "snapshot-threshold",
         "SIZE",
         Some("64MiB"),
-        "Take a snapshot once the log has grown by this size or by a third of the last snapshot's size, whichever is \
+        "Take a snapshot once the log has grown by this size or by a quarter of the store's size, whichever is \
          larger",
     )
     .formerly("snapshot-log-size"),

@@ -357,7 +357,7 @@ fn key_order_is_checked_within_and_between_snapshot_batches() {
     let load = |batches: &[&[usize]]| {
         let mut loader = Loader::new(checkpoint.head("cluster"))?;
         for batch in batches {
-            loader.push_batch(batch.iter().map(|index| pairs[*index].clone()).collect())?;
+            loader.push_batch(batch.iter().map(|index| (&pairs[*index]).into()).collect())?;
         }
         loader.finish().map(drop)
     };
