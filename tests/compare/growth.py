@@ -64,9 +64,25 @@ def throughput(binary: Path, leader: Server, pairs: int) -> float:
     return report["reads_per_second"] + report["writes_per_second"]
 
 
-def is_writing_snapshot(store: Store) -> bool:
-    """Returns whether any node of the cluster has an unfinished snapshot file."""
-    return any(any(server.directory.glob("snapshots/*.tmp")) for server in store.servers)
+def is_writing_snapshot(server: Server) -> bool:
+    """Returns whether the node has an unfinished snapshot file."""
+    return any(server.directory.glob("snapshots/*.tmp"))
+
+
+def wait_for_snapshots(servers: list[Server]) -> None:
+    """Waits until none of the nodes is writing a snapshot."""
+    wait_for("the snapshots to finish", lambda: not any(map(is_writing_snapshot, servers)))
+
+
+def write_until_snapshot(binary: Path, leader: Server, node: Server, pairs: int) -> None:
+    """Overwrites random keys until `node` starts a snapshot. Its log is then at its longest."""
+    arguments = f"--keep-keys --workload set --clients {CALLERS} --keys {pairs // CALLERS} --duration 1h"
+    writer = start_bench(binary, leader.address, arguments)
+    try:
+        wait_for("a snapshot to start", lambda: is_writing_snapshot(node))
+    finally:
+        writer.terminate()
+    report_of(writer)
 
 
 def slowest_sync(directory: Path, probe: subprocess.Popen[str]) -> float:
@@ -139,12 +155,13 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
 
     def restart() -> float:
         follower.kill()
+        wait_for_snapshots([server for server in large.servers if server is not follower])
         return start_and_catch_up(follower)
 
     def turn(store: Store, size: int) -> float:
         calls = throughput(binary, store.leader(), size)
         # A snapshot that is still being written would slow down the other cluster's turn.
-        wait_for("the snapshots to finish", lambda: not is_writing_snapshot(store))
+        wait_for_snapshots(store.servers)
         return calls
 
     # The follower misses the import, so that it needs a snapshot to catch up.
@@ -158,7 +175,7 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     added_bytes = (leader.peak_megabytes() - small.leader().peak_megabytes()) * 1e6 / (pairs - SMALL)
     key_bytes = statistics.mean(len(f"mokv-bench/50/{key}") for key in range(pairs // CALLERS))
     yield ["memory per additional pair, beyond key and value", f"{added_bytes - key_bytes - len(VALUE):.0f} B"]
-    yield ["seconds from a restart to a linearizable read, in three rounds", spread([restart() for _ in range(3)])]
+    yield ["seconds from a restart to a linearizable read, after the import", spread([restart() for _ in range(3)])]
 
     rounds = [(turn(small, SMALL), turn(large, pairs)) for _ in range(ROUNDS)]
     few, many = map(statistics.median, zip(*rounds, strict=True))
@@ -167,6 +184,15 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     lower, median, upper = statistics.quantiles(second / first for first, second in rounds)
     yield [f"ratio of the two in {ROUNDS} rounds: median (quartiles)", f"{median:.2f} ({lower:.2f} to {upper:.2f})"]
     small.close()
+
+    # The slowest restart replays a full log of random writes. The first snapshot clears the import from the log. The
+    # second one never finishes, because each restart kills the follower while it writes.
+    write_until_snapshot(binary, leader, follower, pairs)
+    wait_for_snapshots(large.servers)
+    write_until_snapshot(binary, leader, follower, pairs)
+    yield ["seconds from a restart to a linearizable read, just before a snapshot", spread([restart() for _ in range(3)])]
+    wait_for("the follower to retry its snapshot", lambda: is_writing_snapshot(follower))
+    wait_for_snapshots(large.servers)
 
     # This prefix matches 11 callers: 1, and 10 to 19.
     yield stall(f"while {pairs // CALLERS * 11:,} keys are deleted", lambda: delete("mokv-bench/1"))
