@@ -44,8 +44,9 @@ lint: ## Check Rust formatting and lints, treating warnings as errors
 lint-scripts: ## Lint Python, JavaScript, shell and Go (needs python3, npm, shellcheck and go; downloads the linters)
 	tests/lint/run
 
+# `--examples` enables the same features as `make lint`, so cargo does not check the dependencies a second time.
 docs: ## Build the API documentation, treating warnings as errors
-	RUSTDOCFLAGS="-D warnings --cfg tokio_unstable" cargo doc --workspace --no-deps --locked
+	RUSTDOCFLAGS="-D warnings --cfg tokio_unstable" cargo doc --workspace --lib --bin mokv --examples --no-deps --locked
 
 compat: ## Test Python and Go clients of the original API against a real cluster (needs python3 and go; downloads gRPC)
 	cargo build --locked

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::harness::{Cluster, PATIENCE};
 
 /// Lease TTL, long enough that the lease does not expire on a busy machine.
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_secs(15);
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().expect("a runtime")

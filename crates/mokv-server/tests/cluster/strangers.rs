@@ -67,7 +67,8 @@ async fn a_user_alone_does_not_open_a_new_cluster() {
     let secure = secure.await;
     let refused = change_when_ready(&secure.node(), first_user()).await.expect_err("refused").to_string();
     assert!(refused.contains("node-2 accepts connections without TLS"), "{refused}");
-    let stranger = secure.user("stranger").fail_fast();
+    // The client retries these writes until its timeout, so keep that short.
+    let stranger = secure.user("stranger").with_timeout(Duration::from_secs(2));
     stranger.set("k", "v").await.expect_err("no permissions yet");
     // Even a node must not write yet. A cluster with data would no longer count as new, and would leave access control
     // disabled.
