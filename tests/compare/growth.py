@@ -74,12 +74,16 @@ def wait_for_snapshots(servers: list[Server]) -> None:
     wait_for("the snapshots to finish", lambda: not any(map(is_writing_snapshot, servers)))
 
 
-def write_until_snapshot(binary: Path, leader: Server, node: Server, pairs: int) -> None:
-    """Overwrites random keys until `node` starts a snapshot. Its log is then at its longest."""
+def kill_with_longest_log(binary: Path, leader: Server, follower: Server, pairs: int) -> None:
+    """Overwrites random keys, and kills `follower` when it starts a snapshot. Its log is then at its longest."""
     arguments = f"--keep-keys --workload set --clients {CALLERS} --keys {pairs // CALLERS} --duration 1h"
     writer = start_bench(binary, leader.address, arguments)
     try:
-        wait_for("a snapshot to start", lambda: is_writing_snapshot(node))
+        # Let one snapshot finish first, so that the log holds only random writes.
+        wait_for("a snapshot to start", lambda: is_writing_snapshot(follower))
+        wait_for_snapshots([follower])
+        wait_for("the next snapshot to start", lambda: is_writing_snapshot(follower))
+        follower.kill()
     finally:
         writer.terminate()
     report_of(writer)
@@ -185,12 +189,15 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     yield [f"ratio of the two in {ROUNDS} rounds: median (quartiles)", f"{median:.2f} ({lower:.2f} to {upper:.2f})"]
     small.close()
 
-    # The slowest restart replays a full log of random writes. The first snapshot clears the import from the log. The
-    # second one never finishes, because each restart kills the follower while it writes.
-    write_until_snapshot(binary, leader, follower, pairs)
-    wait_for_snapshots(large.servers)
-    write_until_snapshot(binary, leader, follower, pairs)
-    yield ["seconds from a restart to a linearizable read, just before a snapshot", spread([restart() for _ in range(3)])]
+    kill_with_longest_log(binary, leader, follower, pairs)
+    snapshots, seconds = set(follower.directory.glob("snapshots/*.snap")), []
+    for _ in range(3):
+        seconds.append(restart())
+        follower.kill()
+    if set(follower.directory.glob("snapshots/*.snap")) - snapshots:
+        raise SystemExit("the follower finished a snapshot between restarts: use more --pairs")
+    yield ["seconds from a restart to a linearizable read, just before a snapshot", spread(seconds)]
+    start_and_catch_up(follower)
     wait_for("the follower to retry its snapshot", lambda: is_writing_snapshot(follower))
     wait_for_snapshots(large.servers)
 

@@ -46,8 +46,8 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
 
 /// Returns by how many bytes the log may grow before the next snapshot is due.
 ///
-/// Uses the larger of two estimates of the store's size. `snapshot_bytes` misses the keys added since the last snapshot,
-/// and `content_bytes` misses the sessions and leases.
+/// Both arguments estimate the store's size, and the larger one is used. `snapshot_bytes` lacks the keys added since
+/// the last snapshot, and `content_bytes` lacks the sessions and leases.
 fn allowed_growth(snapshot_bytes: u64, content_bytes: u64) -> u64 {
     snapshot_bytes.max(content_bytes) / GROWTH_PART
 }

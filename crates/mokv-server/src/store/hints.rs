@@ -8,7 +8,8 @@ use std::ops::Range;
 
 use super::key::{Key, common_prefix};
 
-/// The common prefix of a sorted list of keys, and each key's first four bytes after that prefix. The caller stores the full keys.
+/// The common prefix of a sorted list of keys, and each key's first four bytes after that prefix. The caller stores the
+/// full keys.
 pub(super) struct Hints {
     prefix: Key,
     hints: Vec<u32>,

@@ -34,7 +34,7 @@ pub struct Record {
 #[derive(Clone)]
 pub(super) struct Stored(ThinArc<u64, u8>);
 
-/// Memory that a record uses beyond its slice: the header, the reference count, the length and the allocator's overhead.
+/// Fixed memory overhead of a record: its header, reference count and length, plus the allocator's own overhead.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = size_of::<u64>() + 2 * size_of::<usize>() + ALLOCATION_BYTES;
 
 /// Maximum total size of the five varints in a record, in bytes.

@@ -77,7 +77,9 @@ async fn a_user_alone_does_not_open_a_new_cluster() {
     stranger.set("k", "v").await.expect_err("no permissions yet");
     // An operator can unblock the cluster by explicitly disabling access control.
     secure.change(&secure.node(), AccessChange::SetMode(AccessMode::Off.into())).await;
-    secure.user("stranger").with_timeout(PATIENCE).set("k", "v").await.expect("open to everybody");
+    let stranger = stranger.with_timeout(PATIENCE);
+    assert_eq!(stranger.get("k").await, Ok(None), "none of the earlier writes took effect");
+    stranger.set("k", "v").await.expect("open to everybody");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
