@@ -44,10 +44,10 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
     }
 }
 
-/// Returns by how many bytes the log may grow before the next snapshot is due.
+/// Returns the number of bytes that may be added to the log before the next snapshot is due.
 ///
-/// Both arguments estimate the store's size, and the larger one is used. `snapshot_bytes` lacks the keys added since
-/// the last snapshot, and `content_bytes` lacks the sessions and leases.
+/// Both arguments estimate the store's size, and the larger one is used. `snapshot_bytes` does not count keys added
+/// since the last snapshot, and `content_bytes` does not count sessions and leases.
 fn allowed_growth(snapshot_bytes: u64, content_bytes: u64) -> u64 {
     snapshot_bytes.max(content_bytes) / GROWTH_PART
 }

@@ -120,7 +120,7 @@ fn take_bytes<'a>(wire_type: WireType, input: &mut &'a [u8]) -> Result<&'a [u8],
     check_wire_type(WireType::LengthDelimited, wire_type)?;
     let mut bytes = *input;
     let len = decode_varint(&mut bytes)?;
-    // This returns an error if the input is shorter than `len`, so the slicing below cannot panic.
+    // `skip_field` fails if fewer than `len` bytes remain, so the slicing below cannot panic.
     skip_field(wire_type, KEY, input, DecodeContext::default())?;
     Ok(&bytes[..len as usize])
 }

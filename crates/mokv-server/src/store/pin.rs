@@ -178,7 +178,7 @@ impl Checkpoint {
         self.pin.scan(range, limit)
     }
 
-    /// Like [`Checkpoint::scan`], but faster, because the returned chunk only lends out its keys and values.
+    /// A faster version of [`Checkpoint::scan`] whose result borrows the keys and values from the stored records.
     pub(crate) fn scan_borrowed(&self, range: &KeyRange, limit: ChunkLimit) -> Found {
         self.pin.find(range, limit, Order::Ascending)
     }

@@ -217,8 +217,8 @@ pub struct Chunk {
     pub next: Option<Bytes>,
 }
 
-/// Scan results collected while holding the store lock. They are read, or converted to a [`Chunk`], after the lock is
-/// released.
+/// Scan results collected while holding the store lock. Iterate over them or convert them to a [`Chunk`] after
+/// releasing the lock.
 pub(crate) struct Found {
     pub(super) pairs: Vec<Stored>,
     /// The key to resume from, or `None` if the scan is complete. See [`Chunk::next`].
