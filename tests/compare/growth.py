@@ -190,14 +190,11 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
     small.close()
 
     kill_with_longest_log(binary, leader, follower, pairs)
-    snapshots, seconds = set(follower.directory.glob("snapshots/*.snap")), []
-    for _ in range(3):
-        seconds.append(restart())
-        follower.kill()
+    snapshots = set(follower.directory.glob("snapshots/*.snap"))
+    seconds = [restart() for _ in range(3)]
     if set(follower.directory.glob("snapshots/*.snap")) - snapshots:
         raise SystemExit("the follower finished a snapshot between restarts: use more --pairs")
     yield ["seconds from a restart to a linearizable read, just before a snapshot", spread(seconds)]
-    start_and_catch_up(follower)
     wait_for("the follower to retry its snapshot", lambda: is_writing_snapshot(follower))
     wait_for_snapshots(large.servers)
 
