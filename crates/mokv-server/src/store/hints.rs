@@ -8,8 +8,9 @@ use std::ops::Range;
 
 use super::key::{Key, common_prefix};
 
-/// The common prefix of a sorted list of keys, and each key's first four bytes after that prefix. The caller stores the
-/// full keys.
+/// A search aid for a sorted list of keys that is stored elsewhere.
+///
+/// It holds the prefix that all keys share. For each key, it also holds the four bytes that follow the prefix.
 pub(super) struct Hints {
     prefix: Key,
     hints: Vec<u32>,
