@@ -15,8 +15,8 @@ use super::log::Log;
 use super::state_machine::{apply_entry, position};
 use super::types::Entry;
 use crate::environment::runtime::Tasks;
-use crate::store::command::Command;
-use crate::store::{ClusterTime, Position, Store};
+use crate::store::command::{Batch, Command};
+use crate::store::{ClusterTime, Position, Store, prefetch};
 
 /// Maximum number of entries that are passed between the two threads at once.
 const CHUNK_ENTRIES_MAX: usize = 16;
@@ -26,22 +26,27 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// A log entry that is ready to be applied.
 enum Decoded {
-    Commands(Position, ClusterTime, Vec<Command>),
+    /// The keys and values of the commands point into the batch.
+    Commands(Position, ClusterTime, Vec<Command>, Batch),
     /// A blank entry or a membership change.
     Other(Entry),
 }
 
 impl Decoded {
     fn new(entry: Entry) -> io::Result<Self> {
-        let EntryPayload::Normal(batch) = &entry.payload else { return Ok(Self::Other(entry)) };
+        let EntryPayload::Normal(batch) = entry.payload else { return Ok(Self::Other(entry)) };
         let damaged = |error| io::Error::other(format!("cannot decode log entry {}: {error}", entry.log_id.index));
         let (cluster_time, commands) = batch.decode().map_err(damaged)?;
-        Ok(Self::Commands(position(&entry.log_id), cluster_time, commands))
+        Ok(Self::Commands(position(&entry.log_id), cluster_time, commands, batch))
     }
 
     fn apply_to(self, store: &Store) -> io::Result<()> {
         match self {
-            Self::Commands(at, time, commands) => store.apply(at, time, &commands).map(drop).map_err(io::Error::other),
+            Self::Commands(at, time, commands, batch) => {
+                // Another thread read the batch, so it is not in this core's cache yet.
+                prefetch(batch.encoded());
+                store.apply(at, time, &commands).map(drop).map_err(io::Error::other)
+            }
             Self::Other(entry) => apply_entry(store, &entry, true).map(drop),
         }
     }
@@ -94,7 +99,7 @@ mod tests {
     use crate::environment::runtime::DiskTasks;
     use crate::raft::log::LogOptions;
     use crate::raft::types::log_id;
-    use crate::store::command::{self, Batch};
+    use crate::store::command;
 
     fn set(index: u64) -> Entry {
         let batch = Batch::new(&[command::set("key", index.to_string())], ClusterTime::default());

@@ -191,7 +191,7 @@ impl History {
         let deletions = Deletions::unknown_until(revision);
         Self {
             full: VecDeque::new(),
-            open: Segment::default(),
+            open: Segment::new(0),
             bytes: 0,
             bytes_max,
             oldest: revision,
@@ -342,7 +342,7 @@ impl History {
 
     fn seal(&mut self) {
         let next = self.open.first + self.open.len() as u64;
-        let full = mem::replace(&mut self.open, Segment { first: next, ..Segment::default() });
+        let full = mem::replace(&mut self.open, Segment::new(next));
         self.full.push_back(Arc::new(full));
     }
 

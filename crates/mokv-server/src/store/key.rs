@@ -1,6 +1,6 @@
 //! The store's internal key type, which stores short keys inline.
 //!
-//! Lookups spend most of their time comparing keys. Two inline keys can be ordered with three integer comparisons,
+//! Lookups spend most of their time comparing keys. Two inline keys can be ordered with two integer comparisons,
 //! without a function call or a pointer dereference.
 
 use std::borrow::Borrow;
@@ -53,16 +53,12 @@ impl Key {
     }
 }
 
-/// Converts an inline key to three big-endian integers that sort in the same order as its bytes.
+/// Converts an inline key to two big-endian integers that sort in the same order as its bytes.
 ///
-/// The last two integers overlap by one byte, which does not affect the ordering.
-fn words(padded: &[u8; INLINE_SIZE]) -> [u64; 3] {
-    let word = |at: usize| {
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(&padded[at..at + 8]);
-        u64::from_be_bytes(bytes)
-    };
-    [word(0), word(8), word(INLINE_SIZE - 8)]
+/// The integers overlap by one byte, which does not affect the ordering.
+fn words(padded: &[u8; INLINE_SIZE]) -> (u128, u64) {
+    let (Some(first), Some(last)) = (padded.first_chunk(), padded.last_chunk()) else { unreachable!("too short") };
+    (u128::from_be_bytes(*first), u64::from_be_bytes(*last))
 }
 
 /// Returns the length of the longest common prefix of `a` and `b`.
@@ -71,6 +67,7 @@ pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 }
 
 impl Ord for Key {
+    #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Inline(a), Self::Inline(b)) => words(a).cmp(&words(b)),
@@ -80,6 +77,7 @@ impl Ord for Key {
 }
 
 impl PartialOrd for Key {
+    #[inline]
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }

@@ -75,6 +75,7 @@ pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
 pub use pair_ref::PairRef;
 pub use pin::{Checkpoint, ReadView};
+pub(crate) use prefetch::prefetch;
 pub use record::Record;
 pub use scan::{Chunk, ChunkLimit, KeyRange, Pair};
 pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, SESSIONS_MAX};

@@ -24,9 +24,6 @@ const SLOT_BYTES: usize = 20;
 /// Additional memory overhead of a record that has a TTL, in bytes.
 const DEADLINE_BYTES: usize = 12;
 
-/// Maximum number of bytes of a value that [`Page::prefetch`] loads.
-const PREFETCHED_BYTES_MAX: usize = 512;
-
 /// A page of deleted records, shared by the history and the read views.
 pub(super) type SharedPage = triomphe::Arc<Page>;
 
@@ -162,8 +159,7 @@ impl Page {
             black_box(record.mod_revision());
         }
         for record in &records {
-            let value = record.value();
-            prefetch(&value[..value.len().min(PREFETCHED_BYTES_MAX)]);
+            record.prefetch();
         }
     }
 
@@ -197,7 +193,7 @@ impl Page {
         match position {
             Ok(index) => {
                 self.totals.subtract(Totals::of(&self.records[index]));
-                return Some(std::mem::replace(&mut self.records[index], record));
+                return Some(self.records[index].replace(record));
             }
             Err(index) => {
                 self.records.insert(index, record);

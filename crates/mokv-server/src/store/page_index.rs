@@ -55,12 +55,15 @@ pub(super) struct PageIndex {
     /// The start key of each group's first page.
     starts: Vec<Key>,
     groups: Vec<Group>,
+    /// The positions that [`PageIndex::find_all`] found, in reverse order. The following writes try them first, which
+    /// saves a second search. A position may be outdated, so it is checked before use.
+    expected: Vec<(usize, usize)>,
 }
 
 impl Default for PageIndex {
     fn default() -> Self {
         let first = Slot { start: Key::new(&[]), page: UniqueArc::new(Page::new(Vec::new())) };
-        Self { starts: vec![first.start.clone()], groups: vec![Group::new(vec![first])] }
+        Self { starts: vec![first.start.clone()], groups: vec![Group::new(vec![first])], expected: Vec::new() }
     }
 }
 
@@ -73,21 +76,27 @@ impl PageIndex {
 
     /// Returns the page of each key. This is faster than separate lookups, because it does each step for all keys at
     /// once. The CPU can then wait for many cache misses in parallel.
-    pub(super) fn find_all<'a>(&self, keys: &[&'a [u8]]) -> Vec<(&Page, &'a [u8])> {
-        let groups: Vec<&Group> = keys.iter().map(|key| &self.groups[self.group_of(key)]).collect();
-        for group in &groups {
-            black_box((group.slots.len(), group.hints.as_slice().first().copied()));
-        }
-        for group in &groups {
+    pub(super) fn find_all<'a>(&mut self, keys: &[&'a [u8]]) -> Vec<(&Page, &'a [u8])> {
+        let groups: Vec<usize> = keys.iter().map(|key| self.group_of(key)).collect();
+        for group in groups.iter().map(|number| &self.groups[*number]) {
             prefetch(group.hints.as_slice());
         }
-        let slots: Vec<&Slot> = groups.iter().zip(keys).map(|(group, key)| &group.slots[group.slot_of(key)]).collect();
-        slots.iter().zip(keys).map(|(slot, key)| (&*slot.page, *key)).collect()
+        let positions = groups.into_iter().zip(keys).map(|(group, key)| (group, self.groups[group].slot_of(key)));
+        self.expected.clear();
+        self.expected.extend(positions.rev());
+        let pages = self.expected.iter().rev().map(|(group, slot)| {
+            let slots = &self.groups[*group].slots;
+            // Also load the next page's start key, which `is_position_of` reads.
+            black_box(slots.get(slot + 1).map(|next| next.start.heap_bytes()));
+            &*slots[*slot].page
+        });
+        pages.zip(keys.iter().copied()).collect()
     }
 
     /// Returns the page that `key` belongs to, along with its start key.
     pub(super) fn find_mut(&mut self, key: &[u8]) -> (&Key, &mut Page) {
-        let (group, slot) = self.position(key);
+        let expected = self.expected.pop().filter(|position| self.is_position_of(*position, key));
+        let (group, slot) = expected.unwrap_or_else(|| self.position(key));
         let Slot { start, page } = &mut self.groups[group].slots[slot];
         (start, page)
     }
@@ -147,6 +156,15 @@ impl PageIndex {
     fn position(&self, key: &[u8]) -> (usize, usize) {
         let number = self.group_of(key);
         (number, self.groups[number].slot_of(key))
+    }
+
+    /// Returns whether `key` belongs to the page at this position. For simplicity, always returns `false` for the last
+    /// page of a group.
+    fn is_position_of(&self, (group, slot): (usize, usize), key: &[u8]) -> bool {
+        let Some([page, next, ..]) = self.groups.get(group).and_then(|group| group.slots.get(slot..)) else {
+            return false;
+        };
+        (page.start.as_slice()..next.start.as_slice()).contains(&key)
     }
 
     fn group_of(&self, key: &[u8]) -> usize {

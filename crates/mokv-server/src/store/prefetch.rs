@@ -5,8 +5,10 @@ use std::hint::black_box;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Loads `items` into the CPU cache by reading one item from each cache line.
-pub(super) fn prefetch<T: Copy>(items: &[T]) {
+pub(crate) fn prefetch<T: Copy>(items: &[T]) {
     for item in items.iter().step_by(CACHE_LINE_BYTES / size_of::<T>()) {
         black_box(*item);
     }
+    // The items may start in the middle of a cache line, so the steps can miss the last line.
+    black_box(items.last().copied());
 }

@@ -1,14 +1,16 @@
 //! Records, which store a key, its value and its metadata in a single allocation.
 
+use std::mem;
+
 use bytes::Bytes;
 use mokv_proto::internal;
-use prost::encoding::encode_varint;
-use triomphe::ThinArc;
+use triomphe::{Arc, ThinArc};
 
 use super::cluster_time::ClusterTime;
 use super::memory::ALLOCATION_BYTES;
 use super::meta::{Ends, Meta};
 use super::pair_ref::PairRef;
+use super::prefetch::prefetch;
 
 /// A value and its metadata, as returned to readers. Later writes to the key do not affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,17 +42,56 @@ pub(super) const RECORD_OVERHEAD_BYTES: usize = size_of::<u64>() + 2 * size_of::
 /// Maximum total size of the five varints in a record, in bytes.
 const VARINTS_BYTES_MAX: usize = 5 * 10;
 
+/// Maximum size of a record that is overwritten in place, in bytes. Larger records take too long to copy.
+const IN_PLACE_BYTES_MAX: usize = 1024;
+
+/// Maximum number of bytes that [`Stored::prefetch`] loads.
+const PREFETCHED_BYTES_MAX: usize = 512;
+
 impl Stored {
     /// Creates a record that holds a copy of `key` and `value`.
     pub(super) fn new(key: &[u8], value: &[u8], meta: Meta) -> Self {
         let mut slice = Vec::with_capacity(VARINTS_BYTES_MAX + key.len() + value.len());
-        encode_varint(key.len() as u64, &mut slice);
+        push_varint(&mut slice, key.len() as u64);
         slice.extend_from_slice(key);
         for number in [meta.create_revision, meta.version, meta.ends.lease_id, meta.ends.deadline_ms] {
-            encode_varint(number, &mut slice);
+            push_varint(&mut slice, number);
         }
         slice.extend_from_slice(value);
         Self(ThinArc::from_header_and_slice(meta.mod_revision, &slice))
+    }
+
+    /// Replaces this record with `new`, and returns the old record.
+    ///
+    /// If possible, the record is overwritten in place, and the old contents move to the allocation of `new`. Live
+    /// records then stay at their addresses, so random writes do not fragment the heap.
+    pub(super) fn replace(&mut self, mut new: Self) -> Self {
+        if !self.try_swap_contents(&mut new) {
+            mem::swap(self, &mut new);
+        }
+        new
+    }
+
+    /// Swaps the contents of two small records of equal size. Does nothing and returns `false` for any other records,
+    /// or if either record has been cloned and the clone still exists.
+    fn try_swap_contents(&mut self, other: &mut Self) -> bool {
+        let bytes = self.0.slice.len();
+        if bytes != other.0.slice.len() || bytes > IN_PLACE_BYTES_MAX {
+            return false;
+        }
+        self.0.with_arc_mut(|one| {
+            other.0.with_arc_mut(|other| {
+                let (Some(one), Some(other)) = (Arc::get_mut(one), Arc::get_mut(other)) else { return false };
+                mem::swap(one.header_mut(), other.header_mut());
+                one.slice_mut().swap_with_slice(other.slice_mut());
+                true
+            })
+        })
+    }
+
+    /// Loads the record into the CPU cache, or only its start if it is large.
+    pub(super) fn prefetch(&self) {
+        prefetch(&self.0.slice[..self.0.slice.len().min(PREFETCHED_BYTES_MAX)]);
     }
 
     pub(super) fn key(&self) -> &[u8] {
@@ -110,6 +151,16 @@ impl Stored {
     }
 }
 
+/// Appends a varint to `slice`. This is faster than prost's version, which works with any kind of buffer.
+#[inline]
+fn push_varint(slice: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        slice.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    slice.push(number as u8);
+}
+
 /// Decodes a varint and advances `slice`. Skips validation, because this module wrote the bytes.
 #[inline]
 fn take_varint(slice: &mut &[u8]) -> u64 {
@@ -161,6 +212,33 @@ impl From<Stored> for Record {
 mod tests {
     use super::*;
     use crate::store::page::Totals;
+
+    fn stored(value: &[u8], mod_revision: u64) -> Stored {
+        Stored::new(b"key", value, Meta { mod_revision, ..Meta::default() })
+    }
+
+    #[test]
+    fn only_small_records_of_equal_size_are_overwritten_in_place() {
+        let large = [7; IN_PLACE_BYTES_MAX];
+        let cases: [(&[u8], &[u8], bool); 3] =
+            [(b"old", b"new", true), (b"old", b"longer", false), (&large, &large, false)];
+        for (old_value, new_value, is_in_place) in cases {
+            let mut live = stored(old_value, 1);
+            let address = live.key().as_ptr();
+            let old = live.replace(stored(new_value, 2));
+            assert_eq!((old.value(), old.mod_revision()), (old_value, 1));
+            assert_eq!((live.value(), live.mod_revision()), (new_value, 2));
+            assert_eq!(live.key().as_ptr() == address, is_in_place);
+        }
+    }
+
+    #[test]
+    fn replacing_a_record_does_not_change_its_clones() {
+        let mut live = stored(b"old", 1);
+        let reader = live.clone();
+        let old = live.replace(stored(b"new", 2));
+        assert_eq!([reader.value(), old.value(), live.value()], [b"old", b"old", b"new"]);
+    }
 
     #[test]
     fn expiry_is_stored_only_when_set() {

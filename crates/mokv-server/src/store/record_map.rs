@@ -47,7 +47,7 @@ impl RecordMap {
     }
 
     /// Loads the records of `keys` into the CPU cache, to speed up the writes that follow.
-    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    pub(super) fn prefetch<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) {
         if self.totals.records < PREFETCH_RECORDS_MIN {
             return;
         }
@@ -71,7 +71,8 @@ impl RecordMap {
         let (records, upper) = self.update(key, |page| {
             let position = page.search(key);
             let new = make(position.ok().map(|index| &page.records()[index]));
-            let old = page.put(position, new.clone());
+            let old = page.put(position, new);
+            let new = page.records()[position.unwrap_or_else(|index| index)].clone();
             ((new, old), page.split_if_full())
         });
         upper.into_iter().for_each(|page| self.add_page(page));

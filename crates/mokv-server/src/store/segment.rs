@@ -1,5 +1,7 @@
 //! Segments, the units in which the history stores and evicts changes.
 
+use std::hint::black_box;
+
 use super::deletions::Deletions;
 use super::memory::vec_entry_bytes;
 use super::page::SharedPage;
@@ -48,7 +50,7 @@ impl<'a> Entry<&'a Stored> {
 ///
 /// The individual changes in `entries` come first. They may be followed by `deleted`, a whole page of keys that a range
 /// delete removed.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Segment {
     /// Sequence number of the first change in this segment.
     pub(super) first: u64,
@@ -58,7 +60,24 @@ pub(super) struct Segment {
     pub(super) bytes: usize,
 }
 
+impl Drop for Segment {
+    fn drop(&mut self) {
+        // Load the records into the CPU cache first. Plain reads can wait for many cache misses in parallel, but the
+        // atomic updates of the reference counts would wait for one at a time.
+        for record in self.entries.iter().flat_map(|entry| [&entry.new, &entry.old]).flatten() {
+            black_box(record.mod_revision());
+        }
+        // The next writes will reuse the memory of the old records, so load all of it.
+        self.entries.iter().filter_map(|entry| entry.old.as_ref()).for_each(Stored::prefetch);
+    }
+}
+
 impl Segment {
+    /// Creates an empty segment whose first change will have the sequence number `first`.
+    pub(super) fn new(first: u64) -> Self {
+        Self { first, entries: Vec::new(), deleted: None, bytes: 0 }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.entries.len() + self.deleted.as_ref().map_or(0, |(_, page)| page.records().len())
     }
