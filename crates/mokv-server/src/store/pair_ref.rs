@@ -111,18 +111,26 @@ fn varint_field_len(field: u32, number: u64) -> usize {
     key_len(field) + encoded_len_varint(number)
 }
 
+#[inline]
 fn take_number(wire_type: WireType, input: &mut &[u8]) -> Result<u64, DecodeError> {
     check_wire_type(WireType::Varint, wire_type)?;
     decode_varint(input)
 }
 
+#[inline]
 fn take_bytes<'a>(wire_type: WireType, input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     check_wire_type(WireType::LengthDelimited, wire_type)?;
-    let mut bytes = *input;
-    let len = decode_varint(&mut bytes)?;
-    // `skip_field` fails if fewer than `len` bytes remain, so the slicing below cannot panic.
-    skip_field(wire_type, KEY, input, DecodeContext::default())?;
-    Ok(&bytes[..len as usize])
+    let field = *input;
+    let len = usize::try_from(decode_varint(input)?).unwrap_or(usize::MAX);
+    input.split_off(..len).ok_or_else(|| truncated(field))
+}
+
+/// Returns prost's error for a length-delimited `field` that has fewer bytes than its length says.
+#[cold]
+fn truncated(mut field: &[u8]) -> DecodeError {
+    // prost has no public constructor for its errors, so let it run into the same problem.
+    skip_field(WireType::LengthDelimited, KEY, &mut field, DecodeContext::default())
+        .expect_err("the field is too short")
 }
 
 #[cfg(test)]

@@ -12,7 +12,9 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use rustix::buffer::spare_capacity;
 use rustix::fs::FlockOperation;
+use rustix::io::{pread, retry_on_intr};
 #[cfg(target_os = "linux")]
 use rustix::{fs::FallocateFlags, io::Errno};
 
@@ -208,8 +210,15 @@ impl File for OsFile {
 
     fn read_at(&self, offset: u64, len: usize) -> DiskFuture<'_, Vec<u8>> {
         Box::pin(async move {
-            let mut bytes = vec![0; len];
-            self.0.read_exact_at(&mut bytes, offset)?;
+            // Unlike the standard library, rustix can read into a buffer that has not been zeroed first.
+            let mut bytes = Vec::with_capacity(len);
+            while bytes.len() < len {
+                let at = offset + bytes.len() as u64;
+                if retry_on_intr(|| pread(&self.0, spare_capacity(&mut bytes), at))? == 0 {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+            }
+            bytes.truncate(len);
             Ok(bytes)
         })
     }

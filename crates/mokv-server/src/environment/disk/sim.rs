@@ -53,6 +53,8 @@ struct Content {
     live: Arc<Vec<u8>>,
     /// File contents that have been synced and will survive a crash.
     durable: Arc<Vec<u8>>,
+    /// Total number of bytes that callers asked to drop from the page cache.
+    evicted_bytes: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -265,13 +267,19 @@ impl SimDisk {
         let file = state.file(path).expect("a file to edit");
         let mut bytes = state.files[file].live.to_vec();
         edit(&mut bytes);
-        state.files[file] = Content { live: Arc::new(bytes.clone()), durable: Arc::new(bytes) };
+        state.files[file] = Content { live: Arc::new(bytes.clone()), durable: Arc::new(bytes), evicted_bytes: 0 };
     }
 
     /// Returns the current contents of a file.
     pub fn content(&self, path: &Path) -> Vec<u8> {
         let state = self.lock_state();
         state.files[state.file(path).expect("a file")].live.to_vec()
+    }
+
+    /// Returns the total number of bytes that were passed to [`File::evict`] for a file.
+    pub fn evicted_bytes(&self, path: &Path) -> u64 {
+        let state = self.lock_state();
+        state.files[state.file(path).expect("a file")].evicted_bytes
     }
 
     /// Returns the paths of all files.
@@ -440,6 +448,10 @@ impl File for SimFile {
             state.settle(|atom| atom.file() == Some(self.file));
             Ok(())
         })
+    }
+
+    fn evict(&self, len: u64) {
+        self.disk.lock_state().files[self.file].evicted_bytes += len;
     }
 }
 

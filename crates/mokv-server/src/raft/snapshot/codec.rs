@@ -29,6 +29,7 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 use mokv_proto::internal::{LogId, Pair, Session, SnapshotHead};
@@ -338,6 +339,19 @@ impl Decoder {
     /// Appends input to the decoder. Drain the available blocks with [`Decoder::next_block`] before pushing more.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Returns the file offsets of the incomplete block in the buffer, extended by the start of the following block.
+    /// Returns `None` if the block's length is not known yet. Call this after [`Decoder::next_block`] returned `None`.
+    pub(super) fn wanted(&self) -> Option<Range<u64>> {
+        let len = (self.header_seen && self.buffer.len() >= FRAME_BYTES).then(|| u32_at(&self.buffer, 1))?;
+        Some(self.offset..self.offset + u64::from(len) + (2 * FRAME_BYTES + CHECKSUM_BYTES) as u64)
+    }
+
+    /// Replaces the buffered input with `bytes`, which must begin where [`Decoder::wanted`] begins. Unlike
+    /// [`Decoder::push`], this does not copy the bytes.
+    pub(super) fn refill(&mut self, bytes: Vec<u8>) {
+        self.buffer = Bytes::from(bytes).into();
     }
 
     /// Returns the next block, or `None` if no complete block is buffered.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -106,7 +107,7 @@ impl CheckedFile {
 
     /// Sends the blocks to `queues` in round-robin order, until the file ends or a queue is closed.
     pub(super) async fn send_blocks(mut self, mut queues: Vec<mpsc::Sender<Block>>) -> Result<(), SnapshotError> {
-        while self.read().await?.is_some() {
+        while self.read_block().await? {
             while let Some(block) = self.next_block()? {
                 if queues[0].send(block).await.is_err() {
                     return Ok(());
@@ -135,21 +136,40 @@ impl CheckedFile {
         Ok(chunk)
     }
 
+    /// Reads the next block straight into the decoder's buffer. Falls back to [`CheckedFile::read`] if the block's
+    /// length is unknown, or if the file ends within it. Returns `false` at the end of the file.
+    async fn read_block(&mut self) -> Result<bool, SnapshotError> {
+        let Some(wanted) = self.decoder.wanted().filter(|wanted| wanted.end <= self.size) else {
+            return Ok(self.read().await?.is_some());
+        };
+        let bytes = self.read_range(wanted).await?;
+        self.decoder.refill(bytes);
+        Ok(true)
+    }
+
     /// Reads the next chunk and feeds it to the decoder. At the end of the file, checks that the snapshot is complete
     /// and returns `None`.
     async fn read(&mut self) -> Result<Option<Bytes>, SnapshotError> {
-        let len = CHUNK_BYTES.min(self.size - self.offset);
-        if len == 0 {
+        if self.offset == self.size {
             let decoder = std::mem::take(&mut self.decoder);
             decoder.finish().map_err(|problem| self.damaged(problem))?;
             return Ok(None);
         }
-        let chunk = self.file.read_at(self.offset, len as usize).await;
-        let chunk = chunk.map_err(|source| SnapshotError::Io { path: self.path.clone(), source })?;
-        self.offset += len;
-        self.file.evict(self.offset);
+        let chunk = self.read_range(self.offset..self.size.min(self.offset + CHUNK_BYTES)).await?;
         self.decoder.push(&chunk);
         Ok(Some(chunk.into()))
+    }
+
+    /// Reads part of the file and moves the offset to its end. Drops finished chunks from the page cache.
+    async fn read_range(&mut self, Range { start, end }: Range<u64>) -> Result<Vec<u8>, SnapshotError> {
+        let bytes = self.file.read_at(start, (end - start) as usize).await;
+        let bytes = bytes.map_err(|source| SnapshotError::Io { path: self.path.clone(), source })?;
+        let finished = if end == self.size { end } else { end / CHUNK_BYTES * CHUNK_BYTES };
+        if finished > self.offset {
+            self.file.evict(finished);
+        }
+        self.offset = end;
+        Ok(bytes)
     }
 
     fn next_block(&mut self) -> Result<Option<Block>, SnapshotError> {

@@ -297,6 +297,43 @@ async fn corruption_is_reported_and_previous_snapshot_loads() {
     );
 }
 
+/// After its first MiB, a file is loaded block by block instead of in chunks.
+#[tokio::test]
+async fn damage_near_the_end_of_a_large_snapshot_is_reported() {
+    let (node, snapshots) = new_node().await;
+    let info = write(&snapshots, &store_of(16_000)).await.expect("write");
+    let (path, size) = (node.path(&info), info.size as usize);
+    let whole = node.disk.content(&path);
+    let problem_of = async |damaged: Vec<u8>| {
+        node.disk.edit(&path, |bytes| *bytes = damaged);
+        match snapshots.load(&info).await {
+            Err(SnapshotError::Damaged { problem, .. }) => problem,
+            other => panic!("expected damage, but got {other:?}"),
+        }
+    };
+    // The end block has 9 bytes. Cut inside it, right before it, and inside the last two blocks of pairs.
+    for len in [1, 4, 5, 9, 10, 300_000].map(|missing| size - missing) {
+        assert_eq!(problem_of(whole[..len].to_vec()).await, DecodeError { offset: len as u64, problem: Problem::Cut });
+    }
+    for extra in [1, 5, 20] {
+        let problem = problem_of([whole.clone(), vec![0; extra]].concat()).await;
+        assert_eq!(problem, DecodeError { offset: info.size, problem: Problem::BytesAfterEnd });
+    }
+    let mut flipped = whole.clone();
+    flipped[size - 300_000] ^= 1;
+    assert_eq!(problem_of(flipped).await.problem, Problem::Checksum);
+}
+
+#[tokio::test]
+async fn loading_leaves_nothing_in_the_page_cache() {
+    let (node, snapshots) = new_node().await;
+    let info = write(&snapshots, &store_of(16_000)).await.expect("write");
+    let before = node.disk.evicted_bytes(&node.path(&info));
+    snapshots.load(&info).await.expect("load");
+    let evicted = node.disk.evicted_bytes(&node.path(&info)) - before;
+    assert_eq!(evicted, (1 << 20) + info.size, "one call for the first MiB, and one for the whole file");
+}
+
 #[tokio::test]
 async fn a_renamed_snapshot_is_refused() {
     let (node, snapshots) = new_node().await;
