@@ -128,6 +128,17 @@ fn closing_stdin_stops_server() {
     assert_eq!(ended.code, 0, "{}", ended.err);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_running_server_gets_no_more_huge_pages() {
+    let server = Server::start();
+    wait_until("the node is ready", || server.is_ready());
+    let status = fs::read_to_string(format!("/proc/{}/status", server.child.id())).expect("the process status");
+    // Kernels before 5.0 do not have this line.
+    assert!(!status.contains("THP_enabled:\t1"), "{status}");
+    server.stop();
+}
+
 #[test]
 fn notifies_systemd() {
     let dir = tempfile::tempdir().expect("directory");
