@@ -25,6 +25,7 @@ from stores import PORT, Server, Store, report_of, start_bench, start_mokv, wait
 CALLERS = 100
 ROUNDS = 60
 SMALL = 500_000
+STALL_MS = 25
 TXN_PUTS = 125
 VALUE = "x" * 256
 
@@ -89,17 +90,29 @@ def kill_with_longest_log(binary: Path, leader: Server, follower: Server, pairs:
     report_of(writer)
 
 
-def slowest_sync(directory: Path, probe: subprocess.Popen[str]) -> float:
-    """Syncs a small file until `probe` ends, and returns the longest sync in ms. This shows stalls of the disk itself."""
+def slowest_sync(directory: Path, go_on: Callable[[], bool]) -> float:
+    """Syncs a small file while `go_on()` is true. Returns the longest sync in ms, which shows stalls of the disk."""
     slowest = 0.0
     with tempfile.TemporaryFile(dir=directory) as file:
-        while probe.poll() is None:
+        while go_on():
             began = time.monotonic()
             os.pwrite(file.fileno(), b"x", 0)
             os.fdatasync(file.fileno())
             slowest = max(slowest, time.monotonic() - began)
             time.sleep(0.01)
     return slowest * 1000
+
+
+def wait_for_quiet_disk(directory: Path) -> None:
+    """Waits until the disk has had no stall for three seconds. Gives up after a minute.
+
+    A virtual machine may stall its disk while it returns freed memory to its host. Without this wait, a measurement
+    would include the stalls that an earlier step caused.
+    """
+    for _ in range(20):
+        end = time.monotonic() + 3
+        if slowest_sync(directory, lambda end=end: time.monotonic() < end) < STALL_MS:
+            return
 
 
 def stolen_seconds() -> float:
@@ -120,9 +133,12 @@ def most_stolen(probe: subprocess.Popen[str]) -> float:
 
 def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -> str:
     """Sends 200 calls per second while `action` runs, plus one second on each side, and returns their latency."""
+    work = leader.directory.parent
+    wait_for_quiet_disk(work)
     probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 20 --rate 200 --duration 1h")
     monitors = ThreadPoolExecutor()
-    disk, steal = monitors.submit(slowest_sync, leader.directory.parent, probe), monitors.submit(most_stolen, probe)
+    disk = monitors.submit(slowest_sync, work, lambda: probe.poll() is None)
+    steal = monitors.submit(most_stolen, probe)
     try:
         time.sleep(1)
         action()

@@ -205,6 +205,12 @@ struct Group {
 /// before the current segment is half full.
 const PACE: u64 = 3;
 
+/// Number of recent segments that stay in the operating system's page cache, including the one being written.
+///
+/// Older segments are rarely read. If they stayed cached, a purge would later free hundreds of megabytes at once. Some
+/// virtual machines stall their disk while they return that much memory to the host.
+const CACHED_SEGMENTS: usize = 3;
+
 /// Allocation state of the next segment.
 enum Spare {
     Ready(Segment),
@@ -498,12 +504,17 @@ impl Writer {
         Ok(())
     }
 
+    /// Starts a background task that evicts an old segment from the page cache, and then allocates the next segment.
     fn make_spare(&mut self, sequence: u64) -> Result<(), LogFailure> {
         let (made, spare) = oneshot::channel();
         let (pace, wanted) = watch::channel(PACE * self.offset);
         let (shared, disk, dir) = (self.shared.clone(), self.disk.clone(), self.dir.clone());
         let (size, salt) = (self.options.segment_bytes, self.rng.next_u64());
+        let old = self.segments.iter().nth_back(CACHED_SEGMENTS).map(|written| written.segment.clone());
         let making = async move {
+            if let Some(old) = old {
+                old.file.evict(old.size);
+            }
             let outcome = match Segment::create_at_pace(&*disk, &dir, sequence, size, salt, wanted).await {
                 Ok(segment) => {
                     shared.set_room(true);

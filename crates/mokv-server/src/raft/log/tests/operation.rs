@@ -179,6 +179,19 @@ async fn purge_deletes_segments_and_preserves_state() {
 }
 
 #[tokio::test]
+async fn only_the_newest_segments_stay_in_the_page_cache() {
+    let disk = SimDisk::default();
+    let log = open(&disk).await.expect("open");
+    // Each segment holds two of these entries.
+    let entries: Vec<Entry> = (0..10).map(|index| entry(1, index, 1500)).collect();
+    append(&log, entries.clone()).await;
+    let evicted = || [1, 2, 3, 4, 5].map(|sequence| disk.evicted_bytes(&segment_path(sequence)));
+    until("the second segment is evicted", || evicted()[1] > 0).await;
+    assert_eq!(evicted(), [4096, 4096, 0, 0, 0]);
+    assert_eq!(read(&log, ..).await, entries);
+}
+
+#[tokio::test]
 async fn purge_keeps_all_later_entries() {
     let disk = SimDisk::default();
     let mut log = open(&disk).await.expect("open");
