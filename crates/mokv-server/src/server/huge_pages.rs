@@ -1,7 +1,7 @@
-//! Limits the use of transparent huge pages to the server's startup.
+//! Turns off transparent huge pages once the server has started.
 //!
-//! The allocator asks Linux for huge pages, which speed up loading a large snapshot and replaying the log. A running
-//! server is better off without them. It often allocates and frees small buffers, and each could cost a 2 MiB page.
+//! Huge pages speed up loading a large snapshot and replaying the log, so the allocator asks Linux for them. They slow
+//! down a running server, because the kernel may have to clear a whole 2 MiB page for a small, short-lived buffer.
 
 /// Stops the process from getting more huge pages. It keeps the ones that it already has.
 pub(super) fn stop_allocating() {

@@ -55,8 +55,8 @@ pub(super) struct PageIndex {
     /// The start key of each group's first page.
     starts: Vec<Key>,
     groups: Vec<Group>,
-    /// The positions that [`PageIndex::find_all`] found, in reverse order. The following writes try them first, which
-    /// saves a second search. A position may be outdated, so it is checked before use.
+    /// A stack of the page positions that [`PageIndex::find_all`] last found, with the first key's position on top.
+    /// [`PageIndex::find_mut`] pops one, and skips its search if that position is right for its key.
     expected: Vec<(usize, usize)>,
 }
 

@@ -9,6 +9,6 @@ pub(crate) fn prefetch<T: Copy>(items: &[T]) {
     for item in items.iter().step_by(CACHE_LINE_BYTES / size_of::<T>()) {
         black_box(*item);
     }
-    // The items may start in the middle of a cache line, so the steps can miss the last line.
+    // The loop above can miss the last cache line if the slice is not aligned, so read the last item too.
     black_box(items.last().copied());
 }

@@ -63,8 +63,8 @@ impl Stored {
 
     /// Replaces this record with `new`, and returns the old record.
     ///
-    /// If possible, the record is overwritten in place, and the old contents move to the allocation of `new`. Live
-    /// records then stay at their addresses, so random writes do not fragment the heap.
+    /// If possible, this swaps the bytes of the two records instead of their pointers. The live record then keeps its
+    /// address, so overwriting random keys does not fragment the heap.
     pub(super) fn replace(&mut self, mut new: Self) -> Self {
         if !self.try_swap_contents(&mut new) {
             mem::swap(self, &mut new);

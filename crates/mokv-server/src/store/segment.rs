@@ -62,12 +62,12 @@ pub(super) struct Segment {
 
 impl Drop for Segment {
     fn drop(&mut self) {
-        // Load the records into the CPU cache first. Plain reads can wait for many cache misses in parallel, but the
-        // atomic updates of the reference counts would wait for one at a time.
+        // Dropping a record decrements its reference count. These atomic operations handle cache misses one by one,
+        // which is slow. Read the records first, because the cache misses of plain reads can overlap.
         for record in self.entries.iter().flat_map(|entry| [&entry.new, &entry.old]).flatten() {
             black_box(record.mod_revision());
         }
-        // The next writes will reuse the memory of the old records, so load all of it.
+        // The allocator will soon reuse the memory of the old records. Prefetch it, to speed up those writes.
         self.entries.iter().filter_map(|entry| entry.old.as_ref()).for_each(Stored::prefetch);
     }
 }

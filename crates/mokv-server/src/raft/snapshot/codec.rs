@@ -341,15 +341,17 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Returns the file offsets of the incomplete block in the buffer, extended by the start of the following block.
-    /// Returns `None` if the block's length is not known yet. Call this after [`Decoder::next_block`] returned `None`.
+    /// Returns the part of the file to read next, or `None` if the next block's length is not known yet.
+    ///
+    /// The range covers the next block, plus the kind and length of the block after it. Call this only after
+    /// [`Decoder::next_block`] has returned `None`.
     pub(super) fn wanted(&self) -> Option<Range<u64>> {
         let len = (self.header_seen && self.buffer.len() >= FRAME_BYTES).then(|| u32_at(&self.buffer, 1))?;
         Some(self.offset..self.offset + u64::from(len) + (2 * FRAME_BYTES + CHECKSUM_BYTES) as u64)
     }
 
-    /// Replaces the buffered input with `bytes`, which must begin where [`Decoder::wanted`] begins. Unlike
-    /// [`Decoder::push`], this does not copy the bytes.
+    /// Replaces the buffered input with `bytes`, which must be the part of the file that [`Decoder::wanted`] returned.
+    /// Unlike [`Decoder::push`], this does not copy the bytes.
     pub(super) fn refill(&mut self, bytes: Vec<u8>) {
         self.buffer = Bytes::from(bytes).into();
     }

@@ -160,7 +160,8 @@ impl CheckedFile {
         Ok(Some(chunk.into()))
     }
 
-    /// Reads part of the file and moves the offset to its end. Drops finished chunks from the page cache.
+    /// Reads the bytes from `start` to `end`, and advances the read position to `end`. Data that has been read is
+    /// evicted from the page cache, one MiB at a time.
     async fn read_range(&mut self, Range { start, end }: Range<u64>) -> Result<Vec<u8>, SnapshotError> {
         let bytes = self.file.read_at(start, (end - start) as usize).await;
         let bytes = bytes.map_err(|source| SnapshotError::Io { path: self.path.clone(), source })?;
