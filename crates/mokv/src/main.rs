@@ -90,6 +90,7 @@ use std::env;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use mokv_server::environment::huge_pages;
 
 use exit::{EXIT_CODES, Failure};
 
@@ -182,12 +183,17 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    huge_pages::turn_off();
     let command = Cli::command();
     let args = command_line::with_common_options_behind(env::args_os().collect(), &command);
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
         Err(error) => return command_line::not_understood(error, &args, &command).report(),
     };
+    // Some client commands start other programs, which should not inherit the server's setting.
+    if !matches!(cli.command, None | Some(Command::Serve(_))) {
+        huge_pages::restore();
+    }
     let runtime = match runtime::start() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::error(format!("can't start threads: {error}")).report(),

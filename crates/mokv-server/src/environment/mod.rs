@@ -3,6 +3,7 @@
 
 pub mod disk;
 pub mod histogram;
+pub mod huge_pages;
 pub mod mutants;
 pub mod process;
 pub mod runtime;

@@ -59,6 +59,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::record_starts;
 use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::disk::Disk;
+use crate::environment::huge_pages;
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::identity::incarnation::Starts;
 use crate::identity::{DataDir, IdentityError};
@@ -263,20 +264,23 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Opens the log and the snapshots, and checks that no entries are missing between them.
+/// Minimum snapshot size in bytes for which a starting node uses huge pages.
+const HUGE_PAGES_SNAPSHOT_BYTES_MIN: u64 = 256 << 20;
+
+/// Opens the log and loads the latest snapshot. Checks that no entries are missing between them.
 async fn open_storage(
     tasks: &Tasks,
     disk: Arc<dyn Disk>,
     data_dir: &DataDir,
     options: LogOptions,
+    snapshots: &Snapshots,
     store: &Store,
-) -> Result<(Log, Snapshots), NodeError> {
-    let snapshots = Snapshots::open(tasks, disk.clone(), data_dir.snapshot_dir()).await?;
+) -> Result<Log, NodeError> {
     let opening_log = Log::open(tasks, disk, data_dir.log_dir(), options);
-    let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(&snapshots, store)).await;
+    let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(snapshots, store)).await;
     let log = log?;
-    check_no_gap(&log, &snapshots)?;
-    Ok((log, snapshots))
+    check_no_gap(&log, snapshots)?;
+    Ok(log)
 }
 
 /// Loads the latest snapshot into `store`. Doing this while the log is being read shortens a restart.
@@ -303,7 +307,10 @@ impl Node {
         let node_id = data_dir.identity().node_id;
         let store = Store::with_history(options.history_bytes);
         store.free_on(tasks.clone());
-        let (log, snapshots) = open_storage(&tasks, disk, &data_dir, options.log.clone(), &store).await?;
+        let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
+        let is_large = snapshots.latest().is_some_and(|latest| latest.size >= HUGE_PAGES_SNAPSHOT_BYTES_MIN);
+        let huge_pages = is_large.then(huge_pages::Allowed::new);
+        let log = open_storage(&tasks, disk, &data_dir, options.log.clone(), &snapshots, &store).await?;
         let last = last_entry(&log, &snapshots);
         // Count this start only after all storage checks have passed, so that a failed start does not create a new
         // incarnation.
@@ -319,6 +326,7 @@ impl Node {
             peers.clone(),
         )
         .await?;
+        drop(huge_pages);
         let parts = Parts {
             tasks: tasks.clone(),
             caller: caller.clone(),

@@ -11,7 +11,6 @@
 
 pub mod config;
 mod default_name;
-mod huge_pages;
 mod listeners;
 mod open_files;
 mod own_address;
@@ -451,7 +450,6 @@ impl Server {
             node = Node::start(environment, self.options) => node?,
             () = systemd::ask_for_time() => unreachable!("ask_for_time never returns"),
         };
-        huge_pages::stop_allocating();
         node.journal().keep_in(&tasks, disk, node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
         self.tls.iter().for_each(|tls| node.show_certificate(tls.server().clone()));

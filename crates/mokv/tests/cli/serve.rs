@@ -130,12 +130,15 @@ fn closing_stdin_stops_server() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_running_server_gets_no_more_huge_pages() {
+fn only_the_server_turns_off_huge_pages() {
+    let setting = |status: &str| status.lines().find(|line| line.starts_with("THP_enabled")).map(str::to_owned);
+    let setting_of = |pid: u32| setting(&fs::read_to_string(format!("/proc/{pid}/status")).expect("a status"));
     let server = Server::start();
     wait_until("the node is ready", || server.is_ready());
-    let status = fs::read_to_string(format!("/proc/{}/status", server.child.id())).expect("the process status");
-    // Kernels before 5.0 do not have this line.
-    assert!(!status.contains("THP_enabled:\t1"), "{status}");
+    assert_ne!(setting_of(server.child.id()).as_deref(), Some("THP_enabled:\t1"));
+    let locked = run(&["lock", "--endpoints", server.endpoint(), "name", "--", "cat", "/proc/self/status"]);
+    assert_eq!(locked.code, 0, "{}", locked.err);
+    assert_eq!(setting(&locked.out), setting_of(std::process::id()), "a command under `mokv lock` is not affected");
     server.stop();
 }
 
