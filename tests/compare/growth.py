@@ -109,9 +109,13 @@ def wait_for_quiet_disk(directory: Path) -> None:
     A virtual machine may stall its disk while it returns freed memory to its host. Without this wait, a measurement
     would include the stalls that an earlier step caused.
     """
-    for _ in range(20):
+
+    def is_quiet() -> bool:
         end = time.monotonic() + 3
-        if slowest_sync(directory, lambda end=end: time.monotonic() < end) < STALL_MS:
+        return slowest_sync(directory, lambda: time.monotonic() < end) < STALL_MS
+
+    for _ in range(20):
+        if is_quiet():
             return
 
 

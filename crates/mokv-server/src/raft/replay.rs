@@ -26,7 +26,7 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// A log entry that is ready to be applied.
 enum Decoded {
-    /// Includes the encoded batch, which holds the commands' keys and values, so that they can be prefetched.
+    /// A normal entry. The encoded batch is kept only for prefetching.
     Commands(Position, ClusterTime, Vec<Command>, Batch),
     /// A blank entry or a membership change.
     Other(Entry),

@@ -55,8 +55,8 @@ pub(super) struct PageIndex {
     /// The start key of each group's first page.
     starts: Vec<Key>,
     groups: Vec<Group>,
-    /// A stack of the page positions that [`PageIndex::find_all`] last found, with the first key's position on top.
-    /// [`PageIndex::find_mut`] pops one, and skips its search if that position is right for its key.
+    /// Cached results of [`PageIndex::find_all`], in reverse order. [`PageIndex::find_mut`] pops the next result, and
+    /// searches only if that result does not match its key.
     expected: Vec<(usize, usize)>,
 }
 
