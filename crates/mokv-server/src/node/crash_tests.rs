@@ -50,7 +50,8 @@ impl Storage {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let data_dir = DataDir::open(&tasks, disk.clone(), DIR.into(), "node").await?;
         let store = Store::new();
-        let (mut log, snapshots) = open_storage(&tasks, disk, &data_dir, LOG, &store).await?;
+        let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
+        let mut log = open_storage(&tasks, disk, &data_dir, LOG, &snapshots, &store).await?;
         let mut state_machine =
             StateMachine::new(store.clone(), snapshots.clone(), data_dir.watch_cluster_id(), Arc::default());
         let storage = |error: String| NodeError::Raft(StartError::Storage(error));
