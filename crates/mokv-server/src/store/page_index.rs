@@ -55,8 +55,8 @@ pub(super) struct PageIndex {
     /// The start key of each group's first page.
     starts: Vec<Key>,
     groups: Vec<Group>,
-    /// Cached results of [`PageIndex::find_all`], in reverse order. [`PageIndex::find_mut`] pops the next result, and
-    /// searches only if that result does not match its key.
+    /// Where the next writes are expected to go, as `(group, slot)` indexes. The next write's position is last.
+    /// [`PageIndex::find_all`] fills this list, so that [`PageIndex::find_mut`] can usually skip its search.
     expected: Vec<(usize, usize)>,
 }
 

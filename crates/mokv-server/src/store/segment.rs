@@ -62,8 +62,7 @@ pub(super) struct Segment {
 
 impl Drop for Segment {
     fn drop(&mut self) {
-        // Dropping a record decrements its reference count. These atomic operations handle cache misses one by one,
-        // which is slow. Read the records first, because the cache misses of plain reads can overlap.
+        // Load the records into the CPU cache first. This is faster than a separate cache miss for each dropped record.
         for record in self.entries.iter().flat_map(|entry| [&entry.new, &entry.old]).flatten() {
             black_box(record.mod_revision());
         }
