@@ -55,15 +55,12 @@ pub(super) struct PageIndex {
     /// The start key of each group's first page.
     starts: Vec<Key>,
     groups: Vec<Group>,
-    /// Where the next writes are expected to go, as `(group, slot)` indexes. The next write's position is last.
-    /// [`PageIndex::find_all`] fills this list, so that [`PageIndex::find_mut`] can usually skip its search.
-    expected: Vec<(usize, usize)>,
 }
 
 impl Default for PageIndex {
     fn default() -> Self {
         let first = Slot { start: Key::new(&[]), page: UniqueArc::new(Page::new(Vec::new())) };
-        Self { starts: vec![first.start.clone()], groups: vec![Group::new(vec![first])], expected: Vec::new() }
+        Self { starts: vec![first.start.clone()], groups: vec![Group::new(vec![first])] }
     }
 }
 
@@ -76,27 +73,21 @@ impl PageIndex {
 
     /// Returns the page of each key. This is faster than separate lookups, because it does each step for all keys at
     /// once. The CPU can then wait for many cache misses in parallel.
-    pub(super) fn find_all<'a>(&mut self, keys: &[&'a [u8]]) -> Vec<(&Page, &'a [u8])> {
-        let groups: Vec<usize> = keys.iter().map(|key| self.group_of(key)).collect();
-        for group in groups.iter().map(|number| &self.groups[*number]) {
+    pub(super) fn find_all<'a>(&self, keys: &[&'a [u8]]) -> Vec<(&Page, &'a [u8])> {
+        let groups: Vec<&Group> = keys.iter().map(|key| &self.groups[self.group_of(key)]).collect();
+        for group in &groups {
+            black_box((group.slots.len(), group.hints.as_slice().first().copied()));
+        }
+        for group in &groups {
             prefetch(group.hints.as_slice());
         }
-        let positions = groups.into_iter().zip(keys).map(|(group, key)| (group, self.groups[group].slot_of(key)));
-        self.expected.clear();
-        self.expected.extend(positions.rev());
-        let pages = self.expected.iter().rev().map(|(group, slot)| {
-            let slots = &self.groups[*group].slots;
-            // Also load the next page's start key, which `is_position_of` reads.
-            black_box(slots.get(slot + 1).map(|next| next.start.heap_bytes()));
-            &*slots[*slot].page
-        });
-        pages.zip(keys.iter().copied()).collect()
+        let slots: Vec<&Slot> = groups.iter().zip(keys).map(|(group, key)| &group.slots[group.slot_of(key)]).collect();
+        slots.iter().zip(keys).map(|(slot, key)| (&*slot.page, *key)).collect()
     }
 
     /// Returns the page that `key` belongs to, along with its start key.
     pub(super) fn find_mut(&mut self, key: &[u8]) -> (&Key, &mut Page) {
-        let expected = self.expected.pop().filter(|position| self.is_position_of(*position, key));
-        let (group, slot) = expected.unwrap_or_else(|| self.position(key));
+        let (group, slot) = self.position(key);
         let Slot { start, page } = &mut self.groups[group].slots[slot];
         (start, page)
     }
@@ -158,15 +149,6 @@ impl PageIndex {
         (number, self.groups[number].slot_of(key))
     }
 
-    /// Returns whether `key` belongs to the page at this position. For simplicity, always returns `false` for the last
-    /// page of a group.
-    fn is_position_of(&self, (group, slot): (usize, usize), key: &[u8]) -> bool {
-        let Some([page, next, ..]) = self.groups.get(group).and_then(|group| group.slots.get(slot..)) else {
-            return false;
-        };
-        (page.start.as_slice()..next.start.as_slice()).contains(&key)
-    }
-
     fn group_of(&self, key: &[u8]) -> usize {
         let next = match Key::inline(key) {
             Some(key) => self.starts.partition_point(|start| *start <= key),
@@ -198,25 +180,19 @@ mod tests {
             for (kind, key, end) in steps {
                 let start = starts.range(..=key.clone()).next_back().expect("the empty key").clone();
                 prop_assert_eq!(index.find(&key).start.as_slice(), &start);
-                let expected = [&key, &end].map(|key| std::ptr::from_ref::<Page>(&index.find(key).page));
                 let pages = index.find_all(&[&key, &end]);
-                prop_assert!(pages.iter().map(|(page, _)| std::ptr::from_ref(*page)).eq(expected));
+                prop_assert!(pages.iter().all(|(page, key)| std::ptr::eq(*page, &*index.find(key).page)));
                 if key < end {
                     let range = KeyRange::of_bounds(&key.clone().into(), &end.clone().into());
                     let covering = index.covering(&range).map(|slot| slot.start.as_slice());
-                    prop_assert!(covering.eq(starts.range(start.clone()..=end.clone())));
+                    prop_assert!(covering.eq(starts.range(start.clone()..=end)));
                 }
                 if kind < 2 && !start.is_empty() {
                     prop_assert_eq!(index.remove(&key).start, Key::new(&start));
                     starts.remove(&start);
                 } else {
                     index.insert(Key::new(&key), Page::new(Vec::new()));
-                    starts.insert(key.clone());
-                }
-                // The change above may have made the positions that `find_all` remembered wrong.
-                for key in [key, end] {
-                    let start = starts.range(..=key.clone()).next_back().expect("the empty key");
-                    prop_assert_eq!(index.find_mut(&key).0.as_slice(), start);
+                    starts.insert(key);
                 }
                 prop_assert!(index.covering(&KeyRange::all()).map(|slot| slot.start.as_slice()).eq(&starts));
             }

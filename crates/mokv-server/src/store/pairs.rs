@@ -139,7 +139,7 @@ impl Pairs {
         self.history = self.history.anew(self.revision, Deletions::unknown_until(self.revision));
     }
 
-    pub(super) fn prefetch<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) {
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.live.prefetch(keys);
     }
 

@@ -47,7 +47,7 @@ impl RecordMap {
     }
 
     /// Loads the records of `keys` into the CPU cache, to speed up the writes that follow.
-    pub(super) fn prefetch<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) {
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         if self.totals.records < PREFETCH_RECORDS_MIN {
             return;
         }
