@@ -124,7 +124,16 @@ impl From<Entry> for Change {
 
 /// Evicted history segments. They are returned to the caller so that they can be freed outside the store lock.
 pub(super) struct Forgotten {
-    _segments: Vec<Arc<Segment>>,
+    segments: Vec<Arc<Segment>>,
+}
+
+impl Drop for Forgotten {
+    fn drop(&mut self) {
+        for segment in self.segments.drain(..) {
+            segment.prefetch();
+            drop(segment);
+        }
+    }
 }
 
 /// All changes made after a given revision. Full segments are shared with the history instead of being copied.
@@ -191,7 +200,7 @@ impl History {
         let deletions = Deletions::unknown_until(revision);
         Self {
             full: VecDeque::new(),
-            open: Segment::new(0),
+            open: Segment::default(),
             bytes: 0,
             bytes_max,
             oldest: revision,
@@ -337,12 +346,12 @@ impl History {
         while self.bytes - self.large_bytes > self.bytes_max {
             forgotten.extend(self.forget());
         }
-        Forgotten { _segments: forgotten }
+        Forgotten { segments: forgotten }
     }
 
     fn seal(&mut self) {
         let next = self.open.first + self.open.len() as u64;
-        let full = mem::replace(&mut self.open, Segment::new(next));
+        let full = mem::replace(&mut self.open, Segment { first: next, ..Segment::default() });
         self.full.push_back(Arc::new(full));
     }
 

@@ -50,7 +50,7 @@ impl<'a> Entry<&'a Stored> {
 ///
 /// The individual changes in `entries` come first. They may be followed by `deleted`, a whole page of keys that a range
 /// delete removed.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Segment {
     /// Sequence number of the first change in this segment.
     pub(super) first: u64,
@@ -60,21 +60,15 @@ pub(super) struct Segment {
     pub(super) bytes: usize,
 }
 
-impl Drop for Segment {
-    fn drop(&mut self) {
-        // Load the records into the CPU cache first. This is faster than a separate cache miss for each dropped record.
+impl Segment {
+    /// Loads the records into the CPU cache. Calling this before dropping the segment avoids a separate cache miss for
+    /// each record.
+    pub(super) fn prefetch(&self) {
         for record in self.entries.iter().flat_map(|entry| [&entry.new, &entry.old]).flatten() {
             black_box(record.mod_revision());
         }
-        // The allocator will soon reuse the memory of the old records. Prefetch it, to speed up those writes.
+        // Load the contents of the old records too, because the allocator will soon reuse their memory for new ones.
         self.entries.iter().filter_map(|entry| entry.old.as_ref()).for_each(Stored::prefetch);
-    }
-}
-
-impl Segment {
-    /// Creates an empty segment whose first change will have the sequence number `first`.
-    pub(super) fn new(first: u64) -> Self {
-        Self { first, entries: Vec::new(), deleted: None, bytes: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
