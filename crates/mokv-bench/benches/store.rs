@@ -13,9 +13,10 @@ use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+use criterion::{BatchSize, Criterion, Throughput, criterion_group};
 use imbl::OrdMap;
 use mokv_proto::internal;
+use mokv_server::environment::huge_pages;
 use mokv_server::store::command::{self, Batch, Command, Op, RequestId};
 use mokv_server::store::{ChunkLimit, ClusterTime, KeyRange, Loader, Position, Store};
 use rand::rngs::SmallRng;
@@ -272,4 +273,10 @@ criterion_group! {
         .measurement_time(Duration::from_secs(3));
     targets = store
 }
-criterion_main!(benches);
+
+fn main() {
+    // Use the same memory settings as a running server.
+    huge_pages::turn_off();
+    benches();
+    Criterion::default().configure_from_args().final_summary();
+}

@@ -327,7 +327,8 @@ async fn damage_near_the_end_of_a_large_snapshot_is_reported() {
 #[tokio::test]
 async fn loading_leaves_nothing_in_the_page_cache() {
     let (node, snapshots) = new_node().await;
-    let info = write(&snapshots, &store_of(16_000)).await.expect("write");
+    let info = write(&snapshots, &store_of(12_000)).await.expect("write");
+    assert!((1 << 20..2 << 20).contains(&info.size), "the test needs a snapshot of 1 to 2 MiB");
     let before = node.disk.evicted_bytes(&node.path(&info));
     snapshots.load(&info).await.expect("load");
     let evicted = node.disk.evicted_bytes(&node.path(&info)) - before;
