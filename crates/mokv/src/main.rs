@@ -190,7 +190,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return command_line::not_understood(error, &args, &command).report(),
     };
-    // Some client commands start other programs, which should not inherit the server's setting.
+    // Turn huge pages back on for client commands, because their child processes inherit the setting.
     if !matches!(cli.command, None | Some(Command::Serve(_))) {
         huge_pages::restore();
     }

@@ -1,7 +1,7 @@
 //! Controls when the process uses transparent huge pages. Does nothing on platforms other than Linux.
 //!
-//! The allocator always asks for huge pages. They speed up loading a large snapshot and replaying the log. At other
-//! times they cost memory and CPU time, because even a small buffer can make the kernel provide and clear 2 MiB.
+//! The allocator requests huge pages by default. They speed up a restart with a large snapshot. During normal operation
+//! they waste memory and CPU time, because the kernel may allocate and zero 2 MiB for a small buffer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

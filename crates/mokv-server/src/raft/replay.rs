@@ -26,7 +26,7 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// A log entry that is ready to be applied.
 enum Decoded {
-    /// A normal entry. The encoded batch is kept only for prefetching.
+    /// An entry with decoded commands. Their keys and values point into the batch, which `apply_to` prefetches.
     Commands(Position, ClusterTime, Vec<Command>, Batch),
     /// A blank entry or a membership change.
     Other(Entry),
@@ -43,7 +43,7 @@ impl Decoded {
     fn apply_to(self, store: &Store) -> io::Result<()> {
         match self {
             Self::Commands(at, time, commands, batch) => {
-                // Another thread read the batch, so it is not in this core's cache yet.
+                // Load the batch into this core's CPU cache, because another thread decoded it.
                 prefetch(batch.encoded());
                 store.apply(at, time, &commands).map(drop).map_err(io::Error::other)
             }

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::key::{Key, common_prefix};
 
-/// A search aid for a sorted list of keys that is stored elsewhere.
+/// A compact index of a sorted list of keys. It does not store the full keys.
 ///
 /// It holds the prefix that all keys share. For each key, it also holds the four bytes that follow the prefix.
 pub(super) struct Hints {

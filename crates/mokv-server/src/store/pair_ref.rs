@@ -128,7 +128,7 @@ fn take_bytes<'a>(wire_type: WireType, input: &mut &'a [u8]) -> Result<&'a [u8],
 /// Returns prost's error for a length-delimited `field` that has fewer bytes than its length says.
 #[cold]
 fn truncated(mut field: &[u8]) -> DecodeError {
-    // prost's errors have no public constructor. To get one, ask prost to skip the truncated field.
+    // `DecodeError` has no public constructor, so trigger the error by skipping the truncated field.
     skip_field(WireType::LengthDelimited, KEY, &mut field, DecodeContext::default())
         .expect_err("the field is too short")
 }

@@ -72,8 +72,8 @@ impl Stored {
         new
     }
 
-    /// Swaps the contents of two small records of equal size. Does nothing and returns `false` for any other records,
-    /// or if either record has been cloned and the clone still exists.
+    /// Swaps the contents of two records in place. Returns `false` without swapping if the records differ in size, are
+    /// too large, or are shared.
     fn try_swap_contents(&mut self, other: &mut Self) -> bool {
         let bytes = self.0.slice.len();
         if bytes != other.0.slice.len() || bytes > IN_PLACE_BYTES_MAX {

@@ -207,8 +207,8 @@ const PACE: u64 = 3;
 
 /// Number of recent segments that stay in the operating system's page cache, including the one being written.
 ///
-/// Older segments are rarely read. If they stayed cached, a purge would later free hundreds of megabytes at once. Some
-/// virtual machines stall their disk while they return that much memory to the host.
+/// Older segments are evicted one by one. Otherwise, purging the log would free hundreds of megabytes of memory at
+/// once, which stalls the disk on some virtual machines.
 const CACHED_SEGMENTS: usize = 3;
 
 /// Allocation state of the next segment.

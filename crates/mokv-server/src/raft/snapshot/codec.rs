@@ -350,8 +350,8 @@ impl Decoder {
         Some(self.offset..self.offset + u64::from(len) + (2 * FRAME_BYTES + CHECKSUM_BYTES) as u64)
     }
 
-    /// Replaces the buffered input with `bytes`, which must be the part of the file that [`Decoder::wanted`] returned.
-    /// Unlike [`Decoder::push`], this does not copy the bytes.
+    /// Replaces the input buffer with `bytes`, without copying them. The caller must have read `bytes` from the file
+    /// range returned by [`Decoder::wanted`].
     pub(super) fn refill(&mut self, bytes: Vec<u8>) {
         self.buffer = Bytes::from(bytes).into();
     }
