@@ -190,7 +190,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return command_line::not_understood(error, &args, &command).report(),
     };
-    // Turn huge pages back on for client commands, because their child processes inherit the setting.
+    // Keep huge pages off only in a server. Otherwise, a program started by `mokv lock` would also run without them.
     if !matches!(cli.command, None | Some(Command::Serve(_))) {
         huge_pages::restore();
     }

@@ -67,7 +67,7 @@ impl Segment {
         for record in self.entries.iter().flat_map(|entry| [&entry.new, &entry.old]).flatten() {
             black_box(record.mod_revision());
         }
-        // Load the contents of the old records too, because the allocator will soon reuse their memory for new ones.
+        // New records will soon reuse the memory of the old records, so load all of that memory into the CPU cache too.
         self.entries.iter().filter_map(|entry| entry.old.as_ref()).for_each(Stored::prefetch);
     }
 
