@@ -103,15 +103,15 @@ def slowest_sync(directory: Path, go_on: Callable[[], bool]) -> float:
     return slowest * 1000
 
 
-def wait_for_quiet_disk(directory: Path) -> None:
-    """Waits until the disk has had no stall for three seconds. Gives up after a minute.
+def wait_for_quiet_disk(directory: Path, seconds: int) -> None:
+    """Waits until the disk has had no stall for `seconds`. Gives up after 20 attempts.
 
     A virtual machine may stall its disk while it returns freed memory to its host. Without this wait, a measurement
     would include the stalls that an earlier step caused.
     """
 
     def is_quiet() -> bool:
-        end = time.monotonic() + 3
+        end = time.monotonic() + seconds
         return slowest_sync(directory, lambda: time.monotonic() < end) < STALL_MS
 
     for _ in range(20):
@@ -138,7 +138,7 @@ def most_stolen(probe: subprocess.Popen[str]) -> float:
 def latency_during(binary: Path, leader: Server, action: Callable[[], object]) -> str:
     """Sends 200 calls per second while `action` runs, plus one second on each side, and returns their latency."""
     work = leader.directory.parent
-    wait_for_quiet_disk(work)
+    wait_for_quiet_disk(work, seconds=3)
     probe = start_bench(binary, leader.address, "--api etcd --keep-keys --clients 20 --rate 200 --duration 1h")
     monitors = ThreadPoolExecutor()
     disk = monitors.submit(slowest_sync, work, lambda: probe.poll() is None)
@@ -188,6 +188,8 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
         wait_for_snapshots(store.servers)
         return calls
 
+    # Memory that an earlier program freed can stall the disk up to half a minute later.
+    wait_for_quiet_disk(leader.directory.parent, seconds=30)
     # The follower misses the import, so that it needs a snapshot to catch up.
     throughput(binary, leader, CALLERS)
     follower.kill()
