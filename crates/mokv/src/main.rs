@@ -190,7 +190,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return command_line::not_understood(error, &args, &command).report(),
     };
-    // Keep huge pages off only in a server. Otherwise, a program started by `mokv lock` would also run without them.
+    // Restore the huge page setting for subcommands such as `mokv lock`, because their child processes inherit it.
     if !matches!(cli.command, None | Some(Command::Serve(_))) {
         huge_pages::restore();
     }
