@@ -180,19 +180,25 @@ mod tests {
             for (kind, key, end) in steps {
                 let start = starts.range(..=key.clone()).next_back().expect("the empty key").clone();
                 prop_assert_eq!(index.find(&key).start.as_slice(), &start);
+                let expected = [&key, &end].map(|key| std::ptr::from_ref::<Page>(&index.find(key).page));
                 let pages = index.find_all(&[&key, &end]);
-                prop_assert!(pages.iter().all(|(page, key)| std::ptr::eq(*page, &*index.find(key).page)));
+                prop_assert!(pages.iter().map(|(page, _)| std::ptr::from_ref(*page)).eq(expected));
+                prop_assert!(pages.iter().map(|(_, key)| *key).eq([&key, &end]));
                 if key < end {
                     let range = KeyRange::of_bounds(&key.clone().into(), &end.clone().into());
                     let covering = index.covering(&range).map(|slot| slot.start.as_slice());
-                    prop_assert!(covering.eq(starts.range(start.clone()..=end)));
+                    prop_assert!(covering.eq(starts.range(start.clone()..=end.clone())));
                 }
                 if kind < 2 && !start.is_empty() {
                     prop_assert_eq!(index.remove(&key).start, Key::new(&start));
                     starts.remove(&start);
                 } else {
                     index.insert(Key::new(&key), Page::new(Vec::new()));
-                    starts.insert(key);
+                    starts.insert(key.clone());
+                }
+                for key in [key, end] {
+                    let start = starts.range(..=key.clone()).next_back().expect("the empty key");
+                    prop_assert_eq!(index.find_mut(&key).0.as_slice(), start);
                 }
                 prop_assert!(index.covering(&KeyRange::all()).map(|slot| slot.start.as_slice()).eq(&starts));
             }
