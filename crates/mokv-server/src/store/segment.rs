@@ -61,8 +61,10 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Loads the records into the CPU cache. Calling this before dropping the segment avoids a separate cache miss for
-    /// each record.
+    /// Loads the records into the CPU cache. Call this before dropping the segment.
+    ///
+    /// Dropping a record decrements its reference count atomically, so the CPU waits for one cache miss at a time. The
+    /// plain reads in this function let those cache misses overlap.
     pub(super) fn prefetch(&self) {
         for record in self.entries.iter().flat_map(|entry| [&entry.new, &entry.old]).flatten() {
             black_box(record.mod_revision());
