@@ -40,6 +40,7 @@ mod active {
                 pub fn is_for_seeds(self) -> bool {
                     !matches!(self,
                         Self::RefusalHidesAttempt
+                            | Self::LateAnswerConfirmsRead
                             | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
@@ -149,6 +150,8 @@ mod active {
         ForgottenUnsearched,
         /// A local read ignores its staleness limit.
         StaleReadServed,
+        /// An answer to a request that was sent before a read began can confirm the leader for that read.
+        LateAnswerConfirmsRead,
         /// A restarted node votes without waiting for the previous leader's lease to expire.
         LeaseForgotten,
         /// A leader that is slow to respond is treated as if its process had exited.

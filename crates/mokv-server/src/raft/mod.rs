@@ -11,6 +11,7 @@
 
 pub mod admission;
 mod commit_news;
+mod confirmations;
 mod contact;
 pub mod log;
 pub mod metrics;
@@ -39,6 +40,7 @@ use openraft::storage::{RaftLogStorage, Snapshot};
 use openraft::{ChangeMembers, Config, Instant, Precondition, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
 
+use self::confirmations::{Confirmations, Stamp};
 pub use self::contact::LeaderContact;
 use self::log::Log;
 use self::metrics::ConsensusMetrics;
@@ -378,6 +380,9 @@ pub struct Raft {
     leadership: watch::Receiver<Leadership>,
     transfer_retry: Duration,
     contact: LeaderContact,
+    confirmations: Confirmations,
+    /// Time within which a healthy member answers the leader.
+    answer_timeout: Duration,
     /// Lock held while this node is changing the membership. It distinguishes a change that is still running from one
     /// that was interrupted. Always acquire it with `try_lock`.
     changing: Arc<tokio::sync::Mutex<()>>,
@@ -409,6 +414,7 @@ impl Raft {
         let counters = Arc::<ConsensusMetrics>::default();
         let state_machine = StateMachine::new(store, snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let network = Network::new(caller, peers, snapshots, options.network, counters.clone());
+        let confirmations = network.confirmations();
         let raft = openraft::Raft::new(node_id, config, network, log, state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
@@ -422,6 +428,8 @@ impl Raft {
             leadership,
             transfer_retry,
             contact,
+            confirmations,
+            answer_timeout: options.election_timeout_max,
             changing: Arc::default(),
             counters,
             handed_over: Arc::default(),
@@ -550,10 +558,25 @@ impl Raft {
             let committed = metrics.borrow_watched().cluster_committed;
             return committed.as_ref().map(log_id_to_proto).ok_or(ReadIndexError::NotLeader);
         }
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => Ok(log_id_to_proto(linearizer.read_log_id().log_id())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadIndexError::NotLeader),
-            Err(error) => Err(ReadIndexError::NoQuorum(error.to_string())),
+        let round = self.confirmations.begin_round();
+        let index = match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Ok(linearizer) => log_id_to_proto(linearizer.read_log_id().log_id()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                return Err(ReadIndexError::NotLeader);
+            }
+            Err(error) => return Err(ReadIndexError::NoQuorum(error.to_string())),
+        };
+        if mutant!(LateAnswerConfirmsRead) {
+            return Ok(index);
+        }
+        // Check openraft's confirmation, which can be wrong (see `confirmations`). This needs no further request,
+        // because openraft has just sent heartbeats. A read index always belongs to the leader's own term.
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let voters = membership.membership().get_joint_config();
+        let confirmed = self.confirmations.of_majority(Stamp { term: index.term, round }, self.node_id, voters);
+        match tokio::time::timeout(self.answer_timeout, confirmed).await {
+            Ok(()) => Ok(index),
+            Err(_) => Err(ReadIndexError::NoQuorum(format!("no majority answered within {:?}", self.answer_timeout))),
         }
     }
 

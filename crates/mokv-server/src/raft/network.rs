@@ -30,6 +30,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use super::commit_news;
+use super::confirmations::{Confirmations, Stamp};
 use super::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
     stored_membership_to_proto, vote_from_proto, vote_to_proto,
@@ -69,6 +70,7 @@ pub struct Network {
     options: NetworkOptions,
     detours: Detours,
     counters: Arc<ConsensusMetrics>,
+    confirmations: Confirmations,
 }
 
 /// Tracks which of each member's addresses to try next. Index 0 is the address in the membership, and a failed RPC
@@ -93,7 +95,20 @@ impl Network {
         options: NetworkOptions,
         counters: Arc<ConsensusMetrics>,
     ) -> Self {
-        Self { caller, peers, snapshots, options, detours: Detours::default(), counters }
+        Self {
+            caller,
+            peers,
+            snapshots,
+            options,
+            detours: Detours::default(),
+            counters,
+            confirmations: Confirmations::default(),
+        }
+    }
+
+    /// Returns the record of the requests that each member has accepted.
+    pub(super) fn confirmations(&self) -> Confirmations {
+        self.confirmations.clone()
     }
 
     fn client(&self, target: NodeId, node: &MemberInfo, class: ConnectionClass) -> MemberClient {
@@ -111,6 +126,7 @@ impl Network {
             snapshots: self.snapshots.clone(),
             options: self.options,
             counters: self.counters.clone(),
+            confirmations: self.confirmations.clone(),
         }
     }
 }
@@ -151,6 +167,7 @@ pub struct MemberClient {
     snapshots: Snapshots,
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
+    confirmations: Confirmations,
 }
 
 /// A reusable stream for sending heartbeats, one at a time.
@@ -268,6 +285,7 @@ impl MemberClient {
     /// closes it after a rejection.
     async fn heartbeat(&mut self, request: internal::AppendRequest) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let (limit, began) = (self.options.append_timeout, Instant::now());
+        let stamp = stamp_of(&request, &self.confirmations);
         let kept = self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let asked = async {
             // Try the existing stream first and fall back to a new one. The stream may have broken while idle, for
@@ -285,9 +303,22 @@ impl MemberClient {
         };
         let (heartbeats, answer) = answered?;
         self.counters.heard(self.target, began.elapsed());
-        let result = append_result(Ok(answer))?;
+        let result = self.note_answer(Ok(answer), Some(stamp))?;
         if result.is_ok() {
             *self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner) = Some(heartbeats);
+        }
+        Ok(result)
+    }
+
+    /// Converts the response to the request with `stamp`, and records whether the member accepted this leader.
+    fn note_answer(
+        &self,
+        answer: Result<internal::AppendResponse, Status>,
+        stamp: Option<Stamp>,
+    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+        let result = append_result(answer)?;
+        if let (Ok(_) | Err(StreamAppendError::Conflict(_)), Some(stamp)) = (&result, stamp) {
+            self.confirmations.note(self.target, stamp);
         }
         Ok(result)
     }
@@ -354,10 +385,11 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             return async move { Ok(results.boxed()) }.boxed();
         }
         let unanswered = Unanswered::default();
-        let sent = unanswered.clone();
+        let (sent, confirmations) = (unanswered.clone(), self.confirmations.clone());
         let requests = commit_news::with_entries(input).map(move |request| {
-            sent.sent();
-            append_to_proto(&request)
+            let request = append_to_proto(&request);
+            sent.sent(stamp_of(&request, &confirmations));
+            request
         });
         let mut requests = requests.boxed();
         let limit = self.options.append_timeout;
@@ -380,7 +412,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             let results = stream::unfold(Some((answers, unanswered)), move |state| async move {
                 let (mut answers, unanswered) = state?;
                 let result = match next_answer(&mut answers, &unanswered, limit).await {
-                    Ok(Some(answer)) => append_result(answer),
+                    Ok(Some(answer)) => this.note_answer(answer, unanswered.answered()),
                     // The stream ended with no requests pending, which means that openraft closed it normally.
                     Ok(None) if unanswered.oldest().is_none() => return None,
                     Ok(None) => Err(unreachable(Status::unavailable("the append stream closed unexpectedly"))),
@@ -464,21 +496,23 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     }
 }
 
-/// Send times of the requests that are still awaiting a response, oldest first.
+/// Send times and stamps of the requests that are still awaiting a response, oldest first. A follower answers each
+/// request once, in order.
 #[derive(Clone, Default)]
-struct Unanswered(Arc<Mutex<VecDeque<Instant>>>);
+struct Unanswered(Arc<Mutex<VecDeque<(Instant, Stamp)>>>);
 
 impl Unanswered {
-    fn sent(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(Instant::now());
+    fn sent(&self, stamp: Stamp) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), stamp));
     }
 
-    fn answered(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+    /// Removes the oldest request and returns its stamp.
+    fn answered(&self) -> Option<Stamp> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front().map(|(_, stamp)| stamp)
     }
 
     fn oldest(&self) -> Option<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).front().copied()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).front().map(|(sent, _)| *sent)
     }
 }
 
@@ -495,12 +529,7 @@ async fn next_answer(
     let mut deadline = Instant::now() + limit;
     loop {
         match timeout_at(deadline, answers.next()).await {
-            Ok(answer) => {
-                if answer.is_some() {
-                    unanswered.answered();
-                }
-                return Ok(answer);
-            }
+            Ok(answer) => return Ok(answer),
             Err(_) => match unanswered.oldest() {
                 Some(sent) if sent + limit <= Instant::now() => return Err(AppendTimedOut),
                 Some(sent) => deadline = sent + limit,
@@ -520,12 +549,20 @@ async fn stalled(mut progress: tokio::sync::watch::Receiver<u64>, idle: Duration
     }
 }
 
+fn stamp_of(request: &internal::AppendRequest, confirmations: &Confirmations) -> Stamp {
+    confirmations.stamp(request.vote.as_ref().map_or(0, |vote| vote.term))
+}
+
 fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> internal::AppendRequest {
+    let vote = vote_to_proto(&request.vote);
+    // openraft 0.10.0-alpha.37 reads the commit index after it has checked the term, so a stalled thread can pair an
+    // old term with a later commit. A follower would then apply entries of the old term that were overwritten.
+    let leader_commit = request.leader_commit.as_ref().map(log_id_to_proto).filter(|commit| commit.term <= vote.term);
     internal::AppendRequest {
-        vote: Some(vote_to_proto(&request.vote)),
+        vote: Some(vote),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_proto),
         entries: request.entries.iter().map(entry_to_proto).collect(),
-        leader_commit: request.leader_commit.as_ref().map(log_id_to_proto),
+        leader_commit,
     }
 }
 
@@ -575,4 +612,19 @@ fn unreachable(status: Status) -> RPCError<TypeConfig> {
 
 fn malformed(what: &'static str) -> RPCError<TypeConfig> {
     unreachable(Status::internal(what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_carries_no_commit_of_a_later_term() {
+        let sent_commit = |term| {
+            let (vote, leader_commit) = (Vote::new_committed(2, 1), Some(types::log_id(term, 7)));
+            let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit };
+            append_to_proto(&request).leader_commit.map(|commit| commit.index)
+        };
+        assert_eq!([1, 2, 3].map(sent_commit), [Some(7), Some(7), None]);
+    }
 }

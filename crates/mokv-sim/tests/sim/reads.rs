@@ -73,6 +73,59 @@ fn s01_a_deposed_leader_answers_no_linearizable_read() {
     });
 }
 
+/// The followers acknowledge four writes, but the acknowledgements travel so slowly that another node leads by the time
+/// they arrive. A read that began in between must not take them as proof that the old leader still leads.
+#[test]
+fn s01_late_acknowledgements_confirm_no_read() {
+    each_seed(SEEDS, three, |world| async move {
+        let (old, net) = (leader(&world).await?, world.cluster.net());
+        set(&mut client_at(&world, old, 800), "read").await?;
+        let followers = || (0..3).filter(|host| *host != old);
+        let options = world.cluster.plan().node_options(old, String::new()).raft;
+        let step = options.heartbeat_interval / 5;
+        let delay = options.network.append_timeout - step;
+        followers().for_each(|host| net.slow_down(host, old, delay));
+        let began = Instant::now();
+        let write = async |number: u32| {
+            sleep(number * step).await;
+            client_at(&world, old, 801 + u64::from(number)).write(Op::set("late", number.to_string()), false).await
+        };
+        let depose = async {
+            sleep(4 * step).await;
+            for host in followers() {
+                net.cut(old, host);
+                net.slow_down(host, old, DEPOSED);
+            }
+            until(&world, "another node leads", || world.cluster.leader().is_some_and(|now| now != old)).await?;
+            set(&mut client_at(&world, leader(&world).await?, 810), "read").await?;
+            Expected::Ok(began.elapsed())
+        };
+        let read = async {
+            sleep(delay).await;
+            // Ask Raft directly, because a client's read would wait behind a round that the node started for itself.
+            let running = world.cluster.running(old).ok_or("the old leader is not running")?;
+            Expected::Ok(running.node.raft().read_index().await)
+        };
+        let (overwritten, found, ..) = tokio::join!(depose, read, write(0), write(1), write(2), write(3));
+        let (overwritten, found) = (overwritten?, found?);
+        net.heal();
+        ensure(
+            found.is_err(),
+            format_args!("overwritten after {overwritten:?}; a read after {delay:?} on the old leader gets {found:?}"),
+        )
+    });
+}
+
+/// Checks that a targeted scenario detects the `LateAnswerConfirmsRead` mutant, which random seeds rarely trigger.
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "on the old leader gets")]
+fn planted_late_answer_confirms_read() {
+    use mokv_server::environment::mutants::{Mutant, activate};
+    activate(Some(Mutant::LateAnswerConfirmsRead));
+    s01_late_acknowledgements_confirm_no_read();
+}
+
 /// Returns the node's term if it is the leader and hasn't applied an entry from that term yet.
 fn new_in_term(world: &World, host: usize) -> Option<u64> {
     let running = world.cluster.running(host)?;
