@@ -403,10 +403,23 @@ impl Membership {
                 return Err(RequestError::Refused(format!("{} is a learner and can't lead", to.info.name)));
             }
             if to.node_id != self.node_id() {
+                if !self.raft.is_answering(to.node_id).await {
+                    let name = &to.info.name;
+                    return Err(RequestError::Refused(format!(
+                        "{name} does not answer and can't lead: start it, or name another voter"
+                    )));
+                }
                 self.raft.transfer_leader(to.node_id).await;
                 let mut leadership = self.raft.leadership();
                 let taken = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id()));
-                taken.await.map_err(|_| RequestError::Unavailable { reason: "the node is stopping".into() })?;
+                let taken =
+                    taken.await.map_err(|_| RequestError::Unavailable { reason: "the node is stopping".into() })?;
+                if let Some((_, other)) = taken.leader.as_ref().filter(|(id, _)| *id != to.node_id) {
+                    let (wanted, other) = (&to.info.name, &other.name);
+                    return Err(RequestError::Refused(format!(
+                        "{wanted} did not take over, and {other} was elected instead"
+                    )));
+                }
             }
         }
         let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);

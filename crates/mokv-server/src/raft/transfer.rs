@@ -43,6 +43,19 @@ impl Raft {
         }
     }
 
+    /// Returns whether `member` has answered this leader recently, or does so soon.
+    ///
+    /// Check this before a transfer. The leader stops serving when a transfer begins, so a transfer to a member that is
+    /// down leaves the cluster without a leader until the next election.
+    pub(crate) async fn is_answering(&self, member: NodeId) -> bool {
+        let has_answered = |metrics: &RaftMetrics<TypeConfig>| {
+            self.members_in(metrics)
+                .iter()
+                .any(|known| known.node_id == member && known.was_heard_within(self.answer_timeout))
+        };
+        self.raft.wait(Some(self.answer_timeout)).metrics(has_answered, "an answer of the member").await.is_ok()
+    }
+
     /// Waits until this node has applied a log entry from the new leader, which proves that the leader has connected to
     /// it.
     ///

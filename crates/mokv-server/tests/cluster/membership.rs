@@ -44,6 +44,18 @@ async fn leadership_is_handed_over_without_a_failed_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_is_not_transferred_to_a_member_that_is_down() {
+    let mut cluster = Cluster::start(3).await;
+    let stopped = cluster.leader().await;
+    let member = cluster.nodes[stopped].name.clone();
+    cluster.stop_node(stopped).await;
+    let leader = cluster.leader().await;
+    let transfer = cluster.nodes[leader].cluster().transfer_leader(TransferLeaderRequest { member }).await;
+    let refused = transfer.expect_err("the member is down");
+    assert!(refused.message().contains("does not answer"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_leader_hands_over_and_stays_a_member() {
     let mut cluster = Cluster::start(3).await;
     cluster.nodes[0].set("key", "value").await.expect("set");
