@@ -28,7 +28,7 @@ pub(super) const CONFLICT: &str = "_serf_conflict";
 const INSTALL_KEY: &str = "_serf_install-key";
 const USE_KEY: &str = "_serf_use-key";
 const REMOVE_KEY: &str = "_serf_remove-key";
-const LIST_KEYS: &str = "_serf_list-keys";
+pub(super) const LIST_KEYS: &str = "_serf_list-keys";
 
 /// Maximum number of encryption keys that can be installed. The number is limited because decrypting a message may have
 /// to try every key.
@@ -110,7 +110,7 @@ impl Serf {
     /// times out.
     ///
     /// To rotate keys, install the new key, make it the primary key, and then remove the old key. Each step must
-    /// succeed on all nodes before the next one starts.
+    /// succeed on all nodes before the next one starts. Nodes that accept plaintext refuse all keyring commands.
     ///
     /// # Errors
     ///
@@ -129,9 +129,25 @@ impl Serf {
         Ok(id)
     }
 
+    /// Returns `true` if `query` manages keys while this node accepts plaintext.
+    ///
+    /// Such a query may come from a peer without a key, and both the query and its response can contain keys. The node
+    /// must neither run it nor pass it on, because nodes that accept only encrypted messages would trust it.
+    pub(super) fn refuses_key_query(&self, query: &Query) -> bool {
+        self.config.codec.takes_plain
+            && matches!(query.name.as_str(), Some(INSTALL_KEY | USE_KEY | REMOVE_KEY | LIST_KEYS))
+    }
+
     /// Dispatches one of Serf's built-in queries to its handler.
     pub(super) fn internal_query(&mut self, now: Duration, query: &Query) {
         match query.name.as_str() {
+            _ if self.refuses_key_query(query) => {
+                self.answer_key_error(
+                    now,
+                    query,
+                    "keys cannot be listed or changed while this node accepts unencrypted gossip",
+                );
+            }
             Some(PING) => {}
             Some(CONFLICT) => self.vote(now, query),
             Some(INSTALL_KEY) => self.change_keys(now, query, |keyring, key| {
@@ -187,16 +203,15 @@ impl Serf {
         self.answer_query(now, query, Message::KeyResponse(response).encode());
     }
 
+    fn answer_key_error(&mut self, now: Duration, query: &Query, message: &str) {
+        let response =
+            KeyResponse { result: false, message: message.into(), keys: Vec::new(), primary_key: Text::default() };
+        self.answer_query(now, query, Message::KeyResponse(response).encode());
+    }
+
     fn list_keys(&mut self, now: Duration, query: &Query) {
         let Some(keyring) = &self.config.codec.keyring else {
-            let response = KeyResponse {
-                result: false,
-                message: "Keyring is empty (encryption not enabled)".into(),
-                keys: Vec::new(),
-                primary_key: Text::default(),
-            };
-            self.answer_query(now, query, Message::KeyResponse(response).encode());
-            return;
+            return self.answer_key_error(now, query, "Keyring is empty (encryption not enabled)");
         };
         let keys: Vec<Text> = keyring.keys().map(key_text).collect();
         let (all, primary_key) = (keys.len(), key_text(keyring.primary()));

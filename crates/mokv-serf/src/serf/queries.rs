@@ -14,7 +14,7 @@ use regex_lite::RegexBuilder;
 use tracing::debug;
 
 use super::broadcasts::Kind;
-use super::internal_queries::{INTERNAL_PREFIX, KeyReport};
+use super::internal_queries::{INTERNAL_PREFIX, KeyReport, LIST_KEYS};
 use super::layer::QueryNumber;
 use super::members::Status;
 use super::output::{Event, Output, Query, QueryAnswer, QueryId};
@@ -172,8 +172,11 @@ impl Serf {
             by,
         };
         self.asked.insert(id, asked);
+        let is_refused = self.refuses_key_query(&query);
         self.hear_query(now, query);
-        self.layer.broadcasts.push(Kind::Query, message);
+        if !is_refused {
+            self.layer.broadcasts.push(Kind::Query, message);
+        }
         Ok(id)
     }
 
@@ -186,7 +189,7 @@ impl Serf {
         if !self.layer.queries.admit(clock, query.time, QueryNumber(query.id)) {
             return false;
         }
-        let retell = query.flags & wire::Query::NO_BROADCAST == 0;
+        let retell = query.flags & wire::Query::NO_BROADCAST == 0 && !self.refuses_key_query(&query);
         let is_meant = query.filters.iter().all(|filter| matches(filter, &self.config.gossip.name, &self.config.tags));
         if !is_meant {
             return retell;
@@ -224,6 +227,10 @@ impl Serf {
             return Ok(());
         }
         self.gossip.send_user(to, message.clone(), &mut self.effects);
+        // Never relay a list of keys, because a relay that accepts plaintext may forward it unencrypted.
+        if query.name.as_str() == Some(LIST_KEYS) {
+            return Ok(());
+        }
         self.send_over_others(query, message)
     }
 

@@ -153,3 +153,45 @@ fn keys_are_bounded() {
     assert!(report.is_done() && report.keys.len() > 10);
     assert_eq!(report.primary_keys.values().sum::<usize>(), 2);
 }
+
+/// During a migration to encryption, node 0 still accepts plaintext and node 1 no longer does. Node 2 has no key.
+#[test]
+fn node_without_the_key_cannot_list_or_change_keys() {
+    for seed in seeds(10) {
+        let mut pool = Pool::new(seed);
+        pool.adjust = |config| {
+            if config.codec.keyring.is_some() {
+                config.tags.insert(HAS_KEYS.into(), "yes".into());
+            }
+        };
+        for (i, codec) in
+            [Codec { takes_plain: true, ..encrypted() }, encrypted(), Codec::default()].into_iter().enumerate()
+        {
+            pool.codec = codec;
+            pool.start(i);
+        }
+        for i in [1, 2] {
+            pool.join(i, 0);
+            pool.wait("the node to join", |pool| pool.node(0).status(&Pool::name(i)) == Some(Status::Alive));
+        }
+        for step in [KeyCommand::Install(key(&NEW)), KeyCommand::Use(key(&NEW)), KeyCommand::List] {
+            let report = command(&mut pool, 2, step.clone());
+            pool.run(secs(5));
+            assert!(report.keys.is_empty() && report.primary_keys.is_empty(), "seed {seed}: {report:?}");
+            assert!(pool.nodes().all(|node| node.said.keyrings.is_empty()), "seed {seed}: {step:?} changed a keyring");
+        }
+    }
+}
+
+/// The query that installs a key contains that key, so it must not reach a peer that receives plaintext.
+#[test]
+fn node_that_accepts_plaintext_sends_no_key_command() {
+    let mut pool = Pool::formed(0, 2);
+    pool.codec = Codec { takes_plain: true, ..encrypted() };
+    pool.start(2);
+    pool.join(2, 0);
+    pool.wait("the node to join", |pool| pool.agrees(Status::Alive, &pool.names()));
+    let report = command(&mut pool, 2, KeyCommand::Install(key(&NEW)));
+    assert_eq!(report.answered, 1, "{report:?}");
+    assert!(report.errors.values().all(|error| error.contains("unencrypted")) && !report.is_done(), "{report:?}");
+}
