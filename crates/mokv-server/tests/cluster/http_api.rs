@@ -39,12 +39,14 @@ impl Answer {
     }
 }
 
+/// Sends `call`, such as `GET kv/a`. A path without a leading slash is relative to `/v1/`.
 async fn open(node: &TestNode, call: &str, headers: &[(&str, &str)], body: &str) -> Response<Incoming> {
     let tcp = TcpStream::connect(node.addr).await.expect("a connection");
     let (mut connection, driver) = handshake(TokioIo::new(tcp)).await.expect("HTTP");
     tokio::spawn(driver);
     let (method, path) = call.split_once(' ').expect("a method and a path");
-    let mut request = Request::builder().method(method).uri(format!("/v1/{path}"));
+    let path = if path.starts_with('/') { path.to_owned() } else { format!("/v1/{path}") };
+    let mut request = Request::builder().method(method).uri(path);
     if headers.iter().all(|(name, _)| *name != "host") {
         request = request.header(HOST, node.addr.to_string());
     }
@@ -207,6 +209,39 @@ async fn rejects_foreign_origins_and_unknown_hosts() {
     let mistyped = get(node, "kv?prefx=a").await;
     assert!(mistyped.status == 400 && mistyped.text().contains("parameters are prefix"), "{}", mistyped.text());
     assert_eq!(get(node, "nothing").await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_origin_check_guards_all_http_apis() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    assert_eq!(put(node, "kv/a", "1").await.status, 200);
+    let delete_all = r#"{"key": "AA==", "range_end": "AA=="}"#;
+    for (page, v1) in [
+        ([("host", "localhost:8400"), ("origin", "http://localhost:3000")], 403),
+        ([("host", "localhost:8400"), ("origin", "null")], 403),
+        ([("host", "null"), ("origin", "null")], 403),
+        ([("host", "rebound.example.com:8400"), ("origin", "http://rebound.example.com:8400")], 421),
+        ([("host", "rebound.example.com:8400"), ("sec-fetch-site", "same-origin")], 421),
+    ] {
+        for path in ["/v3/kv/deleterange", "/v3beta/kv/deleterange"] {
+            let refused = send(node, &format!("POST {path}"), &page, delete_all).await;
+            assert_eq!((refused.status, &refused.json()["code"]), (403, &json!(7)), "{page:?}");
+        }
+        assert_eq!(send(node, "DELETE kv/a", &page, "").await.status, v1, "{page:?}");
+        assert_eq!(send(node, "GET /ui/", &page, "").await.status, v1, "{page:?}");
+    }
+    for allowed in [
+        [("host", "localhost:8400"), ("origin", "http://localhost:8400")],
+        // Programs may use any host name. Node.js sends `Sec-Fetch-Mode`, as browsers do.
+        [("host", "etcd.example.com:2379"), ("sec-fetch-mode", "cors")],
+    ] {
+        eventually("the etcd API is enabled", || async {
+            let read = send(node, "POST /v3/kv/range", &allowed, r#"{"key": "YQ=="}"#).await;
+            if read.json()["count"] == "1" { Ok(()) } else { Err(Status::unavailable(read.text())) }
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

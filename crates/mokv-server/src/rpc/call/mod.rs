@@ -3,4 +3,5 @@
 pub mod audit;
 pub(super) mod caller;
 pub(super) mod deadline;
+pub(super) mod http;
 pub(super) mod status;

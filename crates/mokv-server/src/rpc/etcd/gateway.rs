@@ -2,7 +2,7 @@
 //! HTTP/2.
 //!
 //! Each JSON request is converted to an in-process gRPC call, and the response is converted back to JSON. The request
-//! body is read only after the caller has been authorized.
+//! body is read only after the caller has been authorized. `web` checks the request's origin and adds its credentials.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
-use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use mokv_proto::ETCD_DESCRIPTORS;
 use prost::Message;
@@ -20,17 +20,15 @@ use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
 use serde_json::{Value, json};
-use tokio::time::timeout;
 use tonic::body::Body;
-use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN};
-use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::uri::Authority;
+use tonic::codegen::Service;
+use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
-use tonic::codegen::{Body as HttpBody, Service};
 use tonic::{Code, Status};
 
 use super::{Release, caller, error};
 use crate::node::{Limits, Node, Readiness};
+use crate::rpc::call::http::{BodyError, read_body, text};
 use crate::rpc::metrics::http::Pages;
 
 /// Maps each JSON gateway path under `/v3/` to the name of its gRPC method.
@@ -104,6 +102,8 @@ static METHODS: LazyLock<BTreeMap<&str, MethodDescriptor>> = LazyLock::new(|| {
 /// A client may read `/metrics` only if it is allowed to call this gRPC method.
 const STATUS: &str = "/mokv.cluster.v1.Cluster/Status";
 
+const JSON: &str = "application/json";
+
 /// Size of the gRPC message prefix: a 1-byte compression flag and a 4-byte length.
 const PREFIX_BYTES: usize = 5;
 
@@ -111,14 +111,11 @@ const PREFIX_BYTES: usize = 5;
 /// encoding.
 const JSON_TIMES: usize = 2;
 
+/// Answers a request. `grpc` must add the client's credentials to each call.
 pub(in crate::rpc) async fn answer<S>(mut grpc: S, node: &Node, pages: &Pages, request: Request<Body>) -> Response<Body>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
 {
-    if is_foreign_page(&request, node) {
-        let refused = Status::permission_denied("cross-origin requests are not allowed");
-        return failed(&refused);
-    }
     let path = request.uri().path().to_owned();
     match (request.method(), &*path) {
         (&Method::GET, "/version") => {
@@ -126,7 +123,7 @@ where
             return page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster }));
         }
         (&Method::GET, "/health") => return health(node, request.uri().query().unwrap_or_default()),
-        (&Method::GET, "/metrics") => return metrics(grpc, pages, request).await,
+        (&Method::GET, "/metrics") => return metrics(grpc, pages).await,
         _ => {}
     }
     let method = ["/v3/", "/v3beta/"].iter().find_map(|version| METHODS.get(path.strip_prefix(version)?));
@@ -138,7 +135,7 @@ where
         return page(StatusCode::METHOD_NOT_ALLOWED, &json!({ "error": said, "message": said, "code": 12 }));
     }
     let body_error = Arc::new(OnceLock::new());
-    let call = match call_of(method, request, node.limits(), body_error.clone()) {
+    let call = match call_of(method, request.into_body(), node.limits(), body_error.clone()) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
     };
@@ -166,38 +163,14 @@ where
         // Send each line as a separate HTTP chunk, because some clients expect one JSON message per chunk.
         Some((Ok::<_, Status>(Frame::data(Bytes::from(format!("{value}\n")))), rest))
     });
-    respond(StatusCode::OK, Body::new(StreamBody::new(pieces.boxed())))
-}
-
-/// Returns whether the request comes from a web page on another site.
-///
-/// Browsers send an `Origin` header with every state-changing request, and it must match the `Host` header. To prevent
-/// DNS rebinding, the host must also be `localhost`, an IP address or a member's host name.
-fn is_foreign_page(request: &Request<Body>, node: &Node) -> bool {
-    let Some(origin) = request.headers().get(ORIGIN) else { return false };
-    let host_of = |authority: &str| authority.parse::<Authority>().ok().map(|authority| authority.host().to_owned());
-    let origin = origin
-        .to_str()
-        .ok()
-        .and_then(|origin| Uri::try_from(origin).ok())
-        .and_then(|uri| uri.host().map(str::to_owned));
-    // Fall back to the URI's host, because HTTP/2 requests have no `Host` header.
-    let in_headers = request.headers().get(HOST).and_then(|host| host.to_str().ok()).and_then(host_of);
-    let host = in_headers.or_else(|| request.uri().host().map(str::to_owned));
-    let is_ours = |host: &str| {
-        let bare = host.trim_matches(['[', ']']);
-        bare == "localhost"
-            || bare.parse::<std::net::IpAddr>().is_ok()
-            || node.membership().members().iter().any(|member| host_of(&member.rpc_addr).as_deref() == Some(host))
-    };
-    origin.is_none() || origin != host || !host.is_some_and(|host| is_ours(&host))
+    text(StatusCode::OK, JSON, "").map(|_| Body::new(StreamBody::new(pieces.boxed())))
 }
 
 /// Converts a JSON request to a gRPC request. The body is converted lazily when the service reads it, and a conversion
 /// error is stored in `body_error`.
 fn call_of(
     method: &MethodDescriptor,
-    request: Request<Body>,
+    body: Body,
     limits: &Limits,
     body_error: Arc<OnceLock<Status>>,
 ) -> Result<Request<Body>, Status> {
@@ -206,7 +179,6 @@ fn call_of(
         true => caller::STRANGER_REQUEST_BYTES_MAX,
         false => JSON_TIMES * limits.request_bytes_max,
     };
-    let (parts, body) = request.into_parts();
     let body = match method.is_client_streaming() {
         true => Body::new(StreamBody::new(messages(body, method.input(), bytes_max))),
         false => {
@@ -218,32 +190,25 @@ fn call_of(
             Body::new(StreamBody::new(stream::once(message.boxed())))
         }
     };
-    grpc_call(&path, parts, body)
+    grpc_call(&path, body)
 }
 
-/// Builds a gRPC request that carries the credentials of the original HTTP request (`parts`).
-fn grpc_call(path: &str, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
+fn grpc_call(path: &str, body: Body) -> Result<Request<Body>, Status> {
     let mut call = Request::new(body);
     (*call.uri_mut(), *call.method_mut()) =
         (Uri::try_from(path).map_err(|error| Status::internal(error.to_string()))?, Method::POST);
     *call.version_mut() = Version::HTTP_2;
     call.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    if let Some(token) = parts.headers.get(AUTHORIZATION) {
-        call.headers_mut().insert(AUTHORIZATION, token.clone());
-    }
-    // Keep the extensions, which identify the connection and its client certificate.
-    *call.extensions_mut() = parts.extensions;
     Ok(call)
 }
 
 /// Serves the Prometheus metrics if the caller is allowed to read the node's status.
-async fn metrics<S>(mut grpc: S, pages: &Pages, request: Request<Body>) -> Response<Body>
+async fn metrics<S>(mut grpc: S, pages: &Pages) -> Response<Body>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
 {
-    let (parts, _) = request.into_parts();
     let no_fields = Bytes::from_static(&[0; PREFIX_BYTES]);
-    let call = match grpc_call(STATUS, parts, Body::new(Full::new(no_fields))) {
+    let call = match grpc_call(STATUS, Body::new(Full::new(no_fields))) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
     };
@@ -261,12 +226,12 @@ async fn only_message(
     bytes_max: usize,
     arrives_within: Duration,
 ) -> Result<Bytes, Status> {
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(error::too_large());
-    }
-    let late = |_| Status::deadline_exceeded(format!("the request did not arrive within {arrives_within:?}"));
-    let body = timeout(arrives_within, Limited::new(body, bytes_max).collect()).await.map_err(late)?;
-    let text = body.map_err(|_| error::too_large())?.to_bytes();
+    let text = read_body(body, bytes_max, arrives_within).await.map_err(|wrong| match wrong {
+        BodyError::TooLarge => error::too_large(),
+        BodyError::TooSlow => {
+            Status::deadline_exceeded(format!("the request did not arrive within {arrives_within:?}"))
+        }
+    })?;
     let text = if text.trim_ascii().is_empty() { Bytes::from_static(b"{}") } else { text };
     let mut values = serde_json::Deserializer::from_slice(&text);
     let message = read(&mut values, kind)?;
@@ -381,7 +346,7 @@ fn health(node: &Node, query: &str) -> Response<Body> {
 
 /// Builds a JSON error response. It has both `error` and `message` fields, because etcd versions differ in which one
 /// they use.
-fn failed(status: &Status) -> Response<Body> {
+pub(in crate::rpc) fn failed(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
     page(http_status(status.code()), &json!({ "error": message, "message": message, "code": code }))
 }
@@ -409,12 +374,5 @@ fn http_status(code: Code) -> StatusCode {
 }
 
 fn page(status: StatusCode, value: &Value) -> Response<Body> {
-    respond(status, Body::new(Full::new(Bytes::from(value.to_string()))))
-}
-
-fn respond(status: StatusCode, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
+    text(status, JSON, value.to_string())
 }

@@ -5,22 +5,22 @@ use std::task::{Context, Poll};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Limited};
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::auth::auth_client::AuthClient;
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::inspect::inspect_client::InspectClient;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tonic::body::Body;
+use tonic::codegen::Service;
 use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Request, Response, StatusCode, Uri};
-use tonic::codegen::{Body as HttpBody, Service};
 
 use super::problem::Problem;
 use super::{HttpService, Web};
 use crate::node::Node;
 use crate::rpc::call::caller::{Admission, admit};
+use crate::rpc::call::http::{self, BodyError};
 use crate::rpc::call::status;
 use crate::rpc::port::open_connections::ConnectionInfo;
 
@@ -61,9 +61,9 @@ impl<S: HttpService> Caller<S> {
         Self { grpc, connection: head.extensions.get().cloned(), authorization: None, traceparent }
     }
 
-    /// Returns the `Authorization` header value that carries the caller's token.
-    pub(super) fn authorization(&self) -> Option<&HeaderValue> {
-        self.authorization.as_ref()
+    /// Creates a caller for etcd's JSON gateway, which takes only a token in the `Authorization` header.
+    pub(super) fn of_etcd(grpc: S, head: &Parts) -> Self {
+        Self { authorization: head.headers.get(AUTHORIZATION).cloned(), ..Self::unknown(grpc, head) }
     }
 
     /// Returns `true` if the request contained neither a password nor a token.
@@ -168,20 +168,17 @@ pub(super) fn bearer(token: &str) -> Result<HeaderValue, Problem> {
 
 /// Reads a request body. Fails if it exceeds `bytes_max` or does not arrive within the request timeout.
 pub(super) async fn read_body(body: Body, bytes_max: usize, node: &Node) -> Result<Bytes, Problem> {
-    let too_large = || {
-        let detail = format!("the body is larger than {bytes_max} bytes");
-        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", detail)
-    };
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(too_large());
-    }
     let within = node.limits().request_timeout;
-    let late = |_| {
-        let detail = format!("the body did not arrive within {within:?}");
-        Problem::new(StatusCode::REQUEST_TIMEOUT, "REQUEST_TOO_SLOW", detail)
-    };
-    let body = timeout(within, Limited::new(body, bytes_max).collect()).await.map_err(late)?;
-    Ok(body.map_err(|_| too_large())?.to_bytes())
+    http::read_body(body, bytes_max, within).await.map_err(|wrong| match wrong {
+        BodyError::TooLarge => {
+            let detail = format!("the body is larger than {bytes_max} bytes");
+            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", detail)
+        }
+        BodyError::TooSlow => {
+            let detail = format!("the body did not arrive within {within:?}");
+            Problem::new(StatusCode::REQUEST_TIMEOUT, "REQUEST_TOO_SLOW", detail)
+        }
+    })
 }
 
 /// Requires the content type `application/json`. This prevents CSRF, because browsers let any site send form or plain

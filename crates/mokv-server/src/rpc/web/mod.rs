@@ -10,7 +10,8 @@
 //! | `/v3/...`, `/version`, `/health`, `/metrics` | [`gateway`](super::etcd::gateway) |
 //!
 //! Each HTTP request is translated into gRPC calls made on the client's behalf (see [`caller`]). All APIs therefore
-//! share the same permission checks, limits, metrics and audit log.
+//! share the same permission checks, limits, metrics and audit log. They also share one check of the request's
+//! [`origin`].
 
 mod caller;
 mod console;
@@ -32,16 +33,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::UNIX_EPOCH;
 
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt, TryFutureExt};
-use http_body_util::Full;
 use serde_json::Value;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::http::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, DATE, HeaderName, HeaderValue, LOCATION,
-    VARY,
+    ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, DATE, HeaderName, HeaderValue, LOCATION, VARY,
 };
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, Version};
@@ -50,9 +48,10 @@ use tonic::{Status, TimeoutExpired};
 
 use self::caller::Caller;
 use self::login::Logins;
-use self::origin::Origins;
+use self::origin::{HostCheck, Origins};
 use self::problem::Problem;
 use super::call::deadline::caller_timeout;
+use super::call::http::text;
 use super::etcd::gateway;
 use super::metrics::http::Pages;
 use super::port::HttpService;
@@ -135,38 +134,60 @@ fn with_date(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
-    let path = request.uri().path();
-    if let Some(path) = path.strip_prefix("/v1/") {
-        let path = path.to_owned();
-        return answer_v1(grpc, &web, &path, request).await;
-    }
-    if let Some(path) = path.strip_prefix("/ui").filter(|_| web.node.options().has_console) {
-        return console::answer(request.method(), path);
-    }
-    match path {
-        "/" => index(&request, web.node.options().has_console),
-        "/metrics" => match with_token(&grpc, &web, request).await {
-            Ok(request) => gateway::answer(grpc, &web.node, &web.pages, request).await,
-            Err(problem) => problem.of_read().into_response(),
-        },
-        "/livez" | "/readyz" => web.pages.answer(request.method(), path).map(Body::new),
-        _ => gateway::answer(grpc, &web.node, &web.pages, request).await,
-    }
+/// The part of the HTTP front that serves a path.
+#[derive(Debug, Clone, Copy)]
+enum Route<'a> {
+    /// The `/v1/` API, with the rest of the path.
+    V1(&'a str),
+    /// The console, with the rest of the path.
+    Console(&'a str),
+    /// etcd's JSON gateway, which also answers unknown paths.
+    Etcd,
 }
 
-/// Converts the request's Basic credentials or session cookie to a bearer token in the `Authorization` header.
-async fn with_token<S: HttpService>(grpc: &S, web: &Web, request: Request<Body>) -> Result<Request<Body>, Problem> {
-    let (mut head, body) = request.into_parts();
-    if let Some(token) = Caller::of(grpc.clone(), web, &head).await?.authorization() {
-        head.headers.insert(AUTHORIZATION, token.clone());
+async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
+    let (has_console, (head, body)) = (web.node.options().has_console, request.into_parts());
+    let route = match head.uri.path() {
+        "/" => return index(&head, has_console),
+        path @ ("/livez" | "/readyz") => return web.pages.answer(&head.method, path).map(Body::new),
+        path => {
+            let console = path.strip_prefix("/ui").filter(|_| has_console).map(Route::Console);
+            path.strip_prefix("/v1/").map(Route::V1).or(console).unwrap_or(Route::Etcd)
+        }
+    };
+    let hosts = if matches!(route, Route::Etcd) { HostCheck::BrowsersOnly } else { HostCheck::Always };
+    let allowed_origin = match (web.origins.check(&head, &web.node, hosts), route) {
+        (Ok(allowed), _) => allowed,
+        (Err(refused), Route::Etcd) => return gateway::failed(&Status::permission_denied(refused.detail())),
+        (Err(refused), _) => return refused.into_response(),
+    };
+    let mut response = match route {
+        Route::V1(path) => answer_v1(grpc, &web, path, &head, body).await,
+        _ if head.method == Method::OPTIONS && allowed_origin.is_some() => origin::preflight(),
+        Route::Console(path) => console::answer(&head.method, path),
+        Route::Etcd => answer_etcd(grpc, &web, head, body).await,
+    };
+    if let Some(origin) = allowed_origin {
+        origin::allow(&mut response, origin);
     }
-    Ok(Request::from_parts(head, body))
+    response
+}
+
+async fn answer_etcd<S: HttpService>(grpc: S, web: &Web, head: Parts, body: Body) -> Response<Body> {
+    let caller = match head.uri.path() {
+        // Accept passwords and cookies here, because Prometheus and browsers cannot fetch a token.
+        "/metrics" => Caller::of(grpc, web, &head).await,
+        _ => Ok(Caller::of_etcd(grpc, &head)),
+    };
+    match caller {
+        Ok(caller) => gateway::answer(caller, &web.node, &web.pages, Request::from_parts(head, body)).await,
+        Err(problem) => problem.of_read().into_response(),
+    }
 }
 
 /// Handles `/`. Redirects browsers to the console, and returns a list of endpoints to other clients.
-fn index(request: &Request<Body>, has_console: bool) -> Response<Body> {
-    let wants_html = request.headers().get(ACCEPT).is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"));
+fn index(head: &Parts, has_console: bool) -> Response<Body> {
+    let wants_html = head.headers.get(ACCEPT).is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"));
     let mut response = text(StatusCode::OK, "text/plain; charset=utf-8", INDEX);
     if wants_html && has_console {
         *response.status_mut() = StatusCode::FOUND;
@@ -176,25 +197,17 @@ fn index(request: &Request<Body>, has_console: bool) -> Response<Body> {
     response
 }
 
-async fn answer_v1<S: HttpService>(grpc: S, web: &Web, path: &str, request: Request<Body>) -> Response<Body> {
-    let (head, body) = request.into_parts();
-    let allowed_origin = match web.origins.check(&head, &web.node) {
-        Ok(allowed) => allowed,
-        Err(refused) => return refused.into_response(),
-    };
+async fn answer_v1<S: HttpService>(grpc: S, web: &Web, path: &str, head: &Parts, body: Body) -> Response<Body> {
     let method = head.method.clone();
     let mut response = if method == Method::OPTIONS {
         origin::preflight()
     } else {
-        let answered = route(grpc, web, path, &head, body).await;
+        let answered = route(grpc, web, path, head, body).await;
         let is_read = matches!(method, Method::GET | Method::HEAD);
         answered.unwrap_or_else(|problem| if is_read { problem.of_read() } else { problem }.into_response())
     };
     if method == Method::HEAD {
         response = without_body(response);
-    }
-    if let Some(origin) = allowed_origin {
-        origin::allow(&mut response, origin);
     }
     let headers = response.headers_mut();
     headers.insert(HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
@@ -267,11 +280,4 @@ fn not_allowed(methods: &'static str) -> Problem {
 
 fn respond(value: &Value) -> Response<Body> {
     text(StatusCode::OK, "application/json", format!("{value}\n"))
-}
-
-fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::new(Full::new(body.into())));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
 }

@@ -1,4 +1,4 @@
-//! Validates the `Origin` and `Host` headers to protect the HTTP API from malicious web pages.
+//! Validates the `Origin` and `Host` headers to protect all HTTP APIs from malicious web pages.
 //!
 //! The origin check alone is not enough while permissions are disabled. An attacker can point their own domain at a
 //! node (DNS rebinding), which makes their page same-origin. In that mode, the node therefore accepts only private host
@@ -21,6 +21,15 @@ use crate::node::Node;
 /// Domain suffixes used on private networks. An outside attacker cannot register names under them.
 const PRIVATE: [&str; 8] = [".localhost", ".svc", ".local", ".internal", ".lan", ".home.arpa", ".test", ".intranet"];
 
+/// Selects the requests whose host name is checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HostCheck {
+    Always,
+    /// Lets programs use any host name, as etcd does. This is safe only for an API that reads and writes keys with
+    /// `POST`, because a browser's `GET` may carry none of the headers that identify a browser.
+    BrowsersOnly,
+}
+
 /// The origins allowed by the `http-origins` setting.
 #[derive(Debug)]
 pub(super) struct Origins(Vec<Uri>);
@@ -32,7 +41,11 @@ impl Origins {
 
     /// Rejects requests from an unlisted origin or to an untrusted host name. For an allowed cross-origin request,
     /// returns the origin to put in the CORS headers.
-    pub(super) fn check(&self, head: &Parts, node: &Node) -> Result<Option<HeaderValue>, Problem> {
+    pub(super) fn check(&self, head: &Parts, node: &Node, hosts: HostCheck) -> Result<Option<HeaderValue>, Problem> {
+        let is_browser = head.headers.contains_key(ORIGIN) || head.headers.contains_key("sec-fetch-site");
+        if hosts == HostCheck::BrowsersOnly && !is_browser {
+            return Ok(None);
+        }
         let meant = authority_of(head)?;
         if let Some(meant) = &meant
             && !node.store().has_permissions()
@@ -49,8 +62,7 @@ impl Origins {
         }
         let Some(origin) = head.headers.get(ORIGIN) else { return Ok(None) };
         let from = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
-        let is_same =
-            from.as_ref().is_some_and(|from| from.authority().is_some() && from.authority() == meant.as_ref());
+        let is_same = from.as_ref().is_some_and(|from| from.scheme().is_some() && from.authority() == meant.as_ref());
         if is_same {
             return Ok(None);
         }

@@ -72,6 +72,10 @@ impl Problem {
         self.status
     }
 
+    pub(super) fn detail(&self) -> &str {
+        &self.detail
+    }
+
     /// Returns a numeric value from the error's metadata.
     pub(super) fn figure(&self, name: &str) -> Option<u64> {
         self.figures.get(name)?.parse().ok()
