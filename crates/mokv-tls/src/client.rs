@@ -68,7 +68,22 @@ impl ClientTls {
     ///
     /// Fails if a file is missing or invalid, or if the key does not match the certificate.
     pub fn new(files: Files, node_name: &str) -> Result<Self, TlsError> {
-        let contents = files.read()?;
+        Self::of_contents(files.read()?, files, node_name)
+    }
+
+    /// Creates a client configuration for an `https://` address. If `files` names no CA file and no directory, the
+    /// server's certificate must come from a CA that the operating system trusts, and must match the host name.
+    ///
+    /// `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's root certificates.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ClientTls::new`], or if the system has no root certificates.
+    pub fn or_system_roots(files: Files) -> Result<Self, TlsError> {
+        Self::of_contents(files.read_with_optional_ca()?, files, NODE_NAME)
+    }
+
+    fn of_contents(contents: Contents, files: Files, node_name: &str) -> Result<Self, TlsError> {
         let config = of_files(&contents, node_name)?;
         let used = Box::new(Mutex::new(Used { looked_at: Instant::now(), contents, config }));
         Ok(Self(Source::Files { files, node_name: node_name.to_owned(), used }))
@@ -121,9 +136,26 @@ impl ClientTls {
 }
 
 fn of_files(contents: &Contents, node_name: &str) -> Result<Arc<ClientConfig>, TlsError> {
-    let verifier =
-        ServerVerifier::new(&contents.authorities, &contents.revoked, node_name, Expected::Server, Duration::ZERO)?;
-    config(Arc::new(verifier), contents.own.as_ref())
+    let Contents { authorities, revoked, own, .. } = contents;
+    let verifier = match authorities.is_empty() {
+        true => ServerVerifier::of_system(&system_roots()?, revoked)?,
+        false => ServerVerifier::new(authorities, revoked, node_name, Expected::Server, Duration::ZERO)?,
+    };
+    config(Arc::new(verifier), own.as_ref())
+}
+
+/// Loads the operating system's root certificates, skipping those that rustls cannot use.
+fn system_roots() -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found = rustls_native_certs::load_native_certs();
+    let mut roots = found.certs;
+    roots.retain(|root| RootCertStore::empty().add(root.clone()).is_ok());
+    if roots.is_empty() {
+        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        return Err(TlsError::new(format!(
+            "this system has no root certificates{cause}: specify the server's CA file or a TLS directory"
+        )));
+    }
+    Ok(roots)
 }
 
 /// Builds a rustls client configuration. `own` is the optional client certificate chain and its key.
@@ -151,7 +183,8 @@ pub(crate) struct ServerVerifier {
     inner: Arc<WebPkiServerVerifier>,
     revocations: Revocations,
     node_name: ServerName<'static>,
-    expected: Expected,
+    /// `None` accepts only a certificate that matches the host name.
+    expected: Option<Expected>,
     /// Grace period during which a certificate is still accepted outside its validity period.
     grace: Duration,
     authorities: Authorities,
@@ -176,7 +209,17 @@ impl ServerVerifier {
         let node_name = ServerName::try_from(node_name.to_owned())
             .map_err(|_| TlsError::new(format!("the TLS node name {node_name:?} is not a valid hostname")))?;
         let authorities = Authorities::new("your ca.crt", authorities);
-        Ok(Self { inner, revocations, node_name, expected, grace, authorities })
+        Ok(Self { inner, revocations, node_name, expected: Some(expected), grace, authorities })
+    }
+
+    /// Creates a verifier that trusts the system's `roots`. It ignores the node name, because these CAs also serve
+    /// other clusters, whose nodes could otherwise pose as any host.
+    fn of_system(
+        roots: &[CertificateDer<'static>],
+        revoked: &[CertificateRevocationListDer<'static>],
+    ) -> Result<Self, TlsError> {
+        let verifier = Self::new(roots, revoked, NODE_NAME, Expected::Server, Duration::ZERO)?;
+        Ok(Self { expected: None, authorities: Authorities::System, ..verifier })
     }
 
     /// Returns the reason why peers would reject `chain` as a node's server certificate, or `None` if they would accept
@@ -210,10 +253,12 @@ impl ServerVerifier {
                     Error::InvalidCertificate(
                         CertificateError::NotValidForNameContext { .. } | CertificateError::NotValidForName,
                     ) => format!(
-                        "is valid for {}, but not for {} or the TLS node name ({})",
+                        "is valid for {}, but not for {}{}",
                         if certificate.names.is_empty() { "no name".into() } else { certificate.names.join(", ") },
                         dialled.to_str(),
-                        self.node_name.to_str()
+                        self.expected
+                            .map(|_| format!(" or the TLS node name ({})", self.node_name.to_str()))
+                            .unwrap_or_default()
                     ),
                     error => words::refusal(&certificate, error, &self.authorities, now),
                 };
@@ -244,8 +289,11 @@ impl ServerCertVerifier for ServerVerifier {
             }
         };
         let verified = match self.expected {
-            Expected::Node => verify_node(),
-            Expected::Server => self.verify(end, rest, dialled, now).or_else(|error| verify_node().map_err(|_| error)),
+            None => self.verify(end, rest, dialled, now),
+            Some(Expected::Node) => verify_node(),
+            Some(Expected::Server) => {
+                self.verify(end, rest, dialled, now).or_else(|error| verify_node().map_err(|_| error))
+            }
         };
         match verified {
             Ok(()) => Ok(ServerCertVerified::assertion()),
@@ -273,5 +321,30 @@ impl ServerCertVerifier for ServerVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.inner.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_rustls::rustls::pki_types::pem::PemObject;
+
+    use super::*;
+    use crate::create::{Authority, Created};
+
+    #[test]
+    fn with_system_roots_the_node_name_does_not_replace_the_host_name() {
+        let now = UnixTime::now();
+        let ca = Created::authority("ca", now.as_secs()).expect("a CA");
+        let authority = Authority::read(&ca.cert, &ca.key).expect("a CA");
+        let node = authority.node("n", &["db.test".into()], NODE_NAME, now.as_secs()).expect("a certificate");
+        let [ca, node] = [ca, node].map(|made| CertificateDer::from_pem_slice(made.cert.as_bytes()).expect("PEM"));
+        let roots = [ca];
+        let accepts = |verifier: &ServerVerifier| {
+            let name = |host: &'static str| ServerName::try_from(host).expect("a name");
+            ["db.test", "other.test"].map(|host| verifier.verify_server_cert(&node, &[], &name(host), &[], now).is_ok())
+        };
+        let own = ServerVerifier::new(&roots, &[], NODE_NAME, Expected::Server, Duration::ZERO).expect("a verifier");
+        assert_eq!(accepts(&own), [true, true]);
+        assert_eq!(accepts(&ServerVerifier::of_system(&roots, &[]).expect("a verifier")), [true, false]);
     }
 }

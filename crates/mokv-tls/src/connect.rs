@@ -103,7 +103,8 @@ fn in_words(error: io::Error) -> BoxError {
             TlsError::new(ours.to_string()).into()
         }
         Some(Error::InvalidMessage(_)) => {
-            TlsError::new("the server does not use TLS: omit --tls-dir, or enable TLS on the server").into()
+            TlsError::new("the server does not use TLS: omit --tls-dir and https://, or enable TLS on the server")
+                .into()
         }
         _ => error.into(),
     }

@@ -100,6 +100,15 @@ impl Files {
     ///
     /// Fails if a required file is missing, or if any file is unreadable or invalid.
     pub fn read(&self) -> Result<Contents, TlsError> {
+        let contents = self.read_with_optional_ca()?;
+        match contents.authorities.is_empty() {
+            true => Err(TlsError::new("no CA certificate is configured: specify a CA file or a TLS directory")),
+            false => Ok(contents),
+        }
+    }
+
+    /// Like [`Files::read`], but returns no authorities if neither `ca` nor `dir` is set.
+    pub(crate) fn read_with_optional_ca(&self) -> Result<Contents, TlsError> {
         let contents = self.read_certificates()?;
         let revoked = self.read_revocation_lists(&contents)?.into_iter().map(|list| list.der).collect();
         Ok(Contents { revoked, ..contents })
@@ -178,12 +187,10 @@ impl Files {
             }
         };
         let ca = read(self.path(self.ca.as_ref(), "ca.crt"), true)?;
-        let (ca_path, ca) =
-            ca.ok_or_else(|| TlsError::new("no CA certificate is configured: specify a CA file or a TLS directory"))?;
         let node_ca = read(self.dir.as_ref().map(|dir| dir.join("node-ca.crt")), false)?;
         Ok(Contents {
             own,
-            authorities: pem::certificates(&ca_path, &ca)?,
+            authorities: ca.map(|(path, bytes)| pem::certificates(&path, &bytes)).transpose()?.unwrap_or_default(),
             node_authorities: node_ca.map(|(path, bytes)| pem::certificates(&path, &bytes)).transpose()?,
             revoked: Vec::new(),
         })

@@ -8,14 +8,18 @@ use crate::key_pair::unsupported_key;
 
 /// Summary of the CAs in a file, used in error messages.
 #[derive(Debug)]
-pub(crate) struct Authorities {
-    /// Description of the CA file for error messages, such as "your ca.crt".
-    file: &'static str,
-    named: Vec<Named>,
+pub(crate) enum Authorities {
+    File {
+        /// Description of the CA file for error messages, such as "your ca.crt".
+        file: &'static str,
+        named: Vec<Named>,
+    },
+    /// The operating system's root certificates, which are too many to list.
+    System,
 }
 
 #[derive(Debug)]
-struct Named {
+pub(crate) struct Named {
     name: String,
     /// The CA's key type, if rustls does not support it.
     unsupported_key: Option<String>,
@@ -31,16 +35,20 @@ impl Authorities {
             ),
             unsupported_key: unsupported_key(der),
         });
-        Self { file, named: named.collect() }
+        Self::File { file, named: named.collect() }
     }
 
     /// Explains why `certificate` cannot be traced to a trusted CA. Returns a phrase such as "was not issued by any CA
     /// in ca.crt", which the caller appends to the certificate's name.
     fn none_signed(&self, certificate: &Certificate) -> String {
-        let (file, issuer) = (self.file, &certificate.issuer);
-        let mut same_name = self.named.iter().filter(|named| named.name == *issuer).peekable();
+        let issuer = &certificate.issuer;
+        let Self::File { file, named } = self else {
+            return "was not issued by any CA that this system trusts: specify the server's CA file or a TLS directory"
+                .into();
+        };
+        let mut same_name = named.iter().filter(|named| named.name == *issuer).peekable();
         if same_name.peek().is_none() {
-            let names: Vec<_> = self.named.iter().map(|named| format!("{:?}", named.name)).collect();
+            let names: Vec<_> = named.iter().map(|named| format!("{:?}", named.name)).collect();
             return format!("was not issued by any CA in {file} ({})", names.join(", "));
         }
         match same_name.find_map(|named| named.unsupported_key.as_ref()) {

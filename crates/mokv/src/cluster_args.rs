@@ -2,6 +2,7 @@
 
 use std::env;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use mokv_client::{Client, ClientTls, TlsFiles};
 use mokv_tls::NODE_NAME;
 
 use crate::durations::parse_timeout;
+use crate::endpoints::Endpoints;
 use crate::exit::Failure;
 use crate::password;
 
@@ -21,19 +23,8 @@ fn given<'a>(text: &'a str, default: &'a str) -> &'a str {
     if text.trim().is_empty() { default } else { text }
 }
 
-/// Parses `--endpoints`. Also accepts etcd-style lists with `http://` or `https://` URLs and a trailing comma.
-fn parse_endpoints(text: &str) -> Result<String, String> {
-    let text = given(text, ENDPOINTS);
-    if text.starts_with("mokv://") {
-        return Ok(text.to_owned());
-    }
-    let address = |address: &str| {
-        let address = address.trim();
-        let address = ["http://", "https://"].iter().find_map(|scheme| address.strip_prefix(scheme)).unwrap_or(address);
-        address.trim_end_matches('/').to_owned()
-    };
-    let addresses: Vec<String> = text.split(',').map(address).filter(|address| !address.is_empty()).collect();
-    if addresses.is_empty() { Err("expected at least one HOST:PORT address".into()) } else { Ok(addresses.join(",")) }
+fn parse_endpoints(text: &str) -> Result<Endpoints, String> {
+    Endpoints::parse(given(text, ENDPOINTS))
 }
 
 fn parse_given_timeout(text: &str) -> Result<Duration, String> {
@@ -43,16 +34,16 @@ fn parse_given_timeout(text: &str) -> Result<Duration, String> {
 /// Options for connecting to a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
-    /// Comma-separated addresses of one or more nodes
+    /// Comma-separated addresses of one or more nodes. With https://, connections use TLS
     #[arg(long, env = "MOKV_ENDPOINTS", value_name = "HOST:PORT,...", default_value = ENDPOINTS, value_parser = parse_endpoints)]
-    pub(crate) endpoints: String,
+    pub(crate) endpoints: Endpoints,
 
     /// How long to wait for a response
     #[arg(long, env = "MOKV_TIMEOUT", value_name = "DURATION", default_value = TIMEOUT, value_parser = parse_given_timeout)]
     pub(crate) timeout: Duration,
 
     #[command(flatten)]
-    pub(crate) tls: TlsArgs,
+    tls: TlsArgs,
 }
 
 /// A user name and password.
@@ -65,16 +56,16 @@ pub(crate) struct TlsArgs {
     #[arg(long, env = "MOKV_TLS_DIR", value_name = "DIR")]
     tls_dir: Option<PathBuf>,
 
-    /// File with the trusted CA certificates. Overrides ca.crt in --tls-dir
-    #[arg(id = "tls_ca", long = "cacert", value_name = "FILE")]
+    /// File with the trusted CA certificates. Overrides ca.crt in --tls-dir, or the system's CAs for https://
+    #[arg(id = "tls_ca", long = "cacert", env = "MOKV_CLIENT_CACERT", value_name = "FILE")]
     ca: Option<PathBuf>,
 
     /// Client certificate file. Overrides tls.crt in --tls-dir
-    #[arg(id = "tls_cert", long = "cert", value_name = "FILE")]
+    #[arg(id = "tls_cert", long = "cert", env = "MOKV_CLIENT_CERT", value_name = "FILE")]
     cert: Option<PathBuf>,
 
     /// Private key file for the client certificate. Overrides tls.key in --tls-dir
-    #[arg(id = "tls_key", long = "key", value_name = "FILE")]
+    #[arg(id = "tls_key", long = "key", env = "MOKV_CLIENT_KEY", value_name = "FILE")]
     key: Option<PathBuf>,
 
     /// Log in as this user instead of the certificate's user. If the password is omitted, it is read from MOKV_PASSWORD
@@ -94,8 +85,9 @@ impl TlsArgs {
     }
 
     /// Creates a client for `endpoints` using the configured TLS files and credentials.
-    pub(crate) fn connect(&self, endpoints: &str) -> Result<Client, Failure> {
-        let client = match self.parts()? {
+    pub(crate) fn connect(&self, endpoints: &Endpoints) -> Result<Client, Failure> {
+        let Endpoints { list: endpoints, is_https } = endpoints;
+        let client = match self.parts(*is_https)? {
             (None, _) => Client::connect(endpoints),
             (Some(tls), None) => Client::connect_with_tls(endpoints, tls),
             (Some(tls), Some((user, password))) => Client::connect_as(endpoints, tls, &user, &password),
@@ -104,24 +96,24 @@ impl TlsArgs {
     }
 
     /// Returns the TLS configuration and the login credentials. Each is `None` if it is not configured.
-    pub(crate) fn parts(&self) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
+    fn parts(&self, is_https: bool) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
         let Self { tls_dir, ca, cert, key, user, .. } = self.clone();
         let dir = tls_dir.filter(|dir| !dir.as_os_str().is_empty());
         let files = TlsFiles { dir, cert, key, ca, crl: None };
         let user = user.filter(|user| !user.is_empty());
-        if files.is_empty() {
+        if files.is_empty() && !is_https {
             return match user {
                 None => Ok((None, None)),
                 Some(user) => {
                     let name = user.split(':').next().unwrap_or_default();
                     Err(Failure::usage(format!(
-                        "logging in as {name} requires TLS: set --tls-dir or --cacert, or remove --user and MOKV_USER"
+                        "logging in as {name} requires TLS: set --tls-dir or --cacert, use https://, or remove --user and MOKV_USER"
                     )))
                 }
             };
         }
-        let tls = ClientTls::new(files, NODE_NAME).map_err(Failure::usage)?;
-        Ok((Some(tls), user.map(|user| self.login(&user)).transpose()?))
+        let tls = if is_https { ClientTls::or_system_roots(files) } else { ClientTls::new(files, NODE_NAME) };
+        Ok((Some(tls.map_err(Failure::usage)?), user.map(|user| self.login(&user)).transpose()?))
     }
 
     /// Returns the user name and password. The password is taken from `NAME:PASSWORD`, `MOKV_PASSWORD` or a prompt, in
@@ -159,23 +151,43 @@ impl ClusterArgs {
         self.patient_client()
     }
 
-    /// Splits `--endpoints` into individual `host:port` addresses.
-    pub(crate) fn addresses(&self) -> Vec<String> {
-        let list = self.endpoints.split('?').next().unwrap_or_default();
-        let list = list.trim_start_matches("mokv://").trim_end_matches('/');
-        list.split(',').map(|address| address.trim().to_owned()).collect()
+    /// Returns the TLS configuration and the login credentials. Each is `None` if it is not configured.
+    pub(crate) fn credentials(&self) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
+        self.tls.parts(self.endpoints.is_https)
     }
 
-    /// Returns whether `routing=single` is set, which restricts the client to the given endpoints. This is needed
-    /// behind a port forward, where the members' advertised addresses are unreachable.
-    pub(crate) fn is_single(&self) -> bool {
-        let options = self.endpoints.split_once('?').map_or("", |(_, options)| options);
-        options.split('&').any(|option| option == "routing=single")
+    /// Sets the environment variables that make the `mokv` process `child` connect with these options.
+    pub(crate) fn pass_to(&self, child: &mut Command) -> Result<(), Failure> {
+        // List every field, so that a new option fails to compile until it is passed on, too.
+        let Self { endpoints, timeout, tls: TlsArgs { tls_dir, ca, cert, key, user, password: _ } } = self;
+        child.env("MOKV_ENDPOINTS", endpoints.to_string()).env("MOKV_TIMEOUT", format!("{}ms", timeout.as_millis()));
+        // A single file overrides the file in --tls-dir. Drop it if the child names its own directory, because the
+        // child would otherwise act as the wrong user.
+        let mut options = child.get_args().take_while(|arg| *arg != "--");
+        let has_own_dir = options.any(|arg| arg == "--tls-dir" || arg.as_encoded_bytes().starts_with(b"--tls-dir="));
+        let files = [
+            ("MOKV_TLS_DIR", tls_dir),
+            ("MOKV_CLIENT_CACERT", ca),
+            ("MOKV_CLIENT_CERT", cert),
+            ("MOKV_CLIENT_KEY", key),
+        ];
+        for (variable, file) in files {
+            match file {
+                Some(file) if !has_own_dir => child.env(variable, file),
+                _ => child.env_remove(variable),
+            };
+        }
+        match user.as_deref().filter(|user| !user.is_empty()).map(|user| self.tls.login(user)).transpose()? {
+            Some((user, password)) => child.env("MOKV_USER", format!("{user}:{password}")),
+            None => child.env_remove("MOKV_USER"),
+        };
+        Ok(())
     }
 
     /// Creates a client that connects only to the node at `address`.
     pub(crate) fn client_of(&self, address: &str) -> Result<Client, Failure> {
-        let client = self.tls.connect(&format!("{address}?routing=single"))?;
+        let single = Endpoints { list: format!("{address}?routing=single"), is_https: self.endpoints.is_https };
+        let client = self.tls.connect(&single)?;
         Ok(client.with_timeout(self.timeout).fail_fast())
     }
 }
@@ -185,23 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_etcd_style_endpoints() {
-        let parsed = |text| parse_endpoints(text).expect("addresses");
-        assert_eq!(parsed("http://a:8400,https://b:8400/, c:1,"), "a:8400,b:8400,c:1");
-        assert_eq!(parsed("a:1?routing=single"), "a:1?routing=single");
-        assert_eq!((parsed("mokv://a:1/"), parsed(" ")), ("mokv://a:1/".into(), ENDPOINTS.into()));
-        assert!(parse_endpoints(",").is_err());
-    }
-
-    #[test]
-    fn splits_endpoints_into_addresses_and_options() {
-        let args = |endpoints: &str| ClusterArgs {
-            endpoints: endpoints.into(),
-            timeout: Duration::ZERO,
-            tls: TlsArgs::default(),
-        };
-        let single = args("mokv://a:1, b:2/?timeout=1s&routing=single");
-        assert_eq!((single.addresses(), single.is_single()), (vec!["a:1".into(), "b:2".into()], true));
-        assert!(!args("a:1").is_single() && args("a:1").addresses() == ["a:1"]);
+    fn blank_endpoints_mean_the_default() {
+        assert_eq!(parse_endpoints(" ").expect("an address").list, ENDPOINTS);
     }
 }

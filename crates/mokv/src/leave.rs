@@ -39,7 +39,7 @@ impl LeaveArgs {
         let client = self.cluster.client()?;
         let named = match self.node {
             Some(node) => node,
-            None if self.cluster.addresses().len() > 1 => {
+            None if self.cluster.endpoints.addresses().len() > 1 => {
                 return Err(Failure::usage(
                     "multiple endpoints were given: use --node to specify which node should leave",
                 ));

@@ -2,7 +2,7 @@
 //!
 //! Each subcommand has its own module with a clap argument struct and a `run` method. The shared modules are:
 //!
-//! - Connection and read options: [`cluster_args`], [`range_args`], [`read_args`]
+//! - Connection and read options: [`cluster_args`], [`endpoints`], [`range_args`], [`read_args`]
 //! - Input parsing: [`text`], [`words`], [`typography`]
 //! - Output formatting: [`output`], [`table`], [`answer`], [`pair`]
 //! - Errors and exit codes: [`exit`]
@@ -30,6 +30,7 @@ mod dev;
 mod doctor;
 mod durations;
 mod elect;
+mod endpoints;
 mod etcd;
 mod exists;
 mod exit;

@@ -80,7 +80,7 @@ impl StatusArgs {
         let (answered, all) = (reports.iter().filter(|report| report.status.is_ok()).count(), reports.len());
         // Skip the outage check if the user limited the query to specific nodes with `routing=single`. The other nodes
         // may still be serving requests.
-        if !self.cluster.is_single() && is_out_of_service(&reports) {
+        if !self.cluster.endpoints.is_single() && is_out_of_service(&reports) {
             let text = format!("the cluster is unavailable: {answered} of {all} nodes responded, but none is ready");
             return Err(Failure::unavailable(text));
         }
@@ -103,10 +103,11 @@ async fn ask_all(cluster: &ClusterArgs) -> Result<Vec<Report>, Failure> {
     // listed without an address.
     let is_complete =
         |members: &[Member]| !members.is_empty() && members.iter().all(|member| !member.rpc_addr.is_empty());
-    let members = if cluster.is_single() { Ok(Vec::new()) } else { cluster.client()?.members().await };
+    let members = if cluster.endpoints.is_single() { Ok(Vec::new()) } else { cluster.client()?.members().await };
     let members =
         members.map(|members| members.into_iter().filter(|member| !member.name.is_empty()).collect::<Vec<_>>());
-    let nodes = nodes(members.ok().filter(|members| is_complete(members)).unwrap_or_default(), cluster.addresses());
+    let nodes =
+        nodes(members.ok().filter(|members| is_complete(members)).unwrap_or_default(), cluster.endpoints.addresses());
     let mut asked = JoinSet::new();
     for (index, node) in nodes.into_iter().enumerate() {
         let client = cluster.client_of(&node.address)?;

@@ -53,9 +53,9 @@ impl Connection {
             let client = cluster.patient_client()?;
             return Ok((0..callers).map(|_| Self::Mokv(client.clone())).collect());
         }
-        let (tls, login) = cluster.tls.parts()?;
+        let (tls, login) = cluster.credentials()?;
         let (tls, login) = (tls.map(Arc::new), login.as_ref());
-        let addresses = cluster.addresses();
+        let addresses = cluster.endpoints.addresses();
         let mut opened = Vec::new();
         for (number, address) in (0..callers).zip(addresses.iter().cycle()) {
             opened.push(match (api, number.checked_sub(connections)) {

@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cert;
 use crate::cluster_args::TlsArgs;
+use crate::endpoints::Endpoints;
 use crate::exit::Failure;
 use crate::output::{self, ValueFormat, ValueOutput, note};
 use crate::serve::host;
@@ -242,8 +243,10 @@ async fn first_failure(supervisors: &mut JoinSet<Result<(), Failure>>) -> Result
 async fn form(plan: &[NodePlan]) -> Result<Vec<Member>, Failure> {
     // Connect with a node certificate, which has full access even when access control is enabled.
     let tls = plan[0].tls_dir.clone().map(TlsArgs::in_dir).unwrap_or_default();
-    let connect =
-        |node: &NodePlan| Ok(tls.connect(&format!("{}?routing=single", node.rpc_addr()))?.with_timeout(CALL_TIMEOUT));
+    let connect = |node: &NodePlan| {
+        let single = Endpoints { list: format!("{}?routing=single", node.rpc_addr()), is_https: false };
+        Ok(tls.connect(&single)?.with_timeout(CALL_TIMEOUT))
+    };
     let clients: Vec<Client> = plan.iter().map(connect).collect::<Result<_, Failure>>()?;
     let mut last = None;
     let formed = timeout(FORM_TIMEOUT, async {

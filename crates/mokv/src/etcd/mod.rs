@@ -10,11 +10,12 @@ mod remote;
 use std::path::PathBuf;
 
 use clap::Args;
-use mokv_client::ClientTls;
+use mokv_client::{ClientTls, TlsFiles};
 
 pub(crate) use self::copy::Copy;
 pub(crate) use self::remote::Remote;
 use crate::cluster_args::ClusterArgs;
+use crate::endpoints::Endpoints;
 use crate::exit::Failure;
 
 /// TLS and login options for connecting to etcd.
@@ -23,7 +24,8 @@ use crate::exit::Failure;
 /// skips that check, so each option also declares a conflict with `file`.
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
-    /// Directory containing etcd's ca.crt, plus tls.crt and tls.key if etcd requires a client certificate
+    /// Directory containing etcd's ca.crt, plus tls.crt and tls.key if etcd requires a client certificate. Without it,
+    /// https:// addresses use the system's CAs
     #[arg(long, value_name = "DIR", requires = "etcd", conflicts_with = "file")]
     etcd_tls_dir: Option<PathBuf>,
 
@@ -34,17 +36,20 @@ pub(crate) struct EtcdArgs {
 
 impl EtcdArgs {
     pub(crate) async fn connect(self, addresses: &[String]) -> Result<Remote, Failure> {
-        let tls = self.etcd_tls_dir.map(ClientTls::in_dir).transpose().map_err(Failure::usage)?;
+        let endpoints = Endpoints::parse(&addresses.join(",")).map_err(Failure::usage)?;
+        let files = TlsFiles { dir: self.etcd_tls_dir, ..TlsFiles::default() };
+        let tls = (endpoints.is_https || !files.is_empty()).then(|| ClientTls::or_system_roots(files));
+        let tls = tls.transpose().map_err(Failure::usage)?;
         let login = self.etcd_user.map(|user| match user.split_once(':') {
             Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
             None => Err(Failure::usage("--etcd-user must have the form NAME:PASSWORD")),
         });
-        Remote::connect("etcd", addresses, tls, login.transpose()?).await
+        Remote::connect("etcd", &endpoints.addresses(), tls, login.transpose()?).await
     }
 }
 
 /// Connects to the mökv cluster through its etcd-compatible API.
 pub(crate) async fn cluster(args: &ClusterArgs) -> Result<Remote, Failure> {
-    let (tls, login) = args.tls.parts()?;
-    Remote::connect("mökv", &args.addresses(), tls, login).await
+    let (tls, login) = args.credentials()?;
+    Remote::connect("mökv", &args.endpoints.addresses(), tls, login).await
 }

@@ -59,8 +59,6 @@ impl Remote {
     ) -> Result<Self, Failure> {
         let connector = tls.map(|tls| Connector::new(Arc::new(tls), Fallback::None));
         let connect = |address: &String| {
-            let address = address.split_once("://").map_or(address.as_str(), |(_, address)| address);
-            let address = address.trim_end_matches('/');
             if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
                 return Err(Failure::usage(format!(
                     "{address:?} has no port: use HOST:PORT, for example {address}:2379"

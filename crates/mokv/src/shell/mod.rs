@@ -26,6 +26,7 @@ const PROMPT: &str = "mokv> ";
 
 const EXAMPLES: &str = r#"Type commands without the `mokv` prefix. Tab completes commands, options, keys and file names. Use single or double
 quotes for arguments with spaces. Lines that start with a space are not saved in the history. Press Ctrl-D to exit.
+Each command connects with the shell's options, such as --tls-dir and --user, unless its line sets them.
 
 Examples:
   mokv shell --endpoints 10.0.0.1:8400,10.0.0.2:8400
@@ -90,8 +91,7 @@ impl ShellArgs {
     /// Runs a `mokv` subcommand in a child process and returns its exit code.
     fn run_command(&self, args: &[OsString]) -> Result<u8, Failure> {
         let mut command = process::Command::new(env::current_exe().map_err(Failure::error)?);
-        command.args(args).env("MOKV_ENDPOINTS", &self.cluster.endpoints);
-        command.env("MOKV_TIMEOUT", format!("{}ms", self.cluster.timeout.as_millis()));
+        self.cluster.pass_to(command.args(args))?;
         let status = command.status().map_err(|error| Failure::error(format!("can't start the command: {error}")))?;
         Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
     }

@@ -9,6 +9,7 @@ mod certs;
 mod cluster;
 mod commands;
 mod config;
+mod connection;
 mod data;
 mod dev;
 mod formats;

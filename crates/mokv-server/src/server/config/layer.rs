@@ -14,8 +14,16 @@ use crate::types::units;
 
 /// `MOKV_*` environment variables that are not server settings. They configure the CLI client or select the config
 /// file.
-const VARIABLES_OF_THE_COMMAND_LINE: &[&str] =
-    &["MOKV_CONFIG_FILE", "MOKV_ENDPOINTS", "MOKV_PASSWORD", "MOKV_TIMEOUT", "MOKV_USER"];
+const VARIABLES_OF_THE_COMMAND_LINE: &[&str] = &[
+    "MOKV_CLIENT_CACERT",
+    "MOKV_CLIENT_CERT",
+    "MOKV_CLIENT_KEY",
+    "MOKV_CONFIG_FILE",
+    "MOKV_ENDPOINTS",
+    "MOKV_PASSWORD",
+    "MOKV_TIMEOUT",
+    "MOKV_USER",
+];
 /// Environment variables that `mokv watch`, `mokv lock` and `mokv elect` pass to a child process. The server ignores
 /// them, because it may be run as such a child.
 const VARIABLES_OF_THOSE_IT_RUNS: &[&str] = &[
