@@ -14,6 +14,7 @@
 //!
 //! On Kubernetes, the marker also contains `pod-uid`. [`rejoin`] resets such a directory for use by a new node.
 
+pub(crate) mod etcd_data;
 mod file;
 pub mod incarnation;
 pub mod promise;
@@ -104,6 +105,13 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
+    /// The directory of a new node contains etcd's data, at the given path.
+    #[error(
+        "{} holds etcd's data, which mökv cannot read, so this node would start without its keys. {}",
+        .0.display(),
+        etcd_data::HOW_TO_MOVE
+    )]
+    EtcdData(PathBuf),
     /// An earlier identity update was written to disk, but was interrupted before it took effect in the running node.
     #[error("an earlier update of this node's identity was interrupted: restart the node to complete it")]
     HalfChanged,

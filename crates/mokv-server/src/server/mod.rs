@@ -1,4 +1,4 @@
-//! Startup and shutdown of the server process.
+//! Startup and shutdown of a node. Build a [`Config`] and call [`run`].
 //!
 //! A graceful shutdown runs these steps within a single grace period:
 //!
@@ -15,6 +15,7 @@ mod listeners;
 mod open_files;
 mod own_address;
 mod permissions;
+#[doc(hidden)]
 pub mod systemd;
 mod tls;
 
@@ -30,6 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::config::{Config, EncryptKey, KeySource};
+#[doc(hidden)]
 pub use self::listeners::Listeners;
 use self::listeners::{GossipPort, open_ports};
 pub use self::tls::check as check_tls;
@@ -42,7 +44,7 @@ use crate::cluster::join_addrs::{self, Lookup};
 use crate::cluster::policy::Policy;
 use crate::environment::disk::{self, OsDisk};
 use crate::environment::runtime::{Tasks, WallClock};
-use crate::identity::{DataDir, IdentityError};
+use crate::identity::{DataDir, IdentityError, etcd_data};
 use crate::node::diagnosis::observer;
 use crate::node::{Environment, Limits, Node, NodeError, NodeOptions};
 use crate::raft::RaftOptions;
@@ -116,7 +118,12 @@ pub enum RunError {
 impl RunError {
     /// Returns true if the node can never start with this data directory again, so a supervisor should not restart it.
     pub fn is_final(&self) -> bool {
-        matches!(self, Self::Node(NodeError::Identity(IdentityError::Left(_) | IdentityError::Refused { .. })))
+        matches!(
+            self,
+            Self::Node(NodeError::Identity(
+                IdentityError::Left(_) | IdentityError::Refused { .. } | IdentityError::EtcdData(_)
+            ))
+        )
     }
 }
 
@@ -124,7 +131,10 @@ impl RunError {
 /// immediately, even if its container is still shutting down.
 const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
 
-/// Runs a production server until `shutdown` completes.
+/// Runs a node until `shutdown` completes or the node leaves its cluster. Needs a tokio runtime with I/O and timers.
+///
+/// To stop the node, complete `shutdown` and wait for this function to return. Dropping the future skips the graceful
+/// shutdown, and may leave the node's tasks running.
 ///
 /// # Errors
 ///
@@ -146,6 +156,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             "lease-reads has no effect and should be removed; leader-lease reads are served as linearizable reads"
         );
     }
+    etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
     let connections_max = open_files::prepare();
     let host_name = config.has_default_name.then(|| config.node_name.clone());
     let (mut patience, stop_max) = (Duration::ZERO, config.shutdown_delay + config.shutdown_grace);
@@ -355,6 +366,7 @@ async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
 
 /// Exit reason of a server that shut down cleanly.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum ExitReason {
     /// A shutdown was requested.
     Stopped,
@@ -383,6 +395,7 @@ impl ExitReason {
 }
 
 /// Everything that a server needs to start gossip.
+#[doc(hidden)]
 pub struct GossipSetup {
     /// The bound gossip sockets.
     pub listener: GossipPort,
@@ -396,6 +409,7 @@ pub struct GossipSetup {
 }
 
 /// Configuration of a node's continuous backup.
+#[doc(hidden)]
 pub struct BackupSetup {
     /// The directory or bucket that stores the backup.
     pub target: Arc<dyn Target>,
@@ -404,6 +418,7 @@ pub struct BackupSetup {
 }
 
 /// A configured server that has not been started yet.
+#[doc(hidden)]
 pub struct Server {
     /// Configuration of the node.
     pub options: NodeOptions,

@@ -216,3 +216,44 @@ fn broken_log_output_does_not_block_node() {
         assert_eq!(child.wait().expect("mokv").code(), Some(0), "the log {what}");
     }
 }
+
+/// Creates the directories of an etcd member below `dir`.
+fn put_etcd_data(dir: &Path) {
+    for part in ["member/snap", "member/wal"] {
+        fs::create_dir_all(dir.join(part)).expect("a directory");
+    }
+    fs::write(dir.join("member/snap/db"), "keys").expect("written");
+}
+
+#[test]
+fn a_new_node_refuses_the_data_directory_of_etcd() {
+    let volume = tempfile::tempdir().expect("directory");
+    let etcd_dir = volume.path().join("default.etcd");
+    put_etcd_data(&etcd_dir);
+    for data_dir in [&etcd_dir, &etcd_dir.join("member"), volume.path()] {
+        let entries = || fs::read_dir(data_dir).expect("a directory").count();
+        let (before, port) = (entries(), free_ports(3));
+        let ports = format!("--bind-addr 127.0.0.1:{port} --rpc-port {} --metrics-port {}", port + 1, port + 2);
+        // Standard input is empty, so a node that does start stops at once with exit code 0.
+        let mut command = mokv(&["serve", "--bootstrap", "--exit-with-stdin", "--data-dir"]);
+        let ended = Ended::from(command.arg(data_dir).args(ports.split(' ')).output().expect("mokv"));
+        assert_eq!(ended.code, 2, "{}: {}", data_dir.display(), ended.err);
+        assert!(ended.err.contains("mokv import --from-etcd"), "{}", ended.err);
+        assert_eq!(entries(), before, "the node should not write to {}", data_dir.display());
+    }
+}
+
+#[test]
+fn a_node_that_already_lives_beside_etcd_data_starts_with_a_warning() {
+    let volume = tempfile::tempdir().expect("directory");
+    let server = Server::start_with(volume.path(), &["--bootstrap"], &[]);
+    assert_eq!(server.ask(&["set", "k", "v"]).code, 0);
+    server.stop();
+    put_etcd_data(volume.path());
+    let server = Server::start_on(volume.path());
+    assert_eq!(server.ask(&["get", "k"]).out, "v");
+    assert!(server.stop_and_say().contains("mokv import --from-etcd"));
+
+    let below = Server::start_with(&volume.path().join("data"), &["--bootstrap"], &[]);
+    assert!(below.stop_and_say().contains("mokv import --from-etcd"));
+}
