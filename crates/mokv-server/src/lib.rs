@@ -1,33 +1,36 @@
-//! The mökv server as a library. See `ARCHITECTURE.md` for an overview.
+//! The mökv server as a library, for programs that run a node in their own process.
 //!
-//! The modules form layers, listed here from top to bottom. A layer may depend only on lower layers, which
-//! `tests/layers.rs` enforces. Lower layers pass information up through return values or `watch` channels.
-//!
-//! | layer | purpose |
+//! | module | purpose |
 //! |---|---|
-//! | [`server`] | configuration, startup, shutdown and systemd integration |
-//! | [`rpc`] | gRPC and HTTP: services, validation, status codes, the metrics page |
-//! | [`offline`] | restore and recovery of a stopped node's data directory |
-//! | [`node`] | a running node: request forwarding, writes, reads, leases, watches |
-//! | [`cluster`] | bootstrapping and membership |
-//! | [`raft`] | consensus: openraft, the log, snapshots, disk space |
-//! | [`peer`] | calls between nodes |
-//! | [`identity`] | the data directory, node identity and incarnations |
-//! | [`store`] | the replicated state machine |
-//! | [`types`] | types shared by all layers |
-//! | [`environment`] | tasks, clocks and disks, which the simulator replaces |
+//! | [`server`] | configures and runs a node |
+//! | [`offline`] | inspects snapshots, and restores or recovers the data directory of a stopped node |
+//! | [`backup`] | reads a continuous backup |
 //!
-//! Only [`raft`] and [`offline`] use openraft types.
+//! These three modules are the supported interface. Everything else is public only for the `mokv` binary, the tests and
+//! the simulator, and is hidden from this documentation. `ARCHITECTURE.md` describes it.
+//!
+//! To run a node, build a [`Config`](server::config::Config) from the same settings that the binary takes, and pass it
+//! to [`server::run`]. To read and write keys, connect to the node with `mokv-client`. `examples/embedded.rs` shows
+//! both, and the crate's README lists what a node does to its process.
 
 pub mod backup;
+#[doc(hidden)]
 pub mod cluster;
+#[doc(hidden)]
 pub mod environment;
+#[doc(hidden)]
 pub mod identity;
+#[doc(hidden)]
 pub mod node;
 pub mod offline;
+#[doc(hidden)]
 pub mod peer;
+#[doc(hidden)]
 pub mod raft;
+#[doc(hidden)]
 pub mod rpc;
 pub mod server;
+#[doc(hidden)]
 pub mod store;
+#[doc(hidden)]
 pub mod types;

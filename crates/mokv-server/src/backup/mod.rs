@@ -1,28 +1,34 @@
 //! Continuous backup with point-in-time restore. The leader uploads applied log entries to a directory or bucket within
-//! seconds, and occasionally uploads a snapshot. See [`names`] for the layout.
+//! seconds, and occasionally uploads a snapshot. See `names.rs` for the layout.
 //!
 //! Applied entries never change, so duplicate or overlapping uploads are harmless, even from two leaders. Objects are
 //! therefore never locked or modified. Client writes never wait for the backup.
 //!
+//! To read a backup, open it as a [`Place`](place::Place), and call [`find_cluster`] and [`read_catalog`]. To restore
+//! it, call `offline::restore_moment`. To write one, set `backup-to` in a node's configuration.
+//!
 //! | module | purpose |
 //! |---|---|
-//! | [`names`], `object` | object names and encoding |
+//! | `names`, `object` | object names and encoding |
 //! | [`catalog`] | restore planning and retention |
 //! | [`target`], [`place`], `bucket`, `sealed` | storage backends and encryption |
 //! | `ship` | uploads by the leader |
-//! | [`load`] | point-in-time restore |
+//! | `load` | point-in-time restore |
 //! | `drill` | daily test restore on a follower |
 //! | `past` | historical reads of a key range |
-//! | [`revive`] | automatic restore into a new cluster |
+//! | `revive` | automatic restore into a new cluster |
 
 mod bucket;
 pub mod catalog;
 mod drill;
+#[doc(hidden)]
 pub mod load;
+#[doc(hidden)]
 pub mod names;
 mod object;
 mod past;
 pub mod place;
+#[doc(hidden)]
 pub mod revive;
 mod sealed;
 mod ship;
@@ -38,6 +44,7 @@ use tokio::time::Instant;
 
 pub use self::catalog::{Catalog, End, Moment, Span};
 use self::names::{LogName, PartName, ProofName};
+#[doc(hidden)]
 pub use self::past::Past;
 use self::target::{Target, TargetError};
 use crate::node::Node;
@@ -111,6 +118,7 @@ struct Progress {
 
 /// A node's handle to the cluster's continuous backup. Cheap to clone.
 #[derive(Clone)]
+#[doc(hidden)]
 pub struct Backup {
     inner: Arc<Inner>,
 }
@@ -134,6 +142,7 @@ impl fmt::Debug for Backup {
 
 /// Status of the backup, as shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Report {
     /// Path or URL of the backup.
     pub target: String,

@@ -4,6 +4,8 @@
 //! - [`restore`] creates a new cluster from a backup.
 //! - [`Survivor`] creates a new cluster from one member of a cluster that has permanently lost its quorum.
 //!
+//! For their `tasks` and `disk` arguments, pass [`Tasks::from_os`] and [`OsDisk`].
+//!
 //! Restore and recovery both rebuild the store with the same code as a running node. They then apply a single-member
 //! configuration, with new cluster and node IDs, and write a snapshot. The result looks like a node that has purged its
 //! log, so it becomes leader on startup and other nodes join as usual. Nodes of the old cluster cannot interfere,
@@ -32,8 +34,10 @@ pub use recover::{Survey, Survivor, SurvivorMember};
 pub use restore::{restore, restore_moment};
 
 use crate::backup::BackupError;
-use crate::environment::disk::Disk;
-use crate::environment::runtime::Tasks;
+#[doc(inline)]
+pub use crate::environment::disk::{Disk, OsDisk};
+#[doc(inline)]
+pub use crate::environment::runtime::Tasks;
 use crate::identity::IdentityError;
 use crate::node::NodeError;
 use crate::raft::log::LogError;
