@@ -1,7 +1,9 @@
 # Development commands. `make verify` checks that a change is ready to commit, without modifying files.
 
 .PHONY: help verify test lint lint-scripts docs fix compat etcd-clients sim soak mutants faults interop upgrade bench compare compare-all console \
-	kind docker-build kind-load deploy redeploy undeploy logs status chart monitoring container pods release
+	kind docker-build kind-load deploy redeploy undeploy logs status smoke chart monitoring container pods context compose \
+	oldest-rust deny try-install try-package try-embedding release tag-matches release-files release-chart checksums \
+	docker-push docker-manifest
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
 SEEDS ?= 500
@@ -9,9 +11,19 @@ SEED ?=
 # Duration of `make soak`.
 MINUTES ?= 480
 
+# The product's version and the oldest supported Rust, as Cargo.toml states them.
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+OLDEST_RUST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+# What `make release` builds for: a Rust target, or amd64 or arm64 to link with musl.
+TARGET ?= $(host)
+# The checks of `make deny`. `advisories` downloads the RustSec database.
+DENY ?= advisories bans licenses sources
+
+# Builds and runs the image for `make container` and `make pods`: docker if its daemon responds, otherwise buildah.
+ENGINE ?= $(shell docker info >/dev/null 2>&1 && echo docker || echo buildah)
 # Names used by the Docker and Kubernetes targets.
 IMAGE ?= mokv
-TAG ?= 0.1.0
+TAG ?= $(VERSION)
 KIND_CLUSTER ?= mokv
 RELEASE ?= mokv
 NAMESPACE ?= default
@@ -25,14 +37,19 @@ need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1
 
 compare = tests/compare/compare.py target/production/mokv --write docs/performance.md
 
-build_image = docker build --build-arg VERSION=$(TAG) --build-arg REVISION=$$(git rev-parse HEAD) -t $(IMAGE):$(TAG)
+host = $$(rustc -vV | sed -n 's/^host: //p')
+
+image_args = --build-arg VERSION=$(VERSION) --build-arg REVISION=$$(git rev-parse HEAD) -t $(IMAGE):$(TAG)
+build_with_docker = docker build
+# These options need neither a daemon nor an overlay file system.
+build_with_buildah = buildah bud --isolation chroot --storage-driver vfs --pull-never
 
 quickstart: kind docker-build kind-load deploy status ## Create a kind cluster, build the image and install the chart
 
 help: ## Show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-verify: lint lint-scripts test docs compat ## Check formatting, lints, tests, docs and clients in other languages
+verify: lint lint-scripts test docs compat context chart ## Check formatting, lints, tests, docs, other languages, image sources and chart
 
 test: ## Run the Rust tests
 	cargo test --workspace --locked
@@ -41,7 +58,7 @@ lint: ## Check Rust formatting and lints, treating warnings as errors
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 
-lint-scripts: ## Lint Python, JavaScript, shell and Go (needs python3, npm, shellcheck and go; downloads the linters)
+lint-scripts: ## Lint Python, JavaScript, shell, Go and the workflows (needs python3, npm, shellcheck and go; downloads the linters)
 	tests/lint/run
 
 # `--examples` enables the same features as `make lint`, so cargo does not check the dependencies a second time.
@@ -100,8 +117,47 @@ compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs roo
 
 release: ## Build a static, stripped binary and a Debian package for this machine in target/dist
 	mkdir -p target/dist
-	sh deploy/compile "$$(rustc -vV | sed -n 's/^host: //p')" target/dist/mokv
+	sh deploy/compile "$(TARGET)" target/dist/mokv
 	deploy/debian/build target/dist/mokv target/dist
+
+tag-matches: ## Check that GIT_TAG names the version in Cargo.toml and in the chart
+	@[ "$(GIT_TAG)" = "v$(VERSION)" ] || { echo "the tag is '$(GIT_TAG)', but Cargo.toml has version $(VERSION)" >&2; exit 1; }
+	@grep -qx 'version: $(VERSION)' deploy/mokv/Chart.yaml && grep -qx 'appVersion: "$(VERSION)"' deploy/mokv/Chart.yaml || \
+		{ echo "set version and appVersion in deploy/mokv/Chart.yaml to $(VERSION)" >&2; exit 1; }
+
+release-files: ## Put the binary and the package from `make release` into target/publish
+	mkdir -p target/publish
+	tar -czf target/publish/mokv-$(VERSION)-linux-$$(dpkg --print-architecture).tar.gz LICENSE -C target/dist mokv
+	cp target/dist/mokv_$(VERSION)_*.deb target/publish
+
+release-chart: ## Put the chart into target/publish, with IMAGE as its default image
+	$(call need,helm,https://helm.sh/docs/intro/install)
+	rm -rf target/chart
+	mkdir -p target/chart
+	cp -R deploy/mokv target/chart
+	sed 's|^  repository: mokv$$|  repository: $(IMAGE)|' deploy/mokv/values.yaml > target/chart/mokv/values.yaml
+	helm template target/chart/mokv | grep -F 'image: "$(IMAGE):$(VERSION)"'
+	helm package target/chart/mokv --destination target/publish
+
+checksums: ## Write the checksums of the files in target/publish to SHA256SUMS
+	cd target/publish && sha256sum mokv* > SHA256SUMS
+
+oldest-rust: ## Check that the code compiles with the oldest supported Rust (installs it with rustup)
+	rustup toolchain install --profile minimal $(OLDEST_RUST)
+	cargo +$(OLDEST_RUST) build --workspace --locked
+
+deny: ## Check the dependencies against deny.toml and for known vulnerabilities
+	$(call need,cargo-deny,cargo install --locked cargo-deny)
+	cargo deny --workspace --locked check $(DENY)
+
+try-install: ## Install the last commit with `cargo install --git`, then write and read a key
+	tests/install/run git
+
+try-package: ## Unpack the Debian package from `make release`, then write and read a key
+	tests/install/run package target/dist/mokv_$(VERSION)_*.deb
+
+try-embedding: ## Build the embedding example as a project of its own against the last commit, and run it
+	tests/install/run embedded
 
 kind: ## Create the kind cluster (Kubernetes in Docker) if it does not exist
 	$(call need,docker,https://docs.docker.com/engine/install)
@@ -110,7 +166,13 @@ kind: ## Create the kind cluster (Kubernetes in Docker) if it does not exist
 
 docker-build: ## Build the container image
 	$(call need,docker,https://docs.docker.com/engine/install)
-	$(build_image) .
+	docker build $(image_args) .
+
+docker-push: ## Push the container image
+	docker push $(IMAGE):$(TAG)
+
+docker-manifest: ## Combine the pushed images TAG-amd64 and TAG-arm64 under TAG
+	docker buildx imagetools create --tag $(IMAGE):$(TAG) $(IMAGE):$(TAG)-amd64 $(IMAGE):$(TAG)-arm64
 
 kind-load: ## Load the image into the kind cluster
 	$(call need,kind,https://kind.sigs.k8s.io/docs/user/quick-start)
@@ -142,6 +204,17 @@ status: ## Show the pods, volumes and cluster members
 		--selector app.kubernetes.io/instance=$(RELEASE),app.kubernetes.io/component=node | head -1); \
 	[ -z "$$pod" ] || kubectl --namespace $(NAMESPACE) exec "$$pod" -- /mokv member list
 
+smoke: ## Write, read and delete a key in the installed release, through its Service
+	$(call need,helm,https://helm.sh/docs/intro/install)
+	helm test $(RELEASE) --namespace $(NAMESPACE)
+
+context: ## Check that mokv compiles from the files that .dockerignore lets into the image's build (downloads Python packages)
+	tests/container/run context
+
+compose: ## Validate compose.yaml and the settings of its nodes (needs docker compose or docker-compose, but no daemon)
+	cargo build --locked
+	tests/container/run compose target/debug/mokv
+
 chart: ## Render the Helm chart and validate it against the Kubernetes schemas (downloads Python packages)
 	tests/chart/run
 
@@ -152,11 +225,11 @@ monitoring: ## Test the alerts and dashboard with promtool and a live Prometheus
 	cargo build --locked
 	tests/monitoring/run target/debug/mokv
 
-pods: ## Test the lifecycle of the chart's pods in Docker (needs docker, openssl and the image)
-	$(call need,docker,https://docs.docker.com/engine/install)
-	tests/pods/run $(IMAGE):$(TAG)
+pods: ## Run clusters from the image, with the chart's arguments and hooks (needs the image, openssl, and docker or buildah as root)
+	$(call need,$(ENGINE),install Docker or buildah)
+	tests/pods/run $(IMAGE):$(TAG) $(ENGINE)
 
-container: ## Build the image with the local toolchain, for machines that cannot pull the builder image
-	$(call need,docker,https://docs.docker.com/engine/install)
-	tests/container/builder mokv-builder
-	$(build_image) --build-arg BUILDER=mokv-builder --build-arg TARGET=$$(rustc -vV | sed -n 's/^host: //p') .
+container: ## Build the image with the local toolchain, for machines that cannot pull the builder image (needs docker or buildah)
+	$(call need,$(ENGINE),install Docker or buildah)
+	tests/container/builder mokv-builder $(ENGINE)
+	$(build_with_$(ENGINE)) $(image_args) --build-arg BUILDER=mokv-builder --build-arg TARGET=$(host) .

@@ -6,115 +6,32 @@ once, and address changes. Meanwhile, `mokv bench --check` verifies that no requ
 """
 
 import concurrent.futures
-import http.server
 import json
 import os
 import pathlib
 import shutil
-import ssl
-import subprocess
 import sys
 import tempfile
-import threading
 import time
-import uuid
 
 import grpc
-import yaml
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from helm_python import Chart
+from kubernetes import ACCOUNT_MOUNT, NAMESPACE, RELEASE, Api, environment, rendered
+from processes import run, until
 
-ROOT = pathlib.Path(__file__).parent.parent.parent
 IMAGE = sys.argv[1] if len(sys.argv) > 1 else "mokv:0.1.0"
 PREFIX = f"mokv-pods-{os.getpid()}"
-NAMESPACE, RELEASE = "default", "mokv"
-TOKEN = "a-token"
-
-
-def run(*arguments, check=True, text=True, **options):
-    done = subprocess.run(arguments, check=False, capture_output=True, text=text, **options)
-    if check and done.returncode != 0:
-        raise RuntimeError(f"{' '.join(arguments)}: {done.returncode}: {done.stdout}{done.stderr}")
-    return done
 
 
 def docker(*arguments, check=True):
     return run("docker", *arguments, check=check).stdout.strip()
 
 
-def until(what, condition, seconds=90):
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        result = condition()
-        if result:
-            return result
-        time.sleep(0.1)
-    raise TimeoutError(f"not within {seconds} s: {what}")
-
-
-class Api:
-    """A fake Kubernetes API server that serves one StatefulSet to authorized clients."""
-
-    def __init__(self, host, work):
-        self.replicas = 0
-        account = work / "serviceaccount"
-        account.mkdir()
-        run(
-            "openssl",
-            "req",
-            "-x509",
-            "-newkey",
-            "rsa:2048",
-            "-nodes",
-            "-days",
-            "1",
-            "-subj",
-            "/CN=kubernetes",
-            "-addext",
-            f"subjectAltName=IP:{host}",
-            "-addext",
-            "basicConstraints=critical,CA:FALSE",
-            "-keyout",
-            str(work / "key.pem"),
-            "-out",
-            str(account / "ca.crt"),
-        )
-        (account / "token").write_text(TOKEN)
-        os.chmod(work, 0o755)
-        self.account = account
-        api = self
-
-        class Handler(http.server.BaseHTTPRequestHandler):
-            def do_GET(self):
-                path = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{RELEASE}"
-                if self.headers["Authorization"] != f"Bearer {TOKEN}":
-                    return self.send_error(401)
-                if self.path != path:
-                    return self.send_error(403)
-                body = json.dumps({"metadata": {"name": RELEASE}, "spec": {"replicas": api.replicas}}).encode()
-                self.send_response(200)
-                self.send_header("Content-Length", str(len(body)))
-                self.end_headers()
-                self.wfile.write(body)
-
-            def log_message(self, *_):
-                pass
-
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(account / "ca.crt", work / "key.pem")
-        self.server = http.server.ThreadingHTTPServer((host, 0), Handler)
-        self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
-        self.host, self.port = host, self.server.server_address[1]
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-
-
 class Pods:
     """Emulates the StatefulSet controller, the kubelets and cluster DNS with Docker."""
 
     def __init__(self, work):
-        manifests = Chart.load(str(ROOT / "deploy" / "mokv")).render({}, name=RELEASE, namespace=NAMESPACE)
-        manifest = yaml.safe_load(manifests["mokv/templates/statefulset.yaml"])
-        self.spec = manifest["spec"]
+        self.spec = rendered("statefulset.yaml")["spec"]
         self.pod = self.spec["template"]["spec"]
         self.container = self.pod["containers"][0]
         self.domain = f"{self.spec['serviceName']}.{NAMESPACE}.svc.cluster.local"
@@ -140,13 +57,7 @@ class Pods:
             mount = docker("volume", "inspect", "--format", "{{.Mountpoint}}", self.volume(index))
             os.chown(mount, 0, self.pod["securityContext"]["fsGroup"])
             os.chmod(mount, 0o2775)
-        env = {"KUBERNETES_SERVICE_HOST": self.api.host, "KUBERNETES_SERVICE_PORT": str(self.api.port)}
-        for variable in self.container["env"]:
-            field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-            value = {None: variable.get("value"), "metadata.name": pod, "metadata.uid": str(uuid.uuid4())}[field]
-            for known, text in env.items():
-                value = value.replace(f"$({known})", text)
-            env[variable["name"]] = value
+        env = environment(self.container, pod, self.api)
         user = self.pod["securityContext"]
         arguments = ["run", "--detach", "--name", self.name(index), "--hostname", pod, "--network", self.network]
         for alias in (f"{pod}.{self.domain}", self.domain):
@@ -154,7 +65,7 @@ class Pods:
         arguments += ["--read-only", "--user", f"{user['runAsUser']}:{user['runAsGroup']}", "--cap-drop", "ALL"]
         arguments += ["--group-add", str(user["fsGroup"]), "--security-opt", "no-new-privileges:true"]
         arguments += ["--memory", "1g", "--volume", f"{self.volume(index)}:/var/lib/mokv"]
-        arguments += ["--volume", f"{self.api.account}:/var/run/secrets/kubernetes.io/serviceaccount:ro"]
+        arguments += ["--volume", f"{self.api.account}:{ACCOUNT_MOUNT}:ro"]
         for name, value in env.items():
             arguments += ["--env", f"{name}={value}"]
         docker(*arguments, IMAGE, *self.container["args"])

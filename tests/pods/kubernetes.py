@@ -1,0 +1,75 @@
+"""What a pod gets from Kubernetes: its manifest, its environment variables and an API server."""
+
+import http.server
+import json
+import pathlib
+import ssl
+import threading
+import uuid
+from typing import Any
+
+import yaml
+from helm_python import Chart
+from processes import run
+
+ROOT = pathlib.Path(__file__).parent.parent.parent
+NAMESPACE, RELEASE = "default", "mokv"
+TOKEN = "a-token"
+ACCOUNT_MOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+
+
+class Api:
+    """A fake Kubernetes API server that serves one StatefulSet to authorized clients."""
+
+    def __init__(self, host: str, work: pathlib.Path) -> None:
+        self.replicas = 0
+        self.account = work / "serviceaccount"
+        self.account.mkdir()
+        certificate, key = self.account / "ca.crt", work / "key.pem"
+        request = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "1", "-subj", "/CN=kubernetes"]
+        extensions = ["-addext", f"subjectAltName=IP:{host}", "-addext", "basicConstraints=critical,CA:FALSE"]
+        run("openssl", *request, *extensions, "-keyout", str(key), "-out", str(certificate))
+        (self.account / "token").write_text(TOKEN)
+        work.chmod(0o755)
+        api = self
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                path = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{RELEASE}"
+                if self.headers["Authorization"] != f"Bearer {TOKEN}":
+                    return self.send_error(401)
+                if self.path != path:
+                    return self.send_error(403)
+                body = json.dumps({"metadata": {"name": RELEASE}, "spec": {"replicas": api.replicas}}).encode()
+                self.send_response(200)
+                self.send_header("Content-Length", str(len(body)))
+                self.end_headers()
+                self.wfile.write(body)
+
+            def log_message(self, format: str, *args: object) -> None:
+                pass
+
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(certificate, key)
+        self.server = http.server.ThreadingHTTPServer((host, 0), Handler)
+        self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
+        self.host, self.port = host, self.server.server_address[1]
+        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+
+
+def rendered(template: str) -> dict[str, Any]:
+    """Returns the manifest that one of the chart's templates renders with the default values."""
+    manifests = Chart.load(str(ROOT / "deploy" / "mokv")).render({}, name=RELEASE, namespace=NAMESPACE)
+    return yaml.safe_load(manifests[f"mokv/templates/{template}"])
+
+
+def environment(container: dict[str, Any], pod: str, api: Api) -> dict[str, str]:
+    """Returns the container's environment variables, with references resolved as a kubelet resolves them."""
+    variables = {"KUBERNETES_SERVICE_HOST": api.host, "KUBERNETES_SERVICE_PORT": str(api.port)}
+    for variable in container["env"]:
+        field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+        value = {None: variable.get("value"), "metadata.name": pod, "metadata.uid": str(uuid.uuid4())}[field]
+        for known, text in variables.items():
+            value = value.replace(f"$({known})", text)
+        variables[variable["name"]] = value
+    return variables

@@ -1,0 +1,186 @@
+"""Runs three nodes from the image with buildah, first as the chart starts them, then as compose.yaml does.
+
+Each node has its own network namespace, and runs as the image's user. Use tests/pods/run to start this test.
+"""
+
+import json
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+import tempfile
+
+import yaml
+from kubernetes import ACCOUNT_MOUNT, NAMESPACE, RELEASE, ROOT, Api, environment, rendered
+from processes import run, until
+
+IMAGE = sys.argv[1]
+USER = 65532
+HOME = "/var/lib/mokv"
+# The addresses exist only inside the test's network namespaces.
+BRIDGE = "198.51.100.1"
+ADDRESSES = [f"198.51.100.{10 + index}" for index in range(3)]
+NAMES = [f"{RELEASE}-{index}" for index in range(3)]
+# The containers that this test has created.
+CONTAINERS: list[str] = []
+
+
+def new_container() -> str:
+    CONTAINERS.append(run("buildah", "from", "--pull-never", IMAGE).stdout.strip())
+    return CONTAINERS[-1]
+
+
+class Node:
+    """A container with a data volume, in the network namespace of the same name."""
+
+    def __init__(self, name: str, work: pathlib.Path, variables: dict[str, str], mounts: list[str]) -> None:
+        self.name, self.log, self.volume = name, work / f"{name}.log", work / name
+        self.volume.mkdir()
+        os.chown(self.volume, USER, USER)
+        self.container = new_container()
+        self.options = ["--isolation", "chroot", "--no-hosts", "--cap-drop", "ALL"]
+        for mount in [f"{self.volume}:{HOME}", *mounts]:
+            self.options += ["--volume", mount]
+        for variable, value in variables.items():
+            self.options += ["--env", f"{variable}={value}"]
+
+    def command(self, *arguments: str) -> list[str]:
+        return [
+            "nsenter",
+            f"--net=/run/netns/{self.name}",
+            "buildah",
+            "run",
+            *self.options,
+            self.container,
+            "--",
+            *arguments,
+        ]
+
+    def run(self, *arguments: str) -> str:
+        return run(*self.command(*arguments)).stdout.strip()
+
+    def start(self, arguments: list[str]) -> None:
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(self.command("/mokv", *arguments), stdout=log, stderr=log)
+
+    def voters(self) -> int:
+        assert self.process.poll() is None, f"{self.name} has exited: {self.log.read_text()}"
+        listed = run(*self.command("/mokv", "member", "list", "-o", "json"), check=False)
+        members = json.loads(listed.stdout) if listed.returncode == 0 else []
+        return sum(member["role"] in ("voter", "leader") for member in members)
+
+    def server_pid(self) -> int:
+        """Returns the ID of the mokv process, which is the last of a chain of buildah processes."""
+        pid = self.process.pid
+        while child := run("pgrep", "--parent", str(pid), check=False).stdout:
+            pid = int(child)
+        return pid
+
+    def stop(self) -> None:
+        pid = self.server_pid()
+        assert pathlib.Path(f"/proc/{pid}").stat().st_uid == USER, "the node should run as the image's user"
+        os.kill(pid, signal.SIGTERM)
+        assert self.process.wait(timeout=60) == 0, f"{self.name}: {self.log.read_text()}"
+
+
+def make_network() -> None:
+    """Creates a network namespace for each node, and connects them with a bridge."""
+    pathlib.Path("/run/netns").mkdir(exist_ok=True)
+    run("mount", "-t", "tmpfs", "netns", "/run/netns")
+    commands = ["link add br0 type bridge", f"address add {BRIDGE}/24 dev br0", "link set br0 up"]
+    for name, address in zip(NAMES, ADDRESSES, strict=True):
+        commands += [
+            f"netns add {name}",
+            f"link add {name} master br0 up type veth peer name eth0 netns {name}",
+            f"-n {name} address add {address}/24 dev eth0",
+            f"-n {name} link set eth0 up",
+            f"-n {name} link set lo up",
+        ]
+    for command in commands:
+        run("ip", *command.split())
+
+
+def hosts_mount(work: pathlib.Path, names: list[str]) -> str:
+    """Writes a hosts file that gives each node its names, and returns the mount for it."""
+    lines = (
+        f"{address} {name}\n" for address, aliases in zip(ADDRESSES, names, strict=True) for name in aliases.split()
+    )
+    (work / "hosts").write_text("127.0.0.1 localhost\n" + "".join(lines))
+    return f"{work / 'hosts'}:/etc/hosts:ro"
+
+
+def check_contents() -> None:
+    root = pathlib.Path(run("buildah", "mount", new_container()).stdout.strip())
+    files = {f"/{path.relative_to(root)}": path.stat().st_size for path in root.rglob("*") if path.is_file()}
+    assert set(files) == {"/mokv", "/etc/ssl/certs/ca-certificates.crt"} and not (root / "tmp").exists(), files
+    print(f"the image has {sum(files.values()) / 1e6:.1f} MB in {', '.join(sorted(files))}")
+
+
+def use(what: str, nodes: list[Node]) -> None:
+    """Waits for the cluster to form, then runs the commands that an operator runs in a container."""
+    until("each node sees three voters", lambda: all(node.voters() == 3 for node in nodes))
+    nodes[0].run("/mokv", "set", "greeting", "hello")
+    assert [node.run("/mokv", "get", "greeting") for node in nodes] == ["hello"] * 3
+    nodes[1].run("/mokv", "snapshot", "save", f"{HOME}/backup.snap")
+    piped = run(*nodes[1].command("/mokv", "snapshot", "save", "-"), text=False).stdout
+    (nodes[1].volume / "piped.snap").write_bytes(piped)
+    for snapshot in ("backup.snap", "piped.snap"):
+        nodes[1].run("/mokv", "snapshot", "status", f"{HOME}/{snapshot}")
+    print(f"{what}: wrote and read a key, and saved snapshots", nodes[2].run("/mokv", "status"), sep="\n")
+    print(nodes[2].run("/mokv", "doctor"))
+
+
+def as_the_chart(work: pathlib.Path) -> None:
+    spec = rendered("statefulset.yaml")["spec"]
+    container = spec["template"]["spec"]["containers"][0]
+    cluster = f"{NAMESPACE}.svc.cluster.local"
+    peers = f"{spec['serviceName']}.{cluster}"
+    api = Api(BRIDGE, work)
+    api.replicas = 3
+    hosts = hosts_mount(work, [f"{name}.{peers} {peers} {RELEASE}.{cluster}" for name in NAMES])
+    mounts = [hosts, f"{api.account}:{ACCOUNT_MOUNT}:ro"]
+    nodes = [Node(name, work, environment(container, name, api), mounts) for name in NAMES]
+    for node in nodes:
+        node.start(container["args"])
+    use("chart", nodes)
+    test = rendered("tests/write-and-read.yaml")["spec"]["containers"][0]
+    print("helm test:", nodes[0].run("/mokv", *test["args"]))
+
+    hook = container["lifecycle"]["preStop"]["exec"]["command"]
+    api.replicas = 2
+    for node, expected in [(nodes[2], "has left"), (nodes[1], "stays a member")]:
+        said = node.run(*hook)
+        assert expected in said, said
+        print(f"preStop after scaling to 2: {said}")
+    assert nodes[2].process.wait(timeout=60) == 0, nodes[2].log.read_text()
+    for node in nodes[:2]:
+        node.stop()
+
+
+def as_compose(work: pathlib.Path) -> None:
+    services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
+    mounts = [hosts_mount(work, NAMES)]
+    nodes = [Node(name, work, services[name]["environment"], mounts) for name in NAMES]
+    for node in nodes:
+        node.start(services[node.name]["command"])
+    use("compose.yaml", nodes)
+    for node in nodes:
+        node.stop()
+
+
+def main() -> None:
+    os.environ["STORAGE_DRIVER"] = "vfs"
+    make_network()
+    try:
+        check_contents()
+        for scenario in (as_the_chart, as_compose):
+            with tempfile.TemporaryDirectory() as work:
+                scenario(pathlib.Path(work))
+    finally:
+        for container in CONTAINERS:
+            run("buildah", "rm", container)
+    print("3 passed, 0 failed")
+
+
+main()
