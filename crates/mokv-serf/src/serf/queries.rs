@@ -288,12 +288,18 @@ impl Serf {
 
     /// Forwards another node's query response to its destination.
     pub(super) fn relay(&mut self, now: Duration, relay: Relay) {
+        // Forward nothing else. This node may encrypt what it forwards, so a peer without the key could otherwise send
+        // key commands through it.
+        let Ok(Message::QueryResponse(response)) = Message::decode(&relay.message) else {
+            self.counters.messages_refused += 1;
+            return;
+        };
         self.counters.relayed += 1;
         let to = SocketAddr::new(relay.addr, relay.port);
-        if to != self.config.gossip.socket_addr() {
-            self.gossip.send_user(to, relay.message, &mut self.effects);
-        } else if let Ok(Message::QueryResponse(response)) = Message::decode(&relay.message) {
+        if to == self.config.gossip.socket_addr() {
             self.hear_response(now, &response);
+        } else {
+            self.gossip.send_user(to, relay.message, &mut self.effects);
         }
     }
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use mokv_serf::serf::{Event, HAS_KEYS, KeyCommand, KeyReport, Status};
 use mokv_serf::wire::Codec;
 use mokv_serf::wire::keyring::Keyring;
+use mokv_serf::wire::serf::{Message, Query, Relay};
 
 use crate::pool::{Pool, secs, seeds};
 
@@ -180,6 +181,27 @@ fn node_without_the_key_cannot_list_or_change_keys() {
             assert!(report.keys.is_empty() && report.primary_keys.is_empty(), "seed {seed}: {report:?}");
             assert!(pool.nodes().all(|node| node.said.keyrings.is_empty()), "seed {seed}: {step:?} changed a keyring");
         }
+
+        // Node 0 would encrypt a command that it relays to node 1.
+        let (target, asker) = (Pool::addr(1), Pool::addr(2));
+        let install = Message::Query(Query {
+            time: 9,
+            id: 1,
+            addr: asker.ip(),
+            port: asker.port(),
+            source_node: "n2".into(),
+            filters: Vec::new(),
+            flags: 0,
+            relay_factor: 0,
+            timeout: 1_000_000_000,
+            name: "_serf_install-key".into(),
+            payload: Message::KeyRequest(key(&NEW)).encode(),
+        });
+        let relay = Relay { addr: target.ip(), port: target.port(), node: "n1".into(), message: install.encode() };
+        pool.codec = Codec::default();
+        pool.forge(0, &Message::Relay(relay));
+        pool.run(secs(5));
+        assert!(pool.node(1).said.keyrings.is_empty(), "seed {seed}: a relayed command changed a keyring");
     }
 }
 
