@@ -18,6 +18,9 @@ use crate::password;
 const ENDPOINTS: &str = "127.0.0.1:8400";
 const TIMEOUT: &str = "10s";
 
+/// Environment variables for `--tls-dir`, `--cacert`, `--cert` and `--key`.
+const TLS_VARIABLES: [&str; 4] = ["MOKV_TLS_DIR", "MOKV_CLIENT_CACERT", "MOKV_CLIENT_CERT", "MOKV_CLIENT_KEY"];
+
 /// Returns `default` if `text` is blank, so that an empty environment variable counts as unset.
 fn given<'a>(text: &'a str, default: &'a str) -> &'a str {
     if text.trim().is_empty() { default } else { text }
@@ -50,22 +53,22 @@ pub(crate) struct ClusterArgs {
 pub(crate) type Login = (String, String);
 
 /// TLS and authentication options for connecting to a cluster.
-#[derive(Debug, Clone, Default, Args)]
-pub(crate) struct TlsArgs {
-    /// Directory containing tls.crt, tls.key and ca.crt, as created by mokv cert
-    #[arg(long, env = "MOKV_TLS_DIR", value_name = "DIR")]
+#[derive(Debug, Args)]
+struct TlsArgs {
+    /// Directory containing tls.crt, tls.key and ca.crt, as created by mokv cert [env: MOKV_TLS_DIR]
+    #[arg(long, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
 
     /// File with the trusted CA certificates. Overrides ca.crt in --tls-dir, or the system's CAs for https://
-    #[arg(id = "tls_ca", long = "cacert", env = "MOKV_CLIENT_CACERT", value_name = "FILE")]
+    #[arg(id = "tls_ca", long = "cacert", value_name = "FILE")]
     ca: Option<PathBuf>,
 
     /// Client certificate file. Overrides tls.crt in --tls-dir
-    #[arg(id = "tls_cert", long = "cert", env = "MOKV_CLIENT_CERT", value_name = "FILE")]
+    #[arg(id = "tls_cert", long = "cert", value_name = "FILE")]
     cert: Option<PathBuf>,
 
     /// Private key file for the client certificate. Overrides tls.key in --tls-dir
-    #[arg(id = "tls_key", long = "key", env = "MOKV_CLIENT_KEY", value_name = "FILE")]
+    #[arg(id = "tls_key", long = "key", value_name = "FILE")]
     key: Option<PathBuf>,
 
     /// Log in as this user instead of the certificate's user. If the password is omitted, it is read from MOKV_PASSWORD
@@ -79,41 +82,28 @@ pub(crate) struct TlsArgs {
 }
 
 impl TlsArgs {
-    /// Creates options that load all TLS files from `dir`.
-    pub(crate) fn in_dir(dir: PathBuf) -> Self {
-        Self { tls_dir: Some(dir), ..Self::default() }
-    }
-
-    /// Creates a client for `endpoints` using the configured TLS files and credentials.
-    pub(crate) fn connect(&self, endpoints: &Endpoints) -> Result<Client, Failure> {
-        let Endpoints { list: endpoints, is_https } = endpoints;
-        let client = match self.parts(*is_https)? {
-            (None, _) => Client::connect(endpoints),
-            (Some(tls), None) => Client::connect_with_tls(endpoints, tls),
-            (Some(tls), Some((user, password))) => Client::connect_as(endpoints, tls, &user, &password),
-        };
-        client.map_err(Failure::usage)
-    }
-
-    /// Returns the TLS configuration and the login credentials. Each is `None` if it is not configured.
-    fn parts(&self, is_https: bool) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
-        let Self { tls_dir, ca, cert, key, user, .. } = self.clone();
-        let dir = tls_dir.filter(|dir| !dir.as_os_str().is_empty());
-        let files = TlsFiles { dir, cert, key, ca, crl: None };
-        let user = user.filter(|user| !user.is_empty());
-        if files.is_empty() && !is_https {
-            return match user {
-                None => Ok((None, None)),
-                Some(user) => {
-                    let name = user.split(':').next().unwrap_or_default();
-                    Err(Failure::usage(format!(
-                        "logging in as {name} requires TLS: set --tls-dir or --cacert, use https://, or remove --user and MOKV_USER"
-                    )))
-                }
-            };
+    /// Returns the TLS files that the options name, or else their environment variables.
+    ///
+    /// With `--tls-dir`, all of these variables are ignored. A certificate from the environment would otherwise replace
+    /// the one in that directory, and the command would run as the wrong user.
+    fn files(&self) -> Result<TlsFiles, Failure> {
+        // List every field, so that a new option does not compile until it is handled here and in `pass_to`.
+        let Self { tls_dir, ca, cert, key, user: _, password: _ } = self;
+        let mut files = [tls_dir, ca, cert, key].map(Clone::clone);
+        for (file, variable) in files.iter_mut().zip(TLS_VARIABLES) {
+            if file.is_none() && tls_dir.is_none() {
+                *file = env::var_os(variable).map(PathBuf::from);
+            }
+            if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
+                return Err(Failure::usage(format!("{variable} is empty: set it to a path, or unset it")));
+            }
         }
-        let tls = if is_https { ClientTls::or_system_roots(files) } else { ClientTls::new(files, NODE_NAME) };
-        Ok((Some(tls.map_err(Failure::usage)?), user.map(|user| self.login(&user)).transpose()?))
+        let [dir, ca, cert, key] = files;
+        Ok(TlsFiles { dir, cert, key, ca, crl: None })
+    }
+
+    fn user(&self) -> Option<&str> {
+        self.user.as_deref().filter(|user| !user.is_empty())
     }
 
     /// Returns the user name and password. The password is taken from `NAME:PASSWORD`, `MOKV_PASSWORD` or a prompt, in
@@ -141,7 +131,7 @@ impl ClusterArgs {
 
     /// Creates a client that retries unreachable nodes until the timeout expires.
     pub(crate) fn patient_client(&self) -> Result<Client, Failure> {
-        Ok(self.tls.connect(&self.endpoints)?.with_timeout(self.timeout))
+        self.connect(&self.endpoints.list)
     }
 
     /// Creates a client for a long-running command such as `mokv watch`. Fails immediately if no node is reachable at
@@ -153,31 +143,30 @@ impl ClusterArgs {
 
     /// Returns the TLS configuration and the login credentials. Each is `None` if it is not configured.
     pub(crate) fn credentials(&self) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
-        self.tls.parts(self.endpoints.is_https)
+        let (files, is_https) = (self.tls.files()?, self.endpoints.is_https);
+        if files.is_empty() && !is_https {
+            let Some(user) = self.tls.user() else { return Ok((None, None)) };
+            let name = user.split(':').next().unwrap_or_default();
+            return Err(Failure::usage(format!(
+                "logging in as {name} requires TLS: set --tls-dir or --cacert, use https://, or remove --user and MOKV_USER"
+            )));
+        }
+        let tls = if is_https { ClientTls::or_system_roots(files) } else { ClientTls::new(files, NODE_NAME) };
+        Ok((Some(tls.map_err(Failure::usage)?), self.tls.user().map(|user| self.tls.login(user)).transpose()?))
     }
 
     /// Sets the environment variables that make the `mokv` process `child` connect with these options.
     pub(crate) fn pass_to(&self, child: &mut Command) -> Result<(), Failure> {
-        // List every field, so that a new option fails to compile until it is passed on, too.
-        let Self { endpoints, timeout, tls: TlsArgs { tls_dir, ca, cert, key, user, password: _ } } = self;
+        let Self { endpoints, timeout, tls } = self;
         child.env("MOKV_ENDPOINTS", endpoints.to_string()).env("MOKV_TIMEOUT", format!("{}ms", timeout.as_millis()));
-        // A single file overrides the file in --tls-dir. Drop it if the child names its own directory, because the
-        // child would otherwise act as the wrong user.
-        let mut options = child.get_args().take_while(|arg| *arg != "--");
-        let has_own_dir = options.any(|arg| arg == "--tls-dir" || arg.as_encoded_bytes().starts_with(b"--tls-dir="));
-        let files = [
-            ("MOKV_TLS_DIR", tls_dir),
-            ("MOKV_CLIENT_CACERT", ca),
-            ("MOKV_CLIENT_CERT", cert),
-            ("MOKV_CLIENT_KEY", key),
-        ];
-        for (variable, file) in files {
+        let TlsFiles { dir, ca, cert, key, crl: _ } = tls.files()?;
+        for (variable, file) in TLS_VARIABLES.into_iter().zip([dir, ca, cert, key]) {
             match file {
-                Some(file) if !has_own_dir => child.env(variable, file),
-                _ => child.env_remove(variable),
+                Some(file) => child.env(variable, file),
+                None => child.env_remove(variable),
             };
         }
-        match user.as_deref().filter(|user| !user.is_empty()).map(|user| self.tls.login(user)).transpose()? {
+        match tls.user().map(|user| tls.login(user)).transpose()? {
             Some((user, password)) => child.env("MOKV_USER", format!("{user}:{password}")),
             None => child.env_remove("MOKV_USER"),
         };
@@ -186,9 +175,17 @@ impl ClusterArgs {
 
     /// Creates a client that connects only to the node at `address`.
     pub(crate) fn client_of(&self, address: &str) -> Result<Client, Failure> {
-        let single = Endpoints { list: format!("{address}?routing=single"), is_https: self.endpoints.is_https };
-        let client = self.tls.connect(&single)?;
-        Ok(client.with_timeout(self.timeout).fail_fast())
+        Ok(self.connect(&format!("{address}?routing=single"))?.fail_fast())
+    }
+
+    /// Creates a client for `endpoints` with the configured TLS files, credentials and timeout.
+    fn connect(&self, endpoints: &str) -> Result<Client, Failure> {
+        let client = match self.credentials()? {
+            (None, _) => Client::connect(endpoints),
+            (Some(tls), None) => Client::connect_with_tls(endpoints, tls),
+            (Some(tls), Some((user, password))) => Client::connect_as(endpoints, tls, &user, &password),
+        };
+        Ok(client.map_err(Failure::usage)?.with_timeout(self.timeout))
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mokv_client::messages::{AccessChange, AccessMode, AddUser, Member, Role};
-use mokv_client::{Client, Error};
+use mokv_client::{Client, ClientTls, Error};
 use mokv_tls::NODE_NAME;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -21,8 +21,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::cert;
-use crate::cluster_args::TlsArgs;
-use crate::endpoints::Endpoints;
 use crate::exit::Failure;
 use crate::output::{self, ValueFormat, ValueOutput, note};
 use crate::serve::host;
@@ -242,10 +240,13 @@ async fn first_failure(supervisors: &mut JoinSet<Result<(), Failure>>) -> Result
 /// Waits until all nodes have joined the cluster and are serving requests. Returns the member list.
 async fn form(plan: &[NodePlan]) -> Result<Vec<Member>, Failure> {
     // Connect with a node certificate, which has full access even when access control is enabled.
-    let tls = plan[0].tls_dir.clone().map(TlsArgs::in_dir).unwrap_or_default();
     let connect = |node: &NodePlan| {
-        let single = Endpoints { list: format!("{}?routing=single", node.rpc_addr()), is_https: false };
-        Ok(tls.connect(&single)?.with_timeout(CALL_TIMEOUT))
+        let single = format!("{}?routing=single", node.rpc_addr());
+        let client = match &plan[0].tls_dir {
+            Some(dir) => Client::connect_with_tls(&single, ClientTls::in_dir(dir).map_err(Failure::usage)?),
+            None => Client::connect(&single),
+        };
+        Ok(client.map_err(Failure::usage)?.with_timeout(CALL_TIMEOUT))
     };
     let clients: Vec<Client> = plan.iter().map(connect).collect::<Result<_, Failure>>()?;
     let mut last = None;

@@ -85,6 +85,10 @@ fn shell_commands_use_the_certificate_and_user_of_the_shell() {
     assert_eq!(as_weak.code, 5, "{}", as_weak.err);
     let as_node = shell(&["--cert", &cert, "--key", &key], &in_pod, &format!("get k --tls-dir {node_dir}\n"));
     assert_eq!((as_node.code, as_node.out.trim()), (0, "v"), "{}", as_node.err);
+    let of_node = ["crt", "key"].map(|kind| format!("{node_dir}/tls.{kind}"));
+    let variables = [("MOKV_CLIENT_CERT", of_node[0].as_str()), ("MOKV_CLIENT_KEY", of_node[1].as_str())];
+    let as_weak = secured.run(&["get", "k", "--tls-dir", &weak_dir], &variables, "");
+    assert_eq!(as_weak.code, 5, "--tls-dir should replace the variables: {}", as_weak.err);
     secured.server.stop();
 }
 
