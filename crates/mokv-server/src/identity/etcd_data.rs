@@ -12,26 +12,30 @@ use crate::environment::disk::{self, Disk};
 const MEMBER: &str = "member";
 
 /// Explains how to move etcd's keys to mökv.
-pub(super) const HOW_TO_MOVE: &str = "To move the keys, start etcd on this data again, start mökv with an empty \
-                                      data-dir, and run `mokv import --from-etcd ETCD_HOST:2379`. See docs/etcd.md";
+pub(super) const HOW_TO_MOVE: &str = "To move the keys, start etcd on this data again, start mökv with a data-dir \
+                                      elsewhere, and run `mokv import --from-etcd ETCD_HOST:2379`. See docs/etcd.md";
 
 /// Checks that a new node would not start on etcd's data. Writes nothing.
 ///
-/// Only logs a warning if the data directory already belongs to a node, or if etcd's data is beside it.
+/// Only logs a warning if `data_dir` already belongs to a node, or if etcd's data directory is merely beside it.
 ///
 /// # Errors
 ///
-/// Returns [`IdentityError::EtcdData`] if `data_dir` or one of its subdirectories holds etcd's data.
+/// Returns [`IdentityError::EtcdData`] if `data_dir`, its parent or one of its subdirectories is etcd's data directory.
 pub(crate) async fn check(disk: &dyn Disk, data_dir: &Path) -> Result<(), IdentityError> {
-    // Ignore read errors here. They are reported later, when the data directory is opened.
-    let names = disk.list(data_dir).await.unwrap_or_default();
-    // Look into subdirectories, because etcd's default is NAME.etcd, and Debian's is /var/lib/etcd/default.
-    let mut inside = vec![data_dir.to_owned(), data_dir.join(MEMBER)];
-    inside.extend(names.iter().map(|name| data_dir.join(name).join(MEMBER)));
-    let found = match first_member_dir(disk, inside).await {
-        Some(found) if !names.iter().any(|name| name == FILE) => return Err(IdentityError::EtcdData(found)),
+    // Check the parent, because the chart, compose.yaml and the systemd unit use a subdirectory of their volume.
+    let parent = disk::parent(data_dir);
+    let mut nested = vec![data_dir.to_owned(), parent.to_owned()];
+    nested.extend(entries(disk, data_dir).await);
+    let is_new = !nested.contains(&data_dir.join(FILE));
+    let found = match first_of_etcd(disk, nested).await {
+        Some(found) if is_new => return Err(IdentityError::EtcdData(found)),
         Some(found) => Some(found),
-        None => first_member_dir(disk, data_dir.parent().map(|volume| volume.join(MEMBER))).await,
+        None => {
+            let mut beside = entries(disk, parent).await;
+            beside.retain(|dir| has_default_name(dir));
+            first_of_etcd(disk, beside).await
+        }
     };
     if let Some(found) = found {
         tracing::warn!("{} holds etcd's data, which this node does not serve. {HOW_TO_MOVE}", found.display());
@@ -39,23 +43,30 @@ pub(crate) async fn check(disk: &dyn Disk, data_dir: &Path) -> Result<(), Identi
     Ok(())
 }
 
-/// Returns the first of `dirs` that is etcd's `member` directory.
-async fn first_member_dir(disk: &dyn Disk, dirs: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
+/// Returns the paths in `dir`. Ignores read errors, which are reported when the data directory is opened.
+async fn entries(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
+    disk.list(dir).await.unwrap_or_default().iter().map(|name| dir.join(name)).collect()
+}
+
+/// Returns whether `dir` has the name that etcd (`NAME.etcd`) or its Debian package (`default`) gives to a data directory.
+fn has_default_name(dir: &Path) -> bool {
+    dir.extension().is_some_and(|extension| extension == "etcd") || dir.ends_with("default")
+}
+
+/// Returns the first of `dirs` that is etcd's data directory.
+async fn first_of_etcd(disk: &dyn Disk, dirs: Vec<PathBuf>) -> Option<PathBuf> {
+    // etcd lets only its own user read its directories. For an unreadable directory, the name has to suffice.
+    let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     for dir in dirs {
-        let is_member_dir = match disk.list(&dir).await {
-            Ok(names) => {
-                // `wal` is missing if etcd ran with --wal-dir.
-                let has = |wanted: &str| names.iter().any(|name| name == wanted);
-                has("snap") && (has("wal") || dir.ends_with(MEMBER))
-            }
-            // etcd lets only its own user read this directory, so its name in the parent has to suffice.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && dir.ends_with(MEMBER) => {
-                let siblings = disk.list(disk::parent(&dir)).await;
-                siblings.is_ok_and(|names| names.iter().any(|name| name == MEMBER))
-            }
-            Err(_) => false,
+        let is_of_etcd = match disk.list(&dir).await {
+            Ok(names) if names.iter().any(|name| name == MEMBER) => match disk.list(&dir.join(MEMBER)).await {
+                Ok(names) => names.iter().any(|name| name == "snap" || name == "wal"),
+                Err(error) => is_denied(&error),
+            },
+            Ok(_) => false,
+            Err(error) => is_denied(&error) && has_default_name(&dir),
         };
-        if is_member_dir {
+        if is_of_etcd {
             return Some(dir);
         }
     }

@@ -105,7 +105,7 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// The directory of a new node contains etcd's data, at the given path.
+    /// The directory of a new node is, contains or is inside etcd's data directory, which has the given path.
     #[error(
         "{} holds etcd's data, which mökv cannot read, so this node would start without its keys. {}",
         .0.display(),

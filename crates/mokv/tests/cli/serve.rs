@@ -230,7 +230,8 @@ fn a_new_node_refuses_the_data_directory_of_etcd() {
     let volume = tempfile::tempdir().expect("directory");
     let etcd_dir = volume.path().join("default.etcd");
     put_etcd_data(&etcd_dir);
-    for data_dir in [&etcd_dir, &etcd_dir.join("member"), volume.path()] {
+    fs::create_dir(etcd_dir.join("data")).expect("a directory");
+    for data_dir in [&etcd_dir, &etcd_dir.join("member"), &etcd_dir.join("data"), volume.path()] {
         let entries = || fs::read_dir(data_dir).expect("a directory").count();
         let (before, port) = (entries(), free_ports(3));
         let ports = format!("--bind-addr 127.0.0.1:{port} --rpc-port {} --metrics-port {}", port + 1, port + 2);
@@ -254,6 +255,8 @@ fn a_node_that_already_lives_beside_etcd_data_starts_with_a_warning() {
     assert_eq!(server.ask(&["get", "k"]).out, "v");
     assert!(server.stop_and_say().contains("mokv import --from-etcd"));
 
-    let below = Server::start_with(&volume.path().join("data"), &["--bootstrap"], &[]);
-    assert!(below.stop_and_say().contains("mokv import --from-etcd"));
+    let shared = tempfile::tempdir().expect("directory");
+    put_etcd_data(&shared.path().join("default.etcd"));
+    let beside = Server::start_with(&shared.path().join("data"), &["--bootstrap"], &[]);
+    assert!(beside.stop_and_say().contains("mokv import --from-etcd"));
 }
