@@ -231,6 +231,8 @@ async fn one_origin_check_guards_all_http_apis() {
         assert_eq!(send(node, "DELETE kv/a", &page, "").await.status, v1, "{page:?}");
         assert_eq!(send(node, "GET /ui/", &page, "").await.status, v1, "{page:?}");
     }
+    let behind_proxy = [("host", "mokv"), ("origin", "http://localhost:8080")];
+    assert_eq!(send(node, "GET /ui/app.js", &behind_proxy, "").await.status, 200);
     for allowed in [
         [("host", "localhost:8400"), ("origin", "http://localhost:8400")],
         // Programs may use any host name. Node.js sends `Sec-Fetch-Mode`, as browsers do.

@@ -150,6 +150,11 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
     let route = match head.uri.path() {
         "/" => return index(&head, has_console),
         path @ ("/livez" | "/readyz") => return web.pages.answer(&head.method, path).map(Body::new),
+        // Browsers send `Origin` when they load a script, and it differs from `Host` behind a proxy that replaces the
+        // host. The console's scripts contain no data, so they need no check.
+        path if has_console && path.starts_with("/ui/") && path.ends_with(".js") => {
+            return console::answer(&head.method, &path["/ui".len()..]);
+        }
         path => {
             let console = path.strip_prefix("/ui").filter(|_| has_console).map(Route::Console);
             path.strip_prefix("/v1/").map(Route::V1).or(console).unwrap_or(Route::Etcd)
