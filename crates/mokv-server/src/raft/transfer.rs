@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::metrics::RaftMetrics;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::confirmations::Stamp;
 use super::types::{NodeId, TypeConfig, log_id_to_proto};
 use super::{Member, Raft};
 
@@ -43,17 +44,14 @@ impl Raft {
         }
     }
 
-    /// Returns whether `member` has answered this leader recently, or does so soon.
+    /// Returns whether `member` answers one of the next heartbeats.
     ///
     /// Check this before a transfer. The leader stops serving when a transfer begins, so a transfer to a member that is
     /// down leaves the cluster without a leader until the next election.
     pub(crate) async fn is_answering(&self, member: NodeId) -> bool {
-        let has_answered = |metrics: &RaftMetrics<TypeConfig>| {
-            self.members_in(metrics)
-                .iter()
-                .any(|known| known.node_id == member && known.was_heard_within(self.answer_timeout))
-        };
-        self.raft.wait(Some(self.answer_timeout)).metrics(has_answered, "an answer of the member").await.is_ok()
+        let stamp = Stamp { term: self.term(), round: self.confirmations.begin_round() };
+        let only_member = [BTreeSet::from([member])];
+        timeout(self.answer_timeout, self.confirmations.of_majority(stamp, self.node_id, &only_member)).await.is_ok()
     }
 
     /// Waits until this node has applied a log entry from the new leader, which proves that the leader has connected to
