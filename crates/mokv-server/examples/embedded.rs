@@ -9,26 +9,37 @@
 //! mokv set config/colour blue
 //! ```
 
-#![allow(clippy::print_stdout, clippy::disallowed_methods, reason = "this program never runs in the simulator")]
+#![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
 use std::error::Error;
+use std::process::ExitCode;
 use std::{env, fs};
 
-use mokv_client::{Client, KeyRange, WatchItem};
+use mokv_client::{Client, ClientTls, KeyRange, WatchItem};
 use mokv_server::server;
 use mokv_server::server::config::{Config, Host, Layer};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     let file = env::args().nth(1).ok_or("usage: embedded CONFIG_FILE")?;
     let settings = Layer::from_yaml(&fs::read_to_string(&file)?, &file)?;
     // The host provides the defaults. In a cluster, give each node its own `node-name`.
     let host = Host { hostname: "embedded".into(), ..Host::default() };
     let config = Config::from_layers(&[settings], &host)?;
-    // The client connects on first use, and retries while the node starts.
-    let client = Client::connect(&config.advertise_addr)?;
+    let address = &config.advertise_addr;
+    let client = match &config.tls {
+        // The node's own certificate has full access.
+        Some(tls) => Client::connect_with_tls(address, ClientTls::new(tls.files.clone(), &tls.options.node_name)?)?,
+        None => Client::connect(address)?,
+    };
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
 
     let (stop, stopped) = oneshot::channel();
@@ -48,6 +59,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn serve(client: &Client) -> Result<(), mokv_client::Error> {
+    // Each attempt retries for 10 s. A cluster may need longer, because it forms only when all its nodes have started.
+    while let Err(mokv_client::Error::Unavailable(reason)) = client.get("starts").await {
+        eprintln!("waiting for the cluster: {reason}");
+    }
     let mut watch = client.watch_range(KeyRange::prefix("config/")).await?;
     println!("start number {}", client.increment("starts", 1).await?.value);
     loop {
