@@ -2,11 +2,10 @@
 
 ARG BUILDER=rust:1.95-alpine
 ARG BASE=scratch
-# Default for the legacy builder. BuildKit sets BUILDPLATFORM automatically.
-ARG BUILDPLATFORM=linux/amd64
 
-# Run the compiler on the build platform and cross-compile for the target platform.
-FROM --platform=$BUILDPLATFORM ${BUILDER} AS build
+# Run the compiler on the build platform and cross-compile for the target platform. The default is for the legacy
+# builder. Do not move it to an ARG, which would replace the value that BuildKit provides.
+FROM --platform=${BUILDPLATFORM:-linux/amd64} ${BUILDER} AS build
 ARG TARGETARCH
 # Rust target triple. If empty, the target is derived from TARGETARCH.
 ARG TARGET=""

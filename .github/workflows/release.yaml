@@ -12,7 +12,11 @@ env:
   IMAGE: ghcr.io/dynamic-calm/mokv
 
 jobs:
+  checks:
+    uses: ./.github/workflows/ci.yaml
+
   build:
+    needs: checks
     strategy:
       matrix:
         include:
