@@ -16,6 +16,7 @@ from kubernetes import ACCOUNT_MOUNT, NAMESPACE, RELEASE, ROOT, Api, environment
 from processes import run, until
 
 IMAGE = sys.argv[1]
+BUILDAH = ["buildah", "--storage-driver", "vfs"]
 USER = 65532
 HOME = "/var/lib/mokv"
 # The addresses exist only inside the test's network namespaces.
@@ -27,7 +28,7 @@ CONTAINERS: list[str] = []
 
 
 def new_container() -> str:
-    CONTAINERS.append(run("buildah", "from", "--pull-never", IMAGE).stdout.strip())
+    CONTAINERS.append(run(*BUILDAH, "from", "--pull-never", IMAGE).stdout.strip())
     return CONTAINERS[-1]
 
 
@@ -49,7 +50,7 @@ class Node:
         return [
             "nsenter",
             f"--net=/run/netns/{self.name}",
-            "buildah",
+            *BUILDAH,
             "run",
             *self.options,
             self.container,
@@ -111,7 +112,7 @@ def hosts_mount(work: pathlib.Path, names: list[str]) -> str:
 
 
 def check_contents() -> None:
-    root = pathlib.Path(run("buildah", "mount", new_container()).stdout.strip())
+    root = pathlib.Path(run(*BUILDAH, "mount", new_container()).stdout.strip())
     files = {f"/{path.relative_to(root)}": path.stat().st_size for path in root.rglob("*") if path.is_file()}
     assert set(files) == {"/mokv", "/etc/ssl/certs/ca-certificates.crt"} and not (root / "tmp").exists(), files
     print(f"the image has {sum(files.values()) / 1e6:.1f} MB in {', '.join(sorted(files))}")
@@ -170,7 +171,6 @@ def as_compose(work: pathlib.Path) -> None:
 
 
 def main() -> None:
-    os.environ["STORAGE_DRIVER"] = "vfs"
     make_network()
     try:
         check_contents()
@@ -179,7 +179,7 @@ def main() -> None:
                 scenario(pathlib.Path(work))
     finally:
         for container in CONTAINERS:
-            run("buildah", "rm", container)
+            run(*BUILDAH, "rm", container)
     print("3 passed, 0 failed")
 
 

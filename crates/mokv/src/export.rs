@@ -11,7 +11,7 @@ use mokv_client::{KeyRange, List};
 use crate::atomic_file::{AtomicFile, write_failure};
 use crate::cluster_args::ClusterArgs;
 use crate::confirm::{confirm, is_interactive};
-use crate::etcd::{self, EtcdArgs};
+use crate::etcd::{self, CopyOptions, EtcdArgs};
 use crate::exit::Failure;
 use crate::exported;
 use crate::output;
@@ -45,7 +45,7 @@ pub(crate) struct ExportArgs {
         long = "to-etcd",
         value_name = "HOST:PORT,...",
         value_delimiter = ',',
-        conflicts_with_all = ["file", "force", "prefix", "plain"]
+        conflicts_with_all = ["file", "force", "plain"]
     )]
     to_etcd: Vec<String>,
 
@@ -73,8 +73,11 @@ impl ExportArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if !self.to_etcd.is_empty() {
             let to = self.etcd.connect(&self.to_etcd).await?;
-            let mut copy = etcd::Copy::new(etcd::cluster(&self.cluster).await?, to, false);
-            return copy.copy("exported").await.map(drop);
+            let ttls_from = Some(self.cluster.patient_client()?);
+            let options = CopyOptions { prefix: self.prefix, overwrites: true, ttls_from, ..CopyOptions::default() };
+            let mut copy = etcd::Copy::new(etcd::cluster(&self.cluster).await?, to, options).await?;
+            copy.copy("exported").await?;
+            return copy.check_complete();
         }
         self.check_file()?;
         let client = self.cluster.client()?;

@@ -24,12 +24,13 @@ use tokio::task::JoinSet;
 
 use crate::cluster_args::ClusterArgs;
 use crate::durations::parse_timeout;
-use crate::etcd::{self, EtcdArgs};
+use crate::etcd::{self, CopyOptions, EtcdArgs};
 use crate::exit::Failure;
 use crate::exported::Exported;
 use crate::output;
 use crate::progress::Progress;
 use crate::signals::Signals;
+use crate::state_dir::state_dir;
 use crate::text::Text;
 use format::Format;
 use record::{BadLine, Record};
@@ -74,9 +75,17 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     once: bool,
 
-    /// With --from-etcd, delete keys that do not exist in etcd
+    /// With --from-etcd, delete keys that do not exist in etcd, and replace those that no import has written
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     delete_others: bool,
+
+    /// With --from-etcd, replace the keys that differ in mökv when the import starts, even if clients changed them there
+    #[arg(long, requires = "etcd", conflicts_with = "file")]
+    overwrite: bool,
+
+    /// With --from-etcd, copy only keys with this prefix
+    #[arg(long, requires = "etcd", conflicts_with = "file")]
+    prefix: Option<String>,
 
     #[command(flatten)]
     etcd: EtcdArgs,
@@ -140,10 +149,24 @@ impl ImportArgs {
 impl ImportArgs {
     async fn copy_etcd(self) -> Result<(), Failure> {
         let from = self.etcd.connect(&self.from_etcd).await?;
-        let mut copy = etcd::Copy::new(from, etcd::cluster(&self.cluster).await?, self.delete_others);
+        let ledger_dir = state_dir().map(|dir| dir.join("imports"));
+        if ledger_dir.is_none() {
+            output::note(format_args!(
+                "warning: neither HOME nor XDG_STATE_HOME is set, so a later import will not know which keys this one \
+                 has copied. It would bring back keys that clients delete in mökv"
+            ));
+        }
+        let options = CopyOptions {
+            prefix: self.prefix.unwrap_or_default(),
+            overwrites: self.overwrite,
+            deletes_others: self.delete_others,
+            ledger_dir,
+            ttls_from: None,
+        };
+        let mut copy = etcd::Copy::new(from, etcd::cluster(&self.cluster).await?, options).await?;
         let revision = copy.copy("imported").await?;
         if self.once {
-            return Ok(());
+            return copy.check_complete();
         }
         copy.follow(revision, &mut Signals::new()?).await
     }

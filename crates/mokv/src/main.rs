@@ -71,6 +71,7 @@ mod set;
 mod shell;
 mod signals;
 mod snapshot;
+mod state_dir;
 mod status;
 mod table;
 mod telemetry;

@@ -149,11 +149,12 @@ pub(crate) fn line_key(key: &str) -> Cow<'_, str> {
 /// Formats a pair's key like [`line_key`], but also handles binary keys by quoting them with escapes such as `\xff`.
 /// JSON has no `\x` escape, so a binary key cannot be confused with a text key.
 pub(crate) fn line_key_of(pair: &mokv_client::Pair) -> Cow<'_, str> {
-    if pair.key_bytes.is_empty() {
-        line_key(&pair.key)
-    } else {
-        Cow::Owned(format!("\"{}\"", pair.key_bytes.escape_ascii()))
-    }
+    if pair.key_bytes.is_empty() { line_key(&pair.key) } else { line_key_of_bytes(&pair.key_bytes) }
+}
+
+/// Like [`line_key_of`], for a raw key.
+pub(crate) fn line_key_of_bytes(key: &[u8]) -> Cow<'_, str> {
+    str::from_utf8(key).map_or_else(|_| Cow::Owned(format!("\"{}\"", key.escape_ascii())), line_key)
 }
 
 #[cfg(test)]

@@ -1,19 +1,21 @@
 //! Copies all keys from a source cluster to a target cluster, and optionally mirrors later changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
-use mokv_proto::etcd::etcdserverpb::request_op::Request as Op;
-use mokv_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use mokv_client::Client;
 use mokv_proto::etcd::mvccpb::{Event, KeyValue};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_stream::StreamExt;
-use tonic::Status;
 
 use super::leases::Leases;
+use super::ledger::Ledger;
+use super::plan::{self, Allowance, Step};
 use super::remote::Remote;
+use super::target::{Miss, Target, Write};
+use super::ttls::Ttls;
 use crate::exit::Failure;
 use crate::output::note;
 use crate::progress::Progress;
@@ -22,35 +24,72 @@ use crate::signals::Signals;
 /// Maximum number of keys per range request. Kept small because values may be large.
 const PAGE_KEYS: i64 = 500;
 
-/// Maximum number of writes per transaction.
-const WRITES_MAX: usize = 100;
-
-/// Soft limit on the total size of the values in one transaction, in bytes.
-const WRITE_BYTES_MAX: usize = 1 << 20;
-
 /// Interval at which leases are synced from the source cluster to the target cluster.
 const LEASES_INTERVAL: Duration = Duration::from_millis(500);
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum number of attempts for a write that fails because its lease has expired on the target cluster.
-const LEASE_TRIES: usize = 3;
+/// In etcd's API, this key starts a range at the first key, or ends it after the last.
+const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
+
+/// What to copy, and what the copy may replace.
+#[derive(Default)]
+pub(crate) struct CopyOptions {
+    pub(crate) prefix: String,
+    /// Whether the source's state replaces that of keys which the target had when the copy began.
+    pub(crate) overwrites: bool,
+    /// Whether to delete keys that only the target had when the copy began.
+    pub(crate) deletes_others: bool,
+    /// Directory for the record of copied keys. With `None`, the record ends with the process.
+    pub(crate) ledger_dir: Option<PathBuf>,
+    /// A client for the source if it is a mökv cluster, whose keys can have their own TTL.
+    pub(crate) ttls_from: Option<Client>,
+}
 
 /// State of a copy from one cluster to another.
 pub(crate) struct Copy {
     from: Remote,
-    to: Remote,
+    to: Target,
     leases: Leases,
-    /// Keys seen on the source cluster so far. If one of them disappears from the source, it is also deleted from the
-    /// target.
-    copied: BTreeSet<Box<[u8]>>,
-    /// Whether to also delete keys that exist only on the target cluster.
-    deletes_others: bool,
+    options: CopyOptions,
+    /// The start and end of the range of keys to copy.
+    range: (Bytes, Bytes),
+    allowed: Allowance,
+    /// Keys whose lease has expired at the source, but not yet at the target. They stay until that lease ends, because
+    /// their holder may be renewing it there. Each has the state that it has since been given at the source, if any.
+    lingering: BTreeMap<Bytes, Option<KeyValue>>,
+}
+
+/// Numbers of the keys that a comparison has left as they are at the target.
+#[derive(Default)]
+struct Kept {
+    changed: u64,
+    others: u64,
 }
 
 impl Copy {
-    pub(crate) fn new(from: Remote, to: Remote, deletes_others: bool) -> Self {
-        Self { leases: Leases::new(&to), from, to, copied: BTreeSet::new(), deletes_others }
+    pub(crate) async fn new(mut from: Remote, mut to: Remote, options: CopyOptions) -> Result<Self, Failure> {
+        let range = range_of(options.prefix.as_bytes());
+        let (source, target) = (from.header(range.0.clone()).await?, to.header(range.0.clone()).await?);
+        if source.cluster_id == target.cluster_id {
+            return Err(Failure::usage(
+                "the source and the target are the same cluster: check the address of etcd and --endpoints",
+            ));
+        }
+        let ledger = match &options.ledger_dir {
+            Some(dir) => {
+                Ledger::open(&dir.join(format!("{:x}-{:x}", source.cluster_id, target.cluster_id)), options.overwrites)?
+            }
+            None => Ledger::default(),
+        };
+        let until = |is_allowed: bool| if is_allowed { target.revision } else { 0 };
+        let allowed = Allowance {
+            overwrite_until: until(options.overwrites || options.deletes_others),
+            delete_until: until(options.deletes_others),
+        };
+        let leases = Leases::new(from.clone(), to.clone(), &ledger);
+        let to = Target { remote: to, ledger, missed: BTreeMap::new() };
+        Ok(Self { from, to, leases, options, range, allowed, lingering: BTreeMap::new() })
     }
 
     /// Syncs the target cluster with a consistent snapshot of the source and returns the snapshot's revision. `done` is
@@ -67,60 +106,163 @@ impl Copy {
         }
     }
 
+    /// Fails if the state of any key at the source is missing from the target.
+    pub(crate) fn check_complete(&self) -> Result<(), Failure> {
+        let missed = &self.to.missed;
+        if missed.is_empty() {
+            return Ok(());
+        }
+        let mut failure = Failure::refused(format!("{} key(s) were not copied, as listed above", missed.len()));
+        if missed.values().any(|why| *why == Miss::TooLarge) {
+            failure = failure
+                .and(format_args!("raise max-request-bytes in {} and run the command again", self.to.remote.name));
+        }
+        if missed.values().any(|why| *why == Miss::Conflict) && self.options.ttls_from.is_none() {
+            failure =
+                failure.and("correct the conflicts by hand, or pass --overwrite to replace all changes made in mökv");
+        }
+        Err(failure)
+    }
+
     /// Copies all keys as of the source cluster's current revision, and returns that revision. Returns `None` if the
     /// source discards the revision through compaction before the copy finishes.
     async fn copy_one_revision(&mut self, done: &'static str) -> Result<Option<i64>, Failure> {
-        let no_end = Bytes::from_static(&[0]);
-        let first = self.from.read(no_end.clone(), no_end.clone(), 0, 1).await;
-        let first = first.map_err(|status| self.from.failed(&status))?;
+        let (start, end) = self.range.clone();
+        let first =
+            self.from.read(start.clone(), end.clone(), 0, 1).await.map_err(|status| self.from.failed(&status))?;
         let revision = first.header.unwrap_or_default().revision;
         let mut progress = Progress::new(Some(first.count.cast_unsigned()), done);
-        self.leases.compare(&mut self.from, &mut self.to).await?;
-        let (mut next, mut seen, mut others) = (Some(no_end.clone()), 0, 0);
+        let mut ttls = match &self.options.ttls_from {
+            Some(client) => Some(Ttls::list(client, &self.options.prefix, revision).await?),
+            None => None,
+        };
+        self.compare_leases().await?;
+        self.to.missed.clear();
+        let (mut next, mut seen, mut kept) = (Some(start), 0, Kept::default());
         while let Some(key) = next {
-            let page = match self.from.read(key.clone(), no_end.clone(), revision, PAGE_KEYS).await {
+            let mut page = match self.from.read(key.clone(), end.clone(), revision, PAGE_KEYS).await {
                 Ok(page) => page,
-                Err(status) if is_compacted(&status) => return Ok(None),
+                Err(status) if status.message().contains("revision has been compacted") => return Ok(None),
                 Err(status) => return Err(self.from.failed(&status)),
             };
             next = page.kvs.last().filter(|_| page.more).map(|last| after(&last.key));
-            let mut there = self.read_target(key, next.clone().unwrap_or_else(|| no_end.clone())).await?;
-            let mut writes = Vec::new();
-            for KeyValue { key, value, lease, .. } in page.kvs {
-                seen += 1;
-                self.copied.insert(key[..].into());
-                let is_there =
-                    |(found, its_lease): (Bytes, i64)| found == value && its_lease == self.leases.at_target(lease);
-                if !there.remove(&key).is_some_and(is_there) {
-                    writes.push(Op::RequestPut(PutRequest { key, value, lease, ..Default::default() }));
+            for pair in &mut page.kvs {
+                if let Some(ttls) = &mut ttls {
+                    pair.lease = ttls.lease_for(&pair.key, &mut self.to.remote).await?.unwrap_or(pair.lease);
                 }
+                seen += 1;
                 progress.add(seen);
             }
-            for key in there.into_keys() {
-                if self.copied.remove(&key[..]) || self.deletes_others {
-                    writes.push(Op::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }));
-                } else {
-                    others += 1;
-                }
-            }
-            self.write(writes).await?;
+            let page_end = next.clone().unwrap_or_else(|| end.clone());
+            self.sync(page.kvs, (key, page_end), ttls.as_ref(), &mut kept).await?;
         }
         progress.finish();
-        if others > 0 {
-            note(format_args!("kept {others} key(s) that exist in {} but not in {}", self.to.name, self.from.name));
+        let (from, to) = (self.from.name, self.to.remote.name);
+        if kept.others > 0 {
+            note(format_args!("kept {} key(s) that exist in {to} but not in {from}", kept.others));
+        }
+        if kept.changed > 0 {
+            note(format_args!(
+                "kept {} key(s) that were changed or deleted in {to} after they were copied",
+                kept.changed
+            ));
         }
         Ok(Some(revision))
     }
 
-    /// Reads a key range from the target cluster. Returns the value and lease ID of each key.
-    async fn read_target(&mut self, start: Bytes, end: Bytes) -> Result<BTreeMap<Bytes, (Bytes, i64)>, Failure> {
-        let (mut found, mut next) = (BTreeMap::new(), Some(start));
+    /// Compares a range at the target with `pairs`, which are all of the source's pairs in it, and writes what differs.
+    async fn sync(
+        &mut self,
+        pairs: Vec<KeyValue>,
+        (start, end): (Bytes, Bytes),
+        ttls: Option<&Ttls>,
+        kept: &mut Kept,
+    ) -> Result<(), Failure> {
+        let mut at_source: BTreeMap<_, _> = pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
+        let at_target = self.read_target(start.clone(), end.clone()).await?;
+        let mut keys: BTreeSet<Bytes> = at_source.keys().chain(at_target.keys()).cloned().collect();
+        keys.extend(self.to.ledger.keys_in(&start, &end));
+        let mut writes = Vec::new();
+        for key in keys {
+            let (pair, found) = (at_source.remove(&key), at_target.get(&key));
+            if self.lingering.remove(&key).is_some() && found.is_some() {
+                self.lingering.insert(key.clone(), pair.clone());
+            }
+            match plan::step(pair.as_ref(), found, self.to.ledger.get(&key), self.allowed) {
+                Step::Agree => {
+                    self.to.agree(&key, pair.as_ref(), found.map_or(0, |found| found.mod_revision));
+                    if let Some(pair) = pair.filter(|pair| pair.lease != 0) {
+                        self.leases.provide(pair.lease).await?;
+                    }
+                }
+                Step::Write(expected) if ttls.is_some_and(|ttls| ttls.has(&key)) => {
+                    writes.push(Write { key, pair, expected })
+                }
+                Step::Write(expected) => writes.extend(self.prepare(Write { key, pair, expected }).await?),
+                Step::KeepChange => kept.changed += 1,
+                Step::KeepOther => kept.others += 1,
+                Step::Conflict => self.to.miss(&key, Miss::Conflict),
+            }
+        }
+        self.to.write(&writes).await
+    }
+
+    async fn read_target(&mut self, start: Bytes, end: Bytes) -> Result<BTreeMap<Bytes, KeyValue>, Failure> {
+        let (to, mut found, mut next) = (&mut self.to.remote, BTreeMap::new(), Some(start));
         while let Some(key) = next {
-            let page = self.to.read(key, end.clone(), 0, PAGE_KEYS).await.map_err(|status| self.to.failed(&status))?;
+            let page = to.read(key, end.clone(), 0, PAGE_KEYS).await.map_err(|status| to.failed(&status))?;
             next = page.kvs.last().filter(|_| page.more).map(|last| after(&last.key));
-            found.extend(page.kvs.into_iter().map(|kv| (kv.key, (kv.value, kv.lease))));
+            found.extend(page.kvs.into_iter().map(|pair| (pair.key.clone(), pair)));
         }
         Ok(found)
+    }
+
+    /// Copies the lease that `write` needs. Returns `None` if the state of a lease rules the write out.
+    async fn prepare(&mut self, mut write: Write) -> Result<Option<Write>, Failure> {
+        if let Some(lease) = write.pair.as_ref().map(|pair| pair.lease).filter(|lease| *lease != 0)
+            && !self.leases.provide(lease).await?
+        {
+            if self.leases.is_revoked(lease) {
+                self.to.miss(&write.key, Miss::NoLease);
+                return Ok(None);
+            }
+            // The lease has ended at the source, which has therefore deleted the key.
+            write.pair = None;
+        }
+        let Some(copied) = self.to.ledger.get(&write.key).filter(|_| write.pair.is_none()) else {
+            return Ok(Some(write).filter(|write| write.pair.is_some() || write.expected != 0));
+        };
+        if copied.lease != 0 && self.leases.may_have_expired(copied.lease).await? {
+            self.to.agree(&write.key, None, 0);
+            self.lingering.insert(write.key, None);
+            return Ok(None);
+        }
+        Ok(Some(write))
+    }
+
+    /// Syncs the leases. Returns whether keys have expired at the target by accident, and must be copied again.
+    async fn compare_leases(&mut self) -> Result<bool, Failure> {
+        let expired = self.leases.compare(self.options.prefix.is_empty()).await?;
+        if expired.is_empty() {
+            return Ok(false);
+        }
+        let lost = self.to.ledger.leased().filter(|(_, lease)| expired.contains(lease));
+        for key in lost.map(|(key, _)| key.to_vec()).collect::<Vec<_>>() {
+            self.to.ledger.set(&key, None);
+        }
+        Ok(true)
+    }
+
+    /// Forgets the lingering keys that have expired at the target, and writes their new state if they have one.
+    async fn replace_lingering(&mut self) -> Result<(), Failure> {
+        let mut writes = Vec::new();
+        for key in self.lingering.keys().cloned().collect::<Vec<_>>() {
+            if self.read_target(key.clone(), after(&key)).await?.is_empty() {
+                let pair = self.lingering.remove(&key).flatten();
+                writes.extend(self.prepare(Write { key, pair, expected: 0 }).await?);
+            }
+        }
+        self.to.write(&writes).await
     }
 
     /// Mirrors all changes after `revision` to the target cluster until a signal is received, then runs a final full
@@ -132,22 +274,29 @@ impl Copy {
         ));
         let mut ticks = interval(LEASES_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut watch = self.from.watch(revision + 1).await?;
+        let mut watch = self.from.watch(self.range.clone(), revision + 1).await?;
         loop {
             let answer = tokio::select! {
                 biased;
                 _ = signals.next() => break,
-                answer = watch.next() => answer,
                 _ = ticks.tick() => {
-                    self.leases.compare(&mut self.from, &mut self.to).await?;
+                    self.replace_lingering().await?;
+                    if self.compare_leases().await? {
+                        note(format_args!("leases expired while they could not be renewed: starting a full sync"));
+                        revision = self.copy("copied").await?;
+                        watch = self.from.watch(self.range.clone(), revision + 1).await?;
+                    }
+                    // Leave a full interval for the changes, even if the leases took longer than that.
+                    ticks.reset();
                     continue;
                 }
+                answer = watch.next() => answer,
             };
             match answer {
                 Some(Ok(answer)) if answer.compact_revision > 0 => {
                     note(format_args!("{name} compacted changes before they were copied: starting a full sync"));
                     revision = self.copy("copied").await?;
-                    watch = self.from.watch(revision + 1).await?;
+                    watch = self.from.watch(self.range.clone(), revision + 1).await?;
                 }
                 Some(Ok(answer)) if answer.canceled => {
                     return Err(Failure::error(format!("{name} cancelled the watch: {}", answer.cancel_reason)));
@@ -159,7 +308,7 @@ impl Copy {
                 }
                 Some(Err(_)) | None => {
                     sleep(RECONNECT_PAUSE).await;
-                    watch = self.from.watch(revision + 1).await?;
+                    watch = self.from.watch(self.range.clone(), revision + 1).await?;
                 }
             }
         }
@@ -168,81 +317,44 @@ impl Copy {
             biased;
             compared = self.copy("compared") => {
                 let revision = compared?;
+                self.check_complete()?;
                 note(format_args!("stopped: all data from {name} has been copied, up to revision {revision}"));
             }
             _ = signals.next() => note(format_args!("stopped at {name}'s revision {revision}; the final comparison was skipped")),
         }
-        Ok(())
+        self.to.ledger.save()?;
+        self.check_complete()
     }
 
     async fn apply(&mut self, events: Vec<Event>) -> Result<(), Failure> {
         // Keep only the last change to each key.
-        let mut last = BTreeMap::new();
-        for event in events {
-            let is_put = event.r#type == 0;
-            let Some(KeyValue { key, value, lease, .. }) = event.kv else { continue };
-            let op = if is_put {
-                self.copied.insert(key[..].into());
-                if lease != 0 && self.leases.at_target(lease) == 0 {
-                    self.leases.compare(&mut self.from, &mut self.to).await?;
-                }
-                Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() })
-            } else {
-                self.copied.remove(&key[..]);
-                Op::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() })
-            };
-            last.insert(key, op);
-        }
-        self.write(last.into_values().collect()).await
-    }
-
-    async fn write(&mut self, ops: Vec<Op>) -> Result<(), Failure> {
-        let mut ops = ops.into_iter().peekable();
-        while ops.peek().is_some() {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
-            while let Some(op) = ops.next_if(|_| batch.len() < WRITES_MAX && bytes < WRITE_BYTES_MAX) {
-                bytes += if let Op::RequestPut(put) = &op { put.value.len() } else { 0 };
-                batch.push(op);
+        let changes = events.into_iter().filter_map(|event| {
+            let pair = event.kv?;
+            Some((pair.key.clone(), (event.r#type == 0).then_some(pair)))
+        });
+        let mut writes = Vec::new();
+        for (key, pair) in changes.collect::<BTreeMap<_, _>>() {
+            if let Some(waiting) = self.lingering.get_mut(&key) {
+                *waiting = pair;
+                continue;
             }
-            self.write_batch(&batch).await?;
+            let expected = self.to.ledger.get(&key).map_or(0, |copied| copied.target_revision);
+            writes.extend(self.prepare(Write { key, pair, expected }).await?);
         }
-        Ok(())
+        self.to.write(&writes).await
     }
+}
 
-    /// Writes a batch to the target cluster in one transaction. If a lease has expired on the target (e.g. during an
-    /// outage), the lease is granted again and the write is retried.
-    async fn write_batch(&mut self, batch: &[Op]) -> Result<(), Failure> {
-        let mut tries = 0;
-        loop {
-            let success = batch.iter().cloned().map(|op| match op {
-                Op::RequestPut(put) => {
-                    let lease = self.leases.at_target(put.lease);
-                    Op::RequestPut(PutRequest { lease, ..put })
-                }
-                op => op,
-            });
-            let success = success.map(|op| RequestOp { request: Some(op) }).collect();
-            let written =
-                self.to.try_ask(TxnRequest { success, ..Default::default() }, |channel, request| async move {
-                    KvClient::new(channel).txn(request).await
-                });
-            tries += 1;
-            match written.await {
-                Ok(_) => return Ok(()),
-                Err(status) if status.message().contains("lease not found") && tries < LEASE_TRIES => {
-                    self.leases.restore(&mut self.from, &mut self.to).await?;
-                }
-                Err(status) => return Err(self.to.failed(&status)),
-            }
-        }
+/// Returns the start and end of the range of keys that have `prefix`, which must be UTF-8.
+fn range_of(prefix: &[u8]) -> (Bytes, Bytes) {
+    match prefix {
+        [] => (UNBOUNDED, UNBOUNDED),
+        // The addition cannot overflow, because UTF-8 has no byte 0xff.
+        [head @ .., last] => (Bytes::copy_from_slice(prefix), [head, &[last + 1]].concat().into()),
     }
 }
 
 /// Returns the smallest key that sorts after `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
-}
-
-fn is_compacted(status: &Status) -> bool {
-    status.message().contains("revision has been compacted")
 }

@@ -1,18 +1,22 @@
 //! Copies data between etcd and mökv for `mokv import --from-etcd` and `mokv export --to-etcd`.
 //!
 //! Both clusters are accessed through the etcd API, so binary keys and leases are preserved. An interrupted copy can be
-//! rerun. Keys that are already up to date are skipped.
+//! rerun. Keys that are already up to date are skipped, and so are keys that clients have changed at the target.
 
 mod copy;
 mod leases;
+mod ledger;
+mod plan;
 mod remote;
+mod target;
+mod ttls;
 
 use std::path::PathBuf;
 
 use clap::Args;
 use mokv_client::{ClientTls, TlsFiles};
 
-pub(crate) use self::copy::Copy;
+pub(crate) use self::copy::{Copy, CopyOptions};
 pub(crate) use self::remote::Remote;
 use crate::cluster_args::ClusterArgs;
 use crate::endpoints::Endpoints;

@@ -10,7 +10,7 @@ use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{
-    AuthenticateRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    AuthenticateRequest, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use mokv_tls::{Connector, Fallback};
 use tokio::time::{Instant, sleep};
@@ -116,7 +116,7 @@ impl Remote {
             let (address, channel) = self.servers[self.current].clone();
             match call(channel, asked).await {
                 Ok(answer) => return Ok(answer.into_inner()),
-                // Retry on the next server. This is safe because all writes made by this client are idempotent.
+                // Retry on the next server. This is safe because each write of a key has a condition.
                 Err(status) if status.code() == Code::Unavailable && began.elapsed() < RETRY_FOR => {
                     if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut is_told, true) {
                         note(format_args!(
@@ -161,9 +161,18 @@ impl Remote {
         .await
     }
 
-    /// Watches all keys, starting at `start_revision`.
-    pub(super) async fn watch(&mut self, start_revision: i64) -> Result<Streaming<WatchResponse>, Failure> {
-        let (key, range_end) = (vec![0].into(), vec![0].into());
+    /// Returns the cluster's ID and current revision. Reads `key`, for which the user needs permission.
+    pub(super) async fn header(&mut self, key: Bytes) -> Result<ResponseHeader, Failure> {
+        let found = self.read(key, Bytes::new(), 0, 1).await.map_err(|status| self.failed(&status))?;
+        Ok(found.header.unwrap_or_default())
+    }
+
+    /// Watches a range of keys, starting at `start_revision`.
+    pub(super) async fn watch(
+        &mut self,
+        (key, range_end): (Bytes, Bytes),
+        start_revision: i64,
+    ) -> Result<Streaming<WatchResponse>, Failure> {
         let create = WatchCreateRequest { key, range_end, start_revision, progress_notify: true, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.ask(create, |channel, request| async move {

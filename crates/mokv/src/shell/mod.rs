@@ -4,7 +4,7 @@ mod completion;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{env, fs, process};
 
 use clap::{Args, Command};
@@ -19,6 +19,7 @@ use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output;
 use crate::signals::Signals;
+use crate::state_dir::state_dir;
 use crate::words::Words;
 use completion::Completion;
 
@@ -56,7 +57,7 @@ impl ShellArgs {
         let config = Config::builder().completion_type(CompletionType::List).history_ignore_space(true).build();
         let mut editor = Editor::<Completion, FileHistory>::with_config(config).map_err(Failure::error)?;
         editor.set_helper(Some(completion));
-        let history = history_file();
+        let history = state_dir().map(|dir| dir.join("history"));
         if let Some(file) = &history {
             // Ignore errors, because the history file does not exist on the first run.
             drop(editor.load_history(file));
@@ -108,12 +109,6 @@ fn args(line: &str) -> Result<Vec<OsString>, String> {
         args.remove(0);
     }
     Ok(args)
-}
-
-fn history_file() -> Option<PathBuf> {
-    let state = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|state| state.is_absolute());
-    let state = state.or_else(|| Some(env::home_dir()?.join(".local/state")))?;
-    Some(state.join("mokv/history"))
 }
 
 fn save(editor: &mut Editor<Completion, FileHistory>, file: &Path) {

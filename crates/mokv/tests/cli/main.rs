@@ -23,6 +23,7 @@ mod processes;
 mod restore;
 mod serve;
 mod silent;
+mod switch;
 mod terminal;
 mod tls;
 mod traces;
