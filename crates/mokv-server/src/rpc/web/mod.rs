@@ -150,8 +150,8 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
     let route = match head.uri.path() {
         "/" => return index(&head, has_console),
         path @ ("/livez" | "/readyz") => return web.pages.answer(&head.method, path).map(Body::new),
-        // Browsers send `Origin` when they load a script, and it differs from `Host` behind a proxy that replaces the
-        // host. The console's scripts contain no data, so they need no check.
+        // Skip the origin check for the console's scripts, which contain no data. The check would reject them behind a
+        // proxy that rewrites the `Host` header.
         path if has_console && path.starts_with("/ui/") && path.ends_with(".js") => {
             return console::answer(&head.method, &path["/ui".len()..]);
         }

@@ -25,8 +25,8 @@ const PRIVATE: [&str; 8] = [".localhost", ".svc", ".local", ".internal", ".lan",
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HostCheck {
     Always,
-    /// Lets programs use any host name, as etcd does. This is safe only for an API that reads and writes keys with
-    /// `POST`, because a browser's `GET` may carry none of the headers that identify a browser.
+    /// Skips the check for clients other than browsers, as etcd does. Use this only for an API that needs `POST` to
+    /// access keys. A browser always sends `Origin` with a `POST`, but its `GET` can look like that of any other client.
     BrowsersOnly,
 }
 
