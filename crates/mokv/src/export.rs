@@ -77,7 +77,7 @@ impl ExportArgs {
             let options = CopyOptions { prefix: self.prefix, overwrites: true, ttls_from, ..CopyOptions::default() };
             let mut copy = etcd::Copy::new(etcd::cluster(&self.cluster).await?, to, options).await?;
             copy.copy("exported").await?;
-            return copy.check_complete();
+            return copy.finish().await;
         }
         self.check_file()?;
         let client = self.cluster.client()?;

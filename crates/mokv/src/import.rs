@@ -166,7 +166,7 @@ impl ImportArgs {
         let mut copy = etcd::Copy::new(from, etcd::cluster(&self.cluster).await?, options).await?;
         let revision = copy.copy("imported").await?;
         if self.once {
-            return copy.check_complete();
+            return copy.finish().await;
         }
         copy.follow(revision, &mut Signals::new()?).await
     }

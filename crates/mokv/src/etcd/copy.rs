@@ -1,14 +1,15 @@
-//! Copies all keys from a source cluster to a target cluster, and optionally mirrors later changes.
+//! Copies all keys from a source cluster to a target cluster. `follow` mirrors later changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod follow;
+
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_client::Client;
-use mokv_proto::etcd::mvccpb::{Event, KeyValue};
-use tokio::time::{MissedTickBehavior, interval, sleep};
-use tokio_stream::StreamExt;
+use mokv_proto::etcd::mvccpb::KeyValue;
+use tokio::time::{Instant, sleep};
 
 use super::leases::Leases;
 use super::ledger::Ledger;
@@ -19,7 +20,6 @@ use super::ttls::Ttls;
 use crate::exit::Failure;
 use crate::output::note;
 use crate::progress::Progress;
-use crate::signals::Signals;
 
 /// Maximum number of keys per range request. Kept small because values may be large.
 const PAGE_KEYS: i64 = 500;
@@ -27,7 +27,8 @@ const PAGE_KEYS: i64 = 500;
 /// Interval at which leases are synced from the source cluster to the target cluster.
 const LEASES_INTERVAL: Duration = Duration::from_millis(500);
 
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum time to wait at the end of a copy for old leases to expire at the target.
+const LINGERING_MAX: Duration = Duration::from_secs(30);
 
 /// In etcd's API, this key starts a range at the first key, or ends it after the last.
 const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
@@ -56,15 +57,19 @@ pub(crate) struct Copy {
     range: (Bytes, Bytes),
     allowed: Allowance,
     /// Keys whose lease has expired at the source, but not yet at the target. They stay until that lease ends, because
-    /// their holder may be renewing it there. Each has the state that it has since been given at the source, if any.
+    /// their holder may be renewing it there. The value is the key's new state at the source, if it has one.
     lingering: BTreeMap<Bytes, Option<KeyValue>>,
 }
 
-/// Numbers of the keys that a comparison has left as they are at the target.
+/// State of one comparison of all keys.
 #[derive(Default)]
-struct Kept {
+struct Pass {
+    /// Number of keys that were kept because only the target has changed them.
     changed: u64,
+    /// Number of keys that were kept because only the target has them.
     others: u64,
+    /// Writes to lock and election queues. They are applied last, because a queue can span pages.
+    queued: Vec<Write>,
 }
 
 impl Copy {
@@ -76,12 +81,12 @@ impl Copy {
                 "the source and the target are the same cluster: check the address of etcd and --endpoints",
             ));
         }
-        let ledger = match &options.ledger_dir {
-            Some(dir) => {
-                Ledger::open(&dir.join(format!("{:x}-{:x}", source.cluster_id, target.cluster_id)), options.overwrites)?
-            }
-            None => Ledger::default(),
-        };
+        let file =
+            options.ledger_dir.as_ref().map(|dir| dir.join(format!("{:x}-{:x}", source.cluster_id, target.cluster_id)));
+        let mut ledger = file.map(|file| Ledger::open(&file)).transpose()?.unwrap_or_default();
+        if options.overwrites {
+            ledger.keys_in(&range.0, &range.1).iter().for_each(|key| ledger.set(key, None));
+        }
         let until = |is_allowed: bool| if is_allowed { target.revision } else { 0 };
         let allowed = Allowance {
             overwrite_until: until(options.overwrites || options.deletes_others),
@@ -106,8 +111,22 @@ impl Copy {
         }
     }
 
-    /// Fails if the state of any key at the source is missing from the target.
-    pub(crate) fn check_complete(&self) -> Result<(), Failure> {
+    /// Completes the copy. Fails if the state of any key at the source is missing from the target.
+    pub(crate) async fn finish(&mut self) -> Result<(), Failure> {
+        let waiting = |copy: &Self| copy.lingering.values().flatten().count();
+        if waiting(self) > 0 {
+            let (keys, name) = (waiting(self), self.to.remote.name);
+            note(format_args!(
+                "waiting up to {LINGERING_MAX:?} for the previous lease of {keys} key(s) to expire in {name}"
+            ));
+        }
+        let deadline = Instant::now() + LINGERING_MAX;
+        while waiting(self) > 0 && Instant::now() < deadline {
+            sleep(LEASES_INTERVAL).await;
+            self.replace_lingering().await?;
+        }
+        self.lingering.values().flatten().for_each(|pair| self.to.miss(&pair.key, Miss::Held));
+        self.leases.renew(&mut self.to.ledger).await?;
         let missed = &self.to.missed;
         if missed.is_empty() {
             return Ok(());
@@ -138,7 +157,8 @@ impl Copy {
         };
         self.compare_leases().await?;
         self.to.missed.clear();
-        let (mut next, mut seen, mut kept) = (Some(start), 0, Kept::default());
+        self.lingering.clear();
+        let (mut next, mut seen, mut pass) = (Some(start), 0, Pass::default());
         while let Some(key) = next {
             let mut page = match self.from.read(key.clone(), end.clone(), revision, PAGE_KEYS).await {
                 Ok(page) => page,
@@ -154,17 +174,18 @@ impl Copy {
                 progress.add(seen);
             }
             let page_end = next.clone().unwrap_or_else(|| end.clone());
-            self.sync(page.kvs, (key, page_end), ttls.as_ref(), &mut kept).await?;
+            self.sync(page.kvs, (key, page_end), ttls.as_ref(), &mut pass).await?;
         }
+        self.to.write(pass.queued).await?;
         progress.finish();
         let (from, to) = (self.from.name, self.to.remote.name);
-        if kept.others > 0 {
-            note(format_args!("kept {} key(s) that exist in {to} but not in {from}", kept.others));
+        if pass.others > 0 {
+            note(format_args!("kept {} key(s) that exist in {to} but not in {from}", pass.others));
         }
-        if kept.changed > 0 {
+        if pass.changed > 0 {
             note(format_args!(
                 "kept {} key(s) that were changed or deleted in {to} after they were copied",
-                kept.changed
+                pass.changed
             ));
         }
         Ok(Some(revision))
@@ -176,17 +197,20 @@ impl Copy {
         pairs: Vec<KeyValue>,
         (start, end): (Bytes, Bytes),
         ttls: Option<&Ttls>,
-        kept: &mut Kept,
+        pass: &mut Pass,
     ) -> Result<(), Failure> {
         let mut at_source: BTreeMap<_, _> = pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
         let at_target = self.read_target(start.clone(), end.clone()).await?;
-        let mut keys: BTreeSet<Bytes> = at_source.keys().chain(at_target.keys()).cloned().collect();
-        keys.extend(self.to.ledger.keys_in(&start, &end));
+        let mut keys = self.to.ledger.keys_in(&start, &end);
+        keys.extend(at_source.keys().chain(at_target.keys()).cloned());
         let mut writes = Vec::new();
         for key in keys {
             let (pair, found) = (at_source.remove(&key), at_target.get(&key));
-            if self.lingering.remove(&key).is_some() && found.is_some() {
-                self.lingering.insert(key.clone(), pair.clone());
+            self.to.ledger.settle(&key, found);
+            let lease = self.to.ledger.get(&key).map_or(0, |copied| copied.lease);
+            // A key that has ended with its lease in both clusters does not count as deleted by a client.
+            if found.is_none() && lease != 0 && !self.leases.is_copied(lease) {
+                self.to.ledger.set(&key, None);
             }
             match plan::step(pair.as_ref(), found, self.to.ledger.get(&key), self.allowed) {
                 Step::Agree => {
@@ -199,12 +223,13 @@ impl Copy {
                     writes.push(Write { key, pair, expected })
                 }
                 Step::Write(expected) => writes.extend(self.prepare(Write { key, pair, expected }).await?),
-                Step::KeepChange => kept.changed += 1,
-                Step::KeepOther => kept.others += 1,
+                Step::KeepChange => pass.changed += 1,
+                Step::KeepOther => pass.others += 1,
                 Step::Conflict => self.to.miss(&key, Miss::Conflict),
             }
         }
-        self.to.write(&writes).await
+        pass.queued.extend(writes.extract_if(.., |write| write.place_in_queue().is_some()));
+        self.to.write(writes).await
     }
 
     async fn read_target(&mut self, start: Bytes, end: Bytes) -> Result<BTreeMap<Bytes, KeyValue>, Failure> {
@@ -229,28 +254,18 @@ impl Copy {
             // The lease has ended at the source, which has therefore deleted the key.
             write.pair = None;
         }
-        let Some(copied) = self.to.ledger.get(&write.key).filter(|_| write.pair.is_none()) else {
-            return Ok(Some(write).filter(|write| write.pair.is_some() || write.expected != 0));
-        };
-        if copied.lease != 0 && self.leases.may_have_expired(copied.lease).await? {
-            self.to.agree(&write.key, None, 0);
-            self.lingering.insert(write.key, None);
+        let old_lease = self.to.ledger.get(&write.key).map_or(0, |copied| copied.lease);
+        let leaves_lease = old_lease != 0 && write.pair.as_ref().is_none_or(|pair| pair.lease != old_lease);
+        if leaves_lease && self.leases.may_have_expired(old_lease).await? {
+            self.lingering.insert(write.key, write.pair);
             return Ok(None);
         }
-        Ok(Some(write))
+        Ok(Some(write).filter(|write| write.pair.is_some() || write.expected != 0))
     }
 
     /// Syncs the leases. Returns whether keys have expired at the target by accident, and must be copied again.
     async fn compare_leases(&mut self) -> Result<bool, Failure> {
-        let expired = self.leases.compare(self.options.prefix.is_empty()).await?;
-        if expired.is_empty() {
-            return Ok(false);
-        }
-        let lost = self.to.ledger.leased().filter(|(_, lease)| expired.contains(lease));
-        for key in lost.map(|(key, _)| key.to_vec()).collect::<Vec<_>>() {
-            self.to.ledger.set(&key, None);
-        }
-        Ok(true)
+        self.leases.compare(&mut self.to.ledger, self.options.prefix.is_empty()).await
     }
 
     /// Forgets the lingering keys that have expired at the target, and writes their new state if they have one.
@@ -259,89 +274,11 @@ impl Copy {
         for key in self.lingering.keys().cloned().collect::<Vec<_>>() {
             if self.read_target(key.clone(), after(&key)).await?.is_empty() {
                 let pair = self.lingering.remove(&key).flatten();
+                self.to.ledger.set(&key, None);
                 writes.extend(self.prepare(Write { key, pair, expected: 0 }).await?);
             }
         }
-        self.to.write(&writes).await
-    }
-
-    /// Mirrors all changes after `revision` to the target cluster until a signal is received, then runs a final full
-    /// sync.
-    pub(crate) async fn follow(&mut self, mut revision: i64, signals: &mut Signals) -> Result<(), Failure> {
-        let name = self.from.name;
-        note(format_args!(
-            "following {name}'s changes: switch your clients over, then press Ctrl-C once all writes to {name} have stopped"
-        ));
-        let mut ticks = interval(LEASES_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut watch = self.from.watch(self.range.clone(), revision + 1).await?;
-        loop {
-            let answer = tokio::select! {
-                biased;
-                _ = signals.next() => break,
-                _ = ticks.tick() => {
-                    self.replace_lingering().await?;
-                    if self.compare_leases().await? {
-                        note(format_args!("leases expired while they could not be renewed: starting a full sync"));
-                        revision = self.copy("copied").await?;
-                        watch = self.from.watch(self.range.clone(), revision + 1).await?;
-                    }
-                    // Leave a full interval for the changes, even if the leases took longer than that.
-                    ticks.reset();
-                    continue;
-                }
-                answer = watch.next() => answer,
-            };
-            match answer {
-                Some(Ok(answer)) if answer.compact_revision > 0 => {
-                    note(format_args!("{name} compacted changes before they were copied: starting a full sync"));
-                    revision = self.copy("copied").await?;
-                    watch = self.from.watch(self.range.clone(), revision + 1).await?;
-                }
-                Some(Ok(answer)) if answer.canceled => {
-                    return Err(Failure::error(format!("{name} cancelled the watch: {}", answer.cancel_reason)));
-                }
-                Some(Ok(answer)) => {
-                    let newest = answer.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision)).max();
-                    self.apply(answer.events).await?;
-                    revision = newest.unwrap_or(revision);
-                }
-                Some(Err(_)) | None => {
-                    sleep(RECONNECT_PAUSE).await;
-                    watch = self.from.watch(self.range.clone(), revision + 1).await?;
-                }
-            }
-        }
-        note(format_args!("running a final comparison of both clusters; press Ctrl-C again to skip it"));
-        tokio::select! {
-            biased;
-            compared = self.copy("compared") => {
-                let revision = compared?;
-                self.check_complete()?;
-                note(format_args!("stopped: all data from {name} has been copied, up to revision {revision}"));
-            }
-            _ = signals.next() => note(format_args!("stopped at {name}'s revision {revision}; the final comparison was skipped")),
-        }
-        self.to.ledger.save()?;
-        self.check_complete()
-    }
-
-    async fn apply(&mut self, events: Vec<Event>) -> Result<(), Failure> {
-        // Keep only the last change to each key.
-        let changes = events.into_iter().filter_map(|event| {
-            let pair = event.kv?;
-            Some((pair.key.clone(), (event.r#type == 0).then_some(pair)))
-        });
-        let mut writes = Vec::new();
-        for (key, pair) in changes.collect::<BTreeMap<_, _>>() {
-            if let Some(waiting) = self.lingering.get_mut(&key) {
-                *waiting = pair;
-                continue;
-            }
-            let expected = self.to.ledger.get(&key).map_or(0, |copied| copied.target_revision);
-            writes.extend(self.prepare(Write { key, pair, expected }).await?);
-        }
-        self.to.write(&writes).await
+        self.to.write(writes).await
     }
 }
 

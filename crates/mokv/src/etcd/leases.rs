@@ -5,18 +5,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mokv_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use mokv_proto::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
 };
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep};
 use tokio_stream::{StreamExt, iter};
 use tonic::Request;
 
-use super::ledger::Ledger;
+use super::ledger::{Copied, Ledger};
 use super::remote::{Remote, ask};
 use crate::exit::Failure;
 
@@ -33,8 +33,8 @@ const TTL_PRECISION: Duration = Duration::from_secs(1);
 pub(super) struct Leases {
     from: Remote,
     to: Remote,
-    /// Leases that this run or an earlier one has granted at the target, and that have not ended at the source.
-    known: BTreeSet<i64>,
+    /// Leases that an earlier run has copied. The first comparison takes them over.
+    inherited: BTreeSet<i64>,
     /// For each lease, the time before which it cannot expire at the source.
     alive_until: BTreeMap<i64, Instant>,
     /// Leases that a client has revoked at the target. They are not granted again.
@@ -44,34 +44,64 @@ pub(super) struct Leases {
 }
 
 /// State shared with the task that renews the leases at the target.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Renewals(Arc<Mutex<RenewalState>>);
 
+#[derive(Default)]
 struct RenewalState {
-    leases: BTreeSet<i64>,
-    /// Start of the last round of keep-alives that the target answered.
-    last: Instant,
-    /// The longest time without such a round, including the time since an earlier run.
-    longest_pause: Duration,
+    /// The time of each lease's last renewal. This is wall-clock time, because it is kept between runs.
+    renewed: BTreeMap<i64, SystemTime>,
+    /// Leases that the target no longer has, each with the time from its last renewal until it was found missing.
+    lost: BTreeMap<i64, Duration>,
 }
 
 impl Renewals {
     fn lock(&self) -> MutexGuard<'_, RenewalState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Sends one keep-alive for each lease.
+    async fn renew_all(&self, to: &mut Remote) -> Result<(), Failure> {
+        let began = SystemTime::now();
+        let asked: Vec<_> = self.lock().renewed.keys().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
+        if asked.is_empty() {
+            return Ok(());
+        }
+        let answers = to.ask(asked, |channel, request| async move {
+            let (metadata, extensions, asked) = request.into_parts();
+            LeaseClient::new(channel).lease_keep_alive(Request::from_parts(metadata, extensions, iter(asked))).await
+        });
+        let mut answers = answers.await?;
+        while let Some(Ok(answer)) = answers.next().await {
+            let mut state = self.lock();
+            // Skip a lease that was dropped or granted again while this request was under way.
+            let Some(last) = state.renewed.get(&answer.id).copied().filter(|last| *last <= began) else { continue };
+            if answer.ttl > 0 {
+                state.renewed.insert(answer.id, began);
+            } else {
+                state.renewed.remove(&answer.id);
+                state.lost.insert(answer.id, last.elapsed().unwrap_or_default());
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Leases {
     pub(super) fn new(from: Remote, to: Remote, ledger: &Ledger) -> Self {
-        let state = RenewalState { leases: BTreeSet::new(), last: Instant::now(), longest_pause: ledger.age };
-        let renewals = Renewals(Arc::new(Mutex::new(state)));
-        let mut keep_alive = JoinSet::new();
-        keep_alive.spawn(keep_all_alive(to.clone(), renewals.clone()));
-        let known = ledger.leased().map(|(_, lease)| lease).collect();
+        let (renewals, mut keep_alive) = (Renewals::default(), JoinSet::new());
+        let (shared, mut target) = (renewals.clone(), to.clone());
+        keep_alive.spawn(async move {
+            loop {
+                // Ignore errors. If the target is unreachable, the main copy task reports the failure.
+                drop(tokio::join!(shared.renew_all(&mut target), sleep(KEEP_ALIVE_INTERVAL)));
+            }
+        });
+        let inherited = ledger.leased().map(|(_, copied)| copied.lease).collect();
         Self {
             from,
             to,
-            known,
+            inherited,
             alive_until: BTreeMap::new(),
             revoked: BTreeSet::new(),
             renewals,
@@ -79,27 +109,35 @@ impl Leases {
         }
     }
 
-    /// Copies the lease `id` if necessary. Returns `false` if it has ended at the source or was revoked at the target.
-    pub(super) async fn provide(&mut self, id: i64) -> Result<bool, Failure> {
-        if self.revoked.contains(&id) || self.renewals.lock().leases.contains(&id) {
-            return Ok(!self.revoked.contains(&id));
-        }
-        let Some(ttl) = self.ttl_at_source(id).await? else { return Ok(false) };
-        let granted = self.to.try_ask(LeaseGrantRequest { id, ttl }, |channel, request| async move {
-            LeaseClient::new(channel).lease_grant(request).await
-        });
-        match granted.await {
-            Err(status) if !status.message().contains("lease already exists") => return Err(self.to.failed(&status)),
-            _ => {}
-        }
-        self.known.insert(id);
-        self.renewals.lock().leases.insert(id);
-        Ok(true)
+    /// Returns whether the lease `id` has been copied, and still existed at the source at the last comparison.
+    pub(super) fn is_copied(&self, id: i64) -> bool {
+        let state = self.renewals.lock();
+        state.renewed.contains_key(&id) || state.lost.contains_key(&id)
     }
 
     /// Returns whether a client has revoked the lease `id` at the target.
     pub(super) fn is_revoked(&self, id: i64) -> bool {
         self.revoked.contains(&id)
+    }
+
+    /// Copies the lease `id` if necessary. Returns `false` if it has ended at the source or was revoked at the target.
+    pub(super) async fn provide(&mut self, id: i64) -> Result<bool, Failure> {
+        if self.is_revoked(id) || self.is_copied(id) {
+            return Ok(!self.is_revoked(id));
+        }
+        let Some(ttl) = self.ttl_at_source(id).await? else { return Ok(false) };
+        let began = SystemTime::now();
+        let granted = self.to.try_ask(LeaseGrantRequest { id, ttl }, |channel, request| async move {
+            LeaseClient::new(channel).lease_grant(request).await
+        });
+        let renewed = match granted.await {
+            Ok(_) => began,
+            // The last renewal of an existing lease is unknown, so the lease may be about to expire.
+            Err(status) if status.message().contains("lease already exists") => SystemTime::UNIX_EPOCH,
+            Err(status) => return Err(self.to.failed(&status)),
+        };
+        self.renewals.lock().renewed.insert(id, renewed);
+        Ok(true)
     }
 
     /// Returns whether the lease `id` may have expired at the source. `false` means that it is alive or was revoked.
@@ -108,35 +146,72 @@ impl Leases {
         Ok(!is_too_early && self.ttl_at_source(id).await?.is_none())
     }
 
+    /// Renews the copied leases now, and records the time in `ledger`.
+    pub(super) async fn renew(&mut self, ledger: &mut Ledger) -> Result<(), Failure> {
+        self.renewals.renew_all(&mut self.to).await?;
+        self.record(ledger)
+    }
+
+    fn record(&self, ledger: &mut Ledger) -> Result<(), Failure> {
+        let state = self.renewals.lock();
+        // Keep the old time while a lease is lost, so that a later run can still tell that the lease may have expired.
+        if let Some(oldest) = state.renewed.values().min().filter(|_| state.lost.is_empty()) {
+            ledger.set_renewed(*oldest);
+        }
+        ledger.save()
+    }
+
     /// Compares the leases of both clusters. With `copies_all`, also copies leases that no copied key uses.
     ///
-    /// Returns the leases that have expired at the target while the copy could not renew them. They have been granted
-    /// again, but their keys are missing.
-    pub(super) async fn compare(&mut self, copies_all: bool) -> Result<BTreeSet<i64>, Failure> {
-        let (at_source, at_target) = (all(&mut self.from).await?, all(&mut self.to).await?);
-        let now = Instant::now();
-        self.known.retain(|id| at_source.contains(id));
+    /// Returns `true` if leases have expired at the target because the copy could not renew them in time. Their keys
+    /// must then be copied again.
+    pub(super) async fn compare(&mut self, ledger: &mut Ledger, copies_all: bool) -> Result<bool, Failure> {
+        let listed = ask!(self.from, LeaseClient.lease_leases(LeaseLeasesRequest {})).await?.leases;
+        let (at_source, now): (BTreeSet<i64>, _) = (listed.into_iter().map(|lease| lease.id).collect(), Instant::now());
         self.revoked.retain(|id| at_source.contains(id));
         self.alive_until.retain(|id, until| at_source.contains(id) || now < *until);
-        let pause = {
-            let mut renewals = self.renewals.lock();
-            renewals.leases.retain(|id| at_source.contains(id) && at_target.contains(id));
-            renewals.longest_pause.max(renewals.last.elapsed())
-        };
-        let mut expired = BTreeSet::new();
-        for id in if copies_all { at_source } else { self.known.clone() } {
-            if self.known.contains(&id) && !at_target.contains(&id) && !self.revoked.contains(&id) {
-                let Some(ttl) = self.ttl_at_source(id).await? else { continue };
-                match pause + TTL_PRECISION >= Duration::from_secs(ttl.cast_unsigned()) {
-                    true => expired.insert(id),
-                    false => self.revoked.insert(id),
-                };
-            }
-            if self.provide(id).await? && self.alive_until.get(&id).is_none_or(|until| *until < now + TTL_PRECISION) {
+        self.renewals.lock().renewed.retain(|id, _| at_source.contains(id));
+        if !self.inherited.is_empty() {
+            let inherited = &std::mem::take(&mut self.inherited) & &at_source;
+            self.renewals.lock().renewed.extend(inherited.into_iter().map(|id| (id, ledger.renewed())));
+            self.renewals.renew_all(&mut self.to).await?;
+        }
+        let has_expired = self.handle_lost(ledger).await?;
+        for id in at_source {
+            let is_due = self.alive_until.get(&id).is_some_and(|until| *until < now + TTL_PRECISION);
+            if (copies_all || self.is_copied(id))
+                && self.provide(id).await?
+                && (is_due || !self.alive_until.contains_key(&id))
+            {
                 self.ttl_at_source(id).await?;
             }
         }
-        Ok(expired)
+        self.record(ledger)?;
+        Ok(has_expired)
+    }
+
+    /// Updates `ledger` for the leases that the target no longer has. Returns whether any of them may have expired.
+    async fn handle_lost(&mut self, ledger: &mut Ledger) -> Result<bool, Failure> {
+        let (lost, mut expired) = (self.renewals.lock().lost.clone(), BTreeSet::new());
+        if lost.is_empty() {
+            return Ok(false);
+        }
+        for (id, unrenewed) in &lost {
+            // A lease that vanishes within its TTL cannot have expired.
+            match self.ttl_at_source(*id).await? {
+                Some(ttl) if *unrenewed < Duration::from_secs(ttl.cast_unsigned()) => self.revoked.insert(*id),
+                Some(_) => expired.insert(*id),
+                None => false,
+            };
+        }
+        let affected =
+            ledger.leased().filter(|(_, copied)| self.is_revoked(copied.lease) || expired.contains(&copied.lease));
+        for (key, copied) in affected.map(|(key, copied)| (key.to_vec(), copied)).collect::<Vec<_>>() {
+            // A key of a revoked lease stays in the ledger, so that it counts as deleted by a client.
+            ledger.set(&key, self.is_revoked(copied.lease).then_some(Copied { lease: 0, ..copied }));
+        }
+        self.renewals.lock().lost.retain(|id, _| !lost.contains_key(id));
+        Ok(!expired.is_empty())
     }
 
     /// Returns the TTL in seconds that the lease was granted with, or `None` if the lease has ended.
@@ -146,38 +221,5 @@ impl Leases {
         let Ok(remaining) = u64::try_from(found.ttl) else { return Ok(None) };
         self.alive_until.insert(id, asked_at + Duration::from_secs(remaining).saturating_sub(TTL_PRECISION));
         Ok(Some(found.granted_ttl))
-    }
-}
-
-async fn all(remote: &mut Remote) -> Result<BTreeSet<i64>, Failure> {
-    let leases = ask!(remote, LeaseClient.lease_leases(LeaseLeasesRequest {})).await?.leases;
-    Ok(leases.into_iter().map(|lease| lease.id).collect())
-}
-
-async fn keep_all_alive(mut to: Remote, renewals: Renewals) {
-    let mut ticks = interval(KEEP_ALIVE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        let began = Instant::now();
-        let asked: Vec<_> = renewals.lock().leases.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
-        let mut unanswered = asked.len();
-        let answers = to.ask(asked, |channel, request| async move {
-            let (metadata, extensions, asked) = request.into_parts();
-            LeaseClient::new(channel).lease_keep_alive(Request::from_parts(metadata, extensions, iter(asked))).await
-        });
-        // Ignore keep-alive errors. If the target is unreachable, the main copy task reports the failure.
-        if unanswered > 0
-            && let Ok(mut answers) = answers.await
-        {
-            while let Some(Ok(_)) = answers.next().await {
-                unanswered = unanswered.saturating_sub(1);
-            }
-        }
-        if unanswered == 0 {
-            let mut renewals = renewals.lock();
-            renewals.longest_pause = renewals.longest_pause.max(renewals.last.elapsed());
-            renewals.last = began;
-        }
     }
 }

@@ -17,8 +17,8 @@ pub(super) struct Allowance {
 pub(super) enum Step {
     /// Both clusters have the same value and lease, or neither has the key.
     Agree,
-    /// Give the target the source's state, provided that the key's `mod_revision` there is still this one. 0 means that
-    /// the key is absent.
+    /// Copy the source's state. Contains the `mod_revision` that the key must still have at the target, or 0 if the key
+    /// must be absent.
     Write(i64),
     /// Only the target has changed the key since it was copied.
     KeepChange,

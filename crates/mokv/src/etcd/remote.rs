@@ -1,5 +1,6 @@
 //! A minimal etcd API client with retries and failover.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ use crate::output::note;
 
 /// Maximum time to keep retrying a request while the servers are unavailable.
 const RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// Interval between HTTP/2 pings, and the timeout for their answer. etcd rejects pings that are less than 5 s apart.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -66,6 +70,7 @@ impl Remote {
             }
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(Failure::usage)?;
             let endpoint = endpoint.tcp_nodelay(true).connect_timeout(WARN_AFTER);
+            let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL);
             let channel =
                 connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.connect(&endpoint));
             Ok((address.to_owned(), channel))
@@ -117,7 +122,7 @@ impl Remote {
             match call(channel, asked).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 // Retry on the next server. This is safe because each write of a key has a condition.
-                Err(status) if status.code() == Code::Unavailable && began.elapsed() < RETRY_FOR => {
+                Err(status) if is_outage(&status) && began.elapsed() < RETRY_FOR => {
                     if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut is_told, true) {
                         note(format_args!(
                             "{} is not responding at {address}: {}; still trying",
@@ -185,6 +190,12 @@ impl Remote {
         })
         .await
     }
+}
+
+/// Returns whether a request failed because the server is down, cut off or without a leader.
+fn is_outage(status: &Status) -> bool {
+    // Only errors of the connection itself have a source.
+    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) || status.source().is_some()
 }
 
 /// Returns whether a request failed because the auth token expired or was invalidated by a change to users or roles.

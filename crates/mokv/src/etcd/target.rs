@@ -39,6 +39,8 @@ pub(super) enum Miss {
     TooLarge,
     /// The key's lease no longer existed at the target.
     NoLease,
+    /// The target still has the key under an earlier lease, which has expired only at the source.
+    Held,
 }
 
 /// The target cluster, and the record of what was copied to it.
@@ -49,6 +51,13 @@ pub(super) struct Target {
 }
 
 impl Write {
+    /// If the key is a place in the queue of a lock or an election, returns the `create_revision` that orders it. etcd's
+    /// recipes name such keys after their lease.
+    pub(super) fn place_in_queue(&self) -> Option<i64> {
+        let pair = self.pair.as_ref().filter(|pair| pair.lease != 0)?;
+        self.key.ends_with(format!("{:x}", pair.lease).as_bytes()).then_some(pair.create_revision)
+    }
+
     fn bytes(&self) -> usize {
         // The key appears in the condition, too.
         2 * self.key.len() + self.pair.as_ref().map_or(0, |pair| pair.value.len())
@@ -88,6 +97,7 @@ impl Target {
                 Miss::Conflict => {
                     note(format_args!("not copied: {key} was changed in both clusters; kept its state in {name}"))
                 }
+                Miss::Held => note(format_args!("not copied: {key} is still held in {name} under its previous lease")),
                 Miss::TooLarge => note(format_args!("not copied: {key} exceeds the request size limit of {name}")),
                 Miss::NoLease => note(format_args!("not copied: the lease of {key} has ended in {name}")),
             }
@@ -95,7 +105,11 @@ impl Target {
     }
 
     /// Applies `writes`, which must be for different keys.
-    pub(super) async fn write(&mut self, mut writes: &[Write]) -> Result<(), Failure> {
+    pub(super) async fn write(&mut self, mut writes: Vec<Write>) -> Result<(), Failure> {
+        writes.iter().for_each(|write| self.ledger.begin_write(&write.key, write.pair.as_ref()));
+        self.ledger.save()?;
+        writes.sort_by_key(Write::place_in_queue);
+        let (mut writes, queued) = writes.split_at(writes.partition_point(|write| write.place_in_queue().is_none()));
         while !writes.is_empty() {
             let mut bytes = 0;
             let fitting = writes.iter().take(WRITES_MAX).take_while(|write| {
@@ -105,6 +119,10 @@ impl Target {
             let batch;
             (batch, writes) = writes.split_at(fitting.count().max(1));
             self.write_batch(batch).await?;
+        }
+        // Give each place in a queue its own revision. Keys with the same revision would all hold the lock.
+        for write in queued.chunks(1) {
+            self.write_batch(write).await?;
         }
         self.ledger.save()
     }

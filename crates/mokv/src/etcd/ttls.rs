@@ -16,7 +16,7 @@ pub(super) struct Ttls {
     listed_at: Instant,
     /// Seconds from `listed_at` until each key expires, rounded up.
     seconds: BTreeMap<Bytes, u64>,
-    /// The lease that was granted for each of these numbers.
+    /// The leases granted so far, by the number of seconds in `seconds` that they stand for.
     leases: BTreeMap<u64, i64>,
 }
 

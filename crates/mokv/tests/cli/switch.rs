@@ -113,6 +113,7 @@ fn changes_made_in_mokv_survive_the_end_of_the_import_and_a_second_run() {
     assert_eq!(run(&both.mokv, "list"), "k/balance\t70\nk/later\told\nk/new\t1\nk/same\t1\n");
 
     run(&both.etcd, "set k/later new; delete k/same");
+    assert_eq!(both.import_once(&["--overwrite", "--prefix", "other/"]).code, 0);
     let again = both.import_once(&[]);
     assert_eq!(again.code, 0, "{}", again.err);
     assert_eq!(run(&both.mokv, "list"), "k/balance\t70\nk/later\tnew\nk/new\t1\n");
@@ -194,6 +195,40 @@ fn keys_that_expired_in_mokv_between_two_runs_are_copied_again() {
     });
     assert_eq!(both.import_once(&["--prefix", "held"]).code, 0);
     assert_eq!(run(&both.mokv, "get held"), "v");
+}
+
+#[test]
+fn a_second_run_leaves_a_key_to_its_previous_lease_until_that_expires() {
+    let both = Clusters::start(&[]);
+    lease(&both.etcd, "grant", 1, 10);
+    run(&both.etcd, "set leader old --lease 1");
+    assert_eq!(both.import_once(&[]).code, 0);
+    wait_until("the lease expires in etcd", || {
+        lease(&both.mokv, "keepalive", 1, 0);
+        both.etcd.ask(&["get", "leader"]).code == 3
+    });
+    run(&both.etcd, "set leader new");
+    lease(&both.mokv, "keepalive", 1, 0);
+    let again = both.import_once(&[]);
+    assert!(again.code == 0 && again.err.contains("for the previous lease of 1 key(s)"), "{}", again.err);
+    assert_eq!(run(&both.mokv, "get leader"), "new");
+    assert!(lease(&both.mokv, "timetolive", 1, 0).contains(r#""TTL":"-1""#), "the previous lease should have ended");
+}
+
+#[test]
+fn the_queue_of_a_lock_keeps_its_order() {
+    let both = Clusters::start(&[]);
+    for id in [3, 1, 2] {
+        lease(&both.etcd, "grant", id, 3600);
+        run(&both.etcd, &format!("set lock/{id} v --lease {id}"));
+    }
+    assert_eq!(both.import_once(&[]).code, 0);
+    let created = [3, 1, 2].map(|id| {
+        let pair: serde_json::Value =
+            serde_json::from_str(&run(&both.mokv, &format!("get lock/{id} -o json"))).expect("JSON");
+        pair["create_revision"].as_u64().expect("a revision")
+    });
+    assert!(created.is_sorted_by(|one, next| one < next), "{created:?}");
 }
 
 #[test]
