@@ -39,6 +39,20 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// URL schemes of the supported object stores.
 pub(super) const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
+/// Returns whether the environment variable `name` is meant for the provider of the bucket at `url`.
+///
+/// `object_store` also accepts general names such as `ENDPOINT` and `TOKEN`, which are often set for other programs.
+pub(super) fn is_provider_variable(url: &str, name: &str) -> bool {
+    let name = name.to_ascii_uppercase();
+    match url.split_once("://").map(|(scheme, _)| scheme) {
+        Some("s3") => name.starts_with("AWS_"),
+        Some("gs") => name.starts_with("GOOGLE_"),
+        // Azure itself sets IDENTITY_ENDPOINT, for a managed identity.
+        Some("az") => name.starts_with("AZURE_") || name == "IDENTITY_ENDPOINT",
+        _ => false,
+    }
+}
+
 /// A backup target that stores objects under a path prefix in a bucket.
 pub(super) struct Bucket {
     url: String,
@@ -67,34 +81,52 @@ impl Bucket {
         let connector = Connector { tls: Arc::new(tls(ca)?) };
         let retry = RetryConfig { retry_timeout: RETRY_MAX, max_retries: 5, backoff: BackoffConfig::default() };
         let variables = || variables.iter().map(|(name, value)| (name.to_ascii_lowercase(), value));
+        // Set the bucket last, so that no variable can replace it.
         let store: Arc<dyn ObjectStore> = match scheme {
             "s3" => {
-                let mut builder = AmazonS3Builder::new().with_bucket_name(bucket);
+                let mut builder = AmazonS3Builder::new();
                 for (name, value) in variables() {
                     if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
                         builder = builder.with_config(key, value);
                     }
                 }
-                let built = builder.with_allow_http(true).with_retry(retry).with_http_connector(connector).build();
+                let built = builder
+                    .with_bucket_name(bucket)
+                    .with_allow_http(true)
+                    .with_retry(retry)
+                    .with_http_connector(connector)
+                    .build();
                 Arc::new(built.map_err(failed)?)
             }
             "gs" => {
-                let mut builder = GoogleCloudStorageBuilder::new().with_bucket_name(bucket);
+                let mut builder = GoogleCloudStorageBuilder::new();
                 for (name, value) in variables() {
                     if let Ok(key) = name.parse::<GoogleConfigKey>() {
                         builder = builder.with_config(key, value);
                     }
                 }
-                Arc::new(builder.with_retry(retry).with_http_connector(connector).build().map_err(failed)?)
+                Arc::new(
+                    builder
+                        .with_bucket_name(bucket)
+                        .with_retry(retry)
+                        .with_http_connector(connector)
+                        .build()
+                        .map_err(failed)?,
+                )
             }
             "az" => {
-                let mut builder = MicrosoftAzureBuilder::new().with_container_name(bucket);
+                let mut builder = MicrosoftAzureBuilder::new();
                 for (name, value) in variables() {
                     if let Ok(key) = name.parse::<AzureConfigKey>() {
                         builder = builder.with_config(key, value);
                     }
                 }
-                let built = builder.with_allow_http(true).with_retry(retry).with_http_connector(connector).build();
+                let built = builder
+                    .with_container_name(bucket)
+                    .with_allow_http(true)
+                    .with_retry(retry)
+                    .with_http_connector(connector)
+                    .build();
                 Arc::new(built.map_err(failed)?)
             }
             _ => {
@@ -232,5 +264,46 @@ impl HttpService for Http {
         };
         let timed_out = |_| HttpError::new(HttpErrorKind::Timeout, std::io::Error::from(ErrorKind::TimedOut));
         timeout(REQUEST_MAX, answered).await.map_err(timed_out)?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_url_names_the_bucket() {
+        let variables = [
+            ("AWS_BUCKET", "stray"),
+            ("GOOGLE_BUCKET", "stray"),
+            ("AZURE_CONTAINER_NAME", "stray"),
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+            ("AWS_ENDPOINT", "http://127.0.0.1:1"),
+            (
+                "GOOGLE_SERVICE_ACCOUNT_KEY",
+                r#"{"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": true, "gcs_base_url": "http://127.0.0.1:1"}"#,
+            ),
+            ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
+            ("AZURE_STORAGE_ACCOUNT_KEY", "a2V5"),
+            ("AZURE_STORAGE_ENDPOINT", "http://127.0.0.1:1"),
+        ];
+        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        for scheme in SCHEMES {
+            let opened =
+                Bucket::open(&format!("{scheme}://named/folder"), &variables, None).expect(scheme).store.to_string();
+            assert!(opened.contains("named") && !opened.contains("stray"), "{opened}");
+        }
+    }
+
+    #[test]
+    fn only_variables_of_the_provider_count() {
+        let counts = |name| SCHEMES.map(|scheme| is_provider_variable(&format!("{scheme}://bucket"), name));
+        assert_eq!(counts("AWS_REGION"), [true, false, false]);
+        assert_eq!(counts("GOOGLE_SERVICE_ACCOUNT_PATH"), [false, true, false]);
+        assert_eq!(counts("AZURE_STORAGE_ACCOUNT_KEY"), [false, false, true]);
+        for stray in ["BUCKET_NAME", "CONTAINER_NAME", "ENDPOINT", "TOKEN", "REGION"] {
+            assert_eq!(counts(stray), [false; 3], "{stray}");
+        }
     }
 }

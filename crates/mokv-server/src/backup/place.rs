@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::bucket::{Bucket, SCHEMES};
+use super::bucket::{Bucket, SCHEMES, is_provider_variable};
 use super::sealed::{Keys, Sealed};
 use super::target::{Folder, Target, TargetError, TargetFuture};
 use crate::environment::disk::{self, Disk};
@@ -119,6 +119,7 @@ impl Place {
         let keys = secrets.get(KEY).map(|key| Keys::parse(&text(key))).transpose().map_err(|why| self.failed(why))?;
         let target: Arc<dyn Target> = if to.contains("://") {
             let mut variables = variables.clone();
+            variables.retain(|name, _| is_provider_variable(to, name));
             variables.extend(secrets.iter().map(|(name, value)| (name.clone(), text(value))));
             let ca = secrets.get(CA).map(Vec::as_slice);
             Arc::new(Bucket::open(to, &variables, ca).map_err(|why| self.failed(why))?)
