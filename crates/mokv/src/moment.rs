@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
+use chrono::{DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 use mokv_server::server::config::parse_duration;
 
 /// Example values for `--at`, shown in error messages.
@@ -32,19 +32,39 @@ fn parse_any(text: &str, now: DateTime<Local>) -> Result<u64, String> {
     let date = || dates.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok());
     let day = || NaiveDate::parse_from_str(text, "%Y-%m-%d").ok().map(|day| day.and_time(NaiveTime::MIN));
     let civil = match time {
+        // A time of day in the future refers to yesterday, e.g. "23:50" entered at 00:10.
+        Some(time) if is_yet_to_come(now.date_naive().and_time(time), now) => {
+            now.date_naive().pred_opt().map(|day| day.and_time(time))
+        }
         Some(time) => Some(now.date_naive().and_time(time)),
         None => date().or_else(day),
     };
     let civil = civil.ok_or_else(|| format!("{text:?} is not a valid time. Use a format such as {AT_HELP}"))?;
-    // A local time can occur twice when daylight saving time ends. Choose the earlier one, so that a restore never
-    // includes writes made after the intended time.
-    let moment = Local.from_local_datetime(&civil).earliest();
-    let moment = moment.ok_or_else(|| {
-        format!("{text:?} does not exist in the local time zone because of a daylight saving time change")
-    })?;
-    // A time of day in the future refers to yesterday, e.g. "23:50" entered at 00:10.
-    let is_yesterday = time.is_some() && moment > now;
-    Ok(millis(moment) - if is_yesterday { 86_400_000 } else { 0 })
+    let written = |offset: &FixedOffset| format!("{}{offset}", civil.format("%Y-%m-%dT%H:%M:%S%.f"));
+    let (problem, mut offsets) = match Local.from_local_datetime(&civil) {
+        MappedLocalTime::Single(moment) => return Ok(millis(moment)),
+        MappedLocalTime::Ambiguous(one, other) => {
+            ("occurs twice in the local time zone, because the clocks went back", [*one.offset(), *other.offset()])
+        }
+        MappedLocalTime::None => {
+            let around = [civil - Days::new(1), civil + Days::new(1)].map(|day| Local.offset_from_utc_datetime(&day));
+            ("does not occur in the local time zone, because the clocks went forward", around)
+        }
+    };
+    offsets.sort_by_key(FixedOffset::utc_minus_local);
+    Err(format!(
+        "{text:?} {problem}. Use {} for the earlier moment, or {} for the later one",
+        written(&offsets[0]),
+        written(&offsets[1])
+    ))
+}
+
+/// Returns whether every moment that has the local time `civil` is after `now`.
+fn is_yet_to_come(civil: NaiveDateTime, now: DateTime<Local>) -> bool {
+    match Local.from_local_datetime(&civil) {
+        MappedLocalTime::Ambiguous(one, other) => one.min(other) > now,
+        _ => civil > now.naive_local(),
+    }
 }
 
 fn millis<Z: TimeZone>(moment: DateTime<Z>) -> u64 {
