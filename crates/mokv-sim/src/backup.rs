@@ -68,6 +68,15 @@ impl BackupDisk {
         self.disk.copy()
     }
 
+    /// Deletes the log object before the newest one, as a lifecycle rule or a slip of the hand might. Returns `None` if
+    /// there is no such object.
+    pub(crate) async fn lose_log_object(&self) -> Option<()> {
+        let target = self.target(&Tasks::new(0, DiskTasks::Inline));
+        let log = format!("{}log", find_cluster(&target, None).await.ok()?);
+        let names = target.list(&log, "").await.ok()?;
+        target.delete(&format!("{log}/{}", names.iter().nth_back(1)?)).await.ok()
+    }
+
     /// Starts the continuous backup on `node`, using this disk as the target.
     pub(crate) fn start(&self, node: &Node) {
         let options = BackupOptions { interval: INTERVAL, keep: KEEP };

@@ -243,6 +243,11 @@ impl Cluster {
         self.inner.backup.as_ref().map(BackupDisk::copy)
     }
 
+    /// Deletes a log object from the middle of the backup. Returns `None` if there is no such object.
+    pub async fn lose_backup_object(&self) -> Option<()> {
+        self.backup()?.lose_log_object().await
+    }
+
     /// Returns the shared backup disk, or `None` if backups are disabled.
     pub(crate) fn backup(&self) -> Option<&BackupDisk> {
         self.inner.backup.as_ref()

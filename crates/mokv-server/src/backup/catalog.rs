@@ -129,6 +129,13 @@ impl Catalog {
         }
     }
 
+    /// Returns whether the log ends at entry `index` although the backup has later objects.
+    pub(super) fn has_gap_after(&self, index: u64) -> bool {
+        let has_later =
+            self.logs.iter().any(|log| log.last > index) || self.newest_base().is_some_and(|base| base.index > index);
+        has_later && self.after(index).is_empty()
+    }
+
     /// Returns the latest point that can be reached by replaying the log from the snapshot `base`.
     pub fn end_of(&self, base: BaseName) -> End {
         let mut end = End { index: base.index, revision: base.revision, time_ms: base.time_ms };
@@ -222,6 +229,7 @@ mod tests {
         let catalog = catalog(&[base(2), base(16)], &logs, &[]);
         assert_eq!(catalog.after(2), [log(3, 9), log(10, 12)]);
         assert_eq!(catalog.after(12), [], "entry 13 is missing");
+        assert_eq!([9, 12, 20].map(|index| catalog.has_gap_after(index)), [false, true, false]);
         let until = |index| End { index, revision: index, time_ms: index };
         let spans = [Span { from_ms: 2, until: until(12) }, Span { from_ms: 16, until: until(20) }];
         assert_eq!(catalog.spans(), spans);

@@ -70,23 +70,17 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
     }
     let restoring = Restoring { target, folder, catalog };
     match moment {
-        Moment::Newest => {
-            let (restored, end) = restoring.load(moment, Stop::Never).await?;
-            // If the newest snapshot is damaged, an older one is used. Fail if the log does not lead past the newest one.
-            let is_cut = restoring.has_later_snapshot(end.index);
-            if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
-        }
-        Moment::Time(limit) => {
-            let (restored, end) = restoring.load(moment, Stop::After(limit)).await?;
-            // Check for a gap in the backup. If the log ends here but a newer snapshot exists, the entries in between
-            // are missing. They may include writes made before the requested time.
-            let is_cut = restoring.has_later_snapshot(end.index) && restoring.catalog.after(end.index).is_empty();
+        Moment::Newest | Moment::Time(_) => {
+            let stop = if let Moment::Time(limit) = moment { Stop::After(limit) } else { Stop::Never };
+            let (restored, end) = restoring.load(moment, stop).await?;
+            // If the replay has ended at a gap, the missing entries may include writes from before the requested moment.
+            let is_cut = restoring.catalog.has_gap_after(end.index);
             if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
         }
         Moment::Revision(wanted) => {
             let (restored, end) = restoring.load(moment, Stop::At(wanted)).await?;
             match restored.store.stats().revision {
-                found if found < wanted && restoring.has_later_snapshot(end.index) => Err(BackupError::Gap(found)),
+                found if found < wanted && restoring.catalog.has_gap_after(end.index) => Err(BackupError::Gap(found)),
                 found if found < wanted => Err(BackupError::TooLate { revision: found, time_ms: end.time_ms }),
                 found if found == wanted => Ok(restored),
                 // The last entry contained several writes and overshot the requested revision. Replay again and stop
@@ -105,10 +99,6 @@ struct Restoring<'a> {
 }
 
 impl Restoring<'_> {
-    fn has_later_snapshot(&self, index: u64) -> bool {
-        self.catalog.newest_base().is_some_and(|newest| newest.index > index)
-    }
-
     async fn load(&self, moment: Moment, stop: Stop) -> Result<(Restored, End), BackupError> {
         let mut damaged = None;
         for base in self.catalog.bases_for(moment) {

@@ -99,7 +99,9 @@ pub enum BackupError {
         time_ms: u64,
     },
     /// The requested point falls into a gap in the backed-up log. Contains the last revision before the gap.
-    #[error("the requested point falls into a gap in the backup. The last revision before the gap is {0}")]
+    #[error(
+        "the backup has a gap after revision {0}, and the requested point is beyond it. To restore the last state before the gap, use --revision {0}"
+    )]
     Gap(u64),
     /// This node's own log or snapshot could not be read for upload.
     #[error("{0}")]

@@ -27,14 +27,23 @@ const STORED_WITHIN: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
 
 impl Backup {
-    /// Waits until the backup has caught up with this node's current revision. Without this wait, undoing a recent
-    /// deletion could miss the writes made just before it.
-    async fn await_stored(&self, folder: &str) -> Result<(), BackupError> {
+    /// Waits until the backup covers `moment`, or has caught up with this node's current revision. Without this wait,
+    /// undoing a recent deletion could miss the writes made just before it.
+    async fn await_stored(&self, folder: &str, moment: Moment) -> Result<(), BackupError> {
         let (revision, began) = (self.node().store().stats().revision, Instant::now());
         loop {
             let catalog = read_newest(&*self.inner.target, folder).await?;
             let last = catalog.newest_base().map(|base| catalog.end_of(base)).unwrap_or_default();
-            if last.revision >= revision {
+            let is_covered = match moment {
+                // This moment means whatever the backup has now.
+                Moment::Newest => true,
+                Moment::Revision(wanted) => last.revision >= wanted,
+                // Ignore the snapshot's time, because it is later than the snapshot's last write.
+                Moment::Time(time_ms) => catalog
+                    .newest_base()
+                    .is_some_and(|base| catalog.after(base.index).iter().any(|log| log.time_ms > time_ms)),
+            };
+            if is_covered || last.revision >= revision {
                 return Ok(());
             }
             if began.elapsed() > STORED_WITHIN + self.inner.options.interval {
@@ -52,9 +61,7 @@ impl Backup {
     /// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
     pub async fn read_past(&self, range: &KeyRange, moment: Moment) -> Result<Past, BackupError> {
         let folder = self.folder().ok_or_else(|| BackupError::Empty(self.inner.target.name()))?;
-        if let Moment::Time(_) = moment {
-            self.await_stored(&folder).await?;
-        }
+        self.await_stored(&folder, moment).await?;
         let _alone = self.inner.loading.lock().await;
         let Restored { store, time_ms, .. } = load(&*self.inner.target, &folder, moment).await?;
         let revision = store.stats().revision;

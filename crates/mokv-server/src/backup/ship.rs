@@ -23,6 +23,9 @@ const OBJECT_BYTES: usize = 4 << 20;
 /// Upload interval when the only new log entries are housekeeping, such as lease renewals.
 const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Interval at which the leader checks that the uploaded log is still in the backup.
+const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Maximum backoff between failed upload attempts.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
@@ -46,6 +49,8 @@ struct Stored {
     last: Option<LogId>,
     /// Time of the last upload and the store's statistics at that time.
     at: Option<(Instant, Stats)>,
+    /// When the backup was last listed.
+    listed: Instant,
 }
 
 /// Uploads changes to the backup at regular intervals while this node is the leader.
@@ -104,6 +109,9 @@ impl Backup {
             Some(stored) => stored,
             None => stored.insert(self.find_end(&folder).await?),
         };
+        if stored.listed.elapsed() >= GAP_CHECK_INTERVAL {
+            self.return_to_gap(&folder, stored).await?;
+        }
         if applied.index > stored.end {
             self.inner.progress.send_modify(|progress| progress.behind_since = progress.behind_since.or(Some(began)));
         }
@@ -132,7 +140,7 @@ impl Backup {
         let target = &self.inner.target;
         let catalog = read_newest(&**target, folder).await?;
         let Some(base) = catalog.newest_base() else {
-            return Ok(Stored { base: None, end: 0, last: None, at: None });
+            return Ok(Stored { base: None, end: 0, last: None, at: None, listed: Instant::now() });
         };
         // Download one object to check that this node can decrypt the backup. Otherwise a node without the encryption
         // key would add unencrypted objects to an encrypted backup.
@@ -141,7 +149,24 @@ impl Backup {
         }
         let end = catalog.end_of(base).index;
         self.node().hold_log(Some(end));
-        Ok(Stored { base: Some(base), end, last: None, at: None })
+        Ok(Stored { base: Some(base), end, last: None, at: None, listed: Instant::now() })
+    }
+
+    /// Lists the backup. If an uploaded log object has vanished, moves the upload position back to the gap.
+    async fn return_to_gap(&self, folder: &str, stored: &mut Stored) -> Result<(), BackupError> {
+        let catalog = read_newest(&*self.inner.target, folder).await?;
+        stored.listed = Instant::now();
+        let Some(base) = catalog.newest_base() else { return Ok(()) };
+        let end = catalog.end_of(base);
+        if end.index < stored.end {
+            tracing::warn!(
+                after_revision = end.revision,
+                "an object has vanished from the backup; uploading its data again"
+            );
+            *stored = Stored { base: Some(base), end: end.index, last: None, at: None, listed: stored.listed };
+            self.node().hold_log(Some(end.index));
+        }
+        Ok(())
     }
 
     /// Returns whether the entry that follows `index` has been purged from the log.

@@ -1,4 +1,4 @@
-//! Tests restoring a new cluster from the backup of a cluster that lost all of its disks.
+//! Tests the continuous backup: restoring a cluster that lost all of its disks, and filling a gap.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -79,4 +79,18 @@ fn s70_restore_from_backup_survives_leader_crashes() {
             },
         );
     }
+}
+
+/// Each run ends by checking that the backup catches up and restores the cluster's state.
+#[test]
+fn s71_the_leader_fills_a_gap_in_the_backup() {
+    let with_backup = |seed| Plan { backup: true, ..three(seed) };
+    each_seed(0..3, with_backup, |world| async move {
+        let mut client = client_at(&world, 0, 900);
+        for number in 0..3 {
+            set(&mut client, &format!("kept-{number}")).await?;
+            sleep(STORED_WITHIN).await;
+        }
+        world.cluster.lose_backup_object().await.ok_or_else(|| "the backup has no log".into())
+    });
 }

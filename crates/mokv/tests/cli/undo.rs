@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::cluster::directory;
 use crate::serve::Server;
-use crate::{Ended, free_ports, run, run_with_stdin, wait_until};
+use crate::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
 
 fn json(ended: &Ended) -> Value {
     serde_json::from_str(&ended.out).unwrap_or_else(|_| panic!("no JSON: {} {}", ended.out, ended.err))
@@ -212,4 +212,49 @@ fn restore_from_an_older_snapshot_is_complete_or_fails() {
     fs::remove_file(files("log").min().expect("the oldest log object")).expect("remove");
     let refused = restore("incomplete");
     assert!(refused.code == 1 && refused.err.contains("gap"), "{}", refused.err);
+}
+
+#[test]
+fn a_missing_log_object_fails_the_restore_and_names_the_last_good_revision() {
+    let dir = directory();
+    let backups = dir.path().join("backups");
+    let keep = ["--bootstrap", "--backup-to", backups.to_str().expect("UTF-8"), "--backup-interval", "2s"];
+    let server = Server::start_at(free_ports(3), &dir.path().join("data"), &keep, &[]);
+    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).code == 0);
+    for revision in ["1", "2", "3"] {
+        assert_eq!(server.ask(&["set", revision, "v"]).code, 0);
+        // The restore waits for the upload, so each revision gets an object of its own.
+        let preview = server.ask(&["restore", "--prefix", "", "--revision", revision, "--dry-run"]);
+        assert_eq!(preview.code, 0, "{}", preview.err);
+    }
+    server.stop();
+
+    let paths =
+        |dir: &std::path::Path| fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let is_of_revision_2 =
+        |path: &std::path::PathBuf| path.file_name().and_then(|name| name.to_str()?.split('-').nth(2)) == Some("2");
+    let log = paths(&backups).map(|cluster| cluster.join("log")).find(|log| log.exists()).expect("a log");
+    paths(&log).filter(is_of_revision_2).for_each(|object| fs::remove_file(object).expect("removed"));
+    let new = dir.path().join("new");
+    let restore = |more: &[&str]| {
+        run(&[&["snapshot", "restore", keep[2], "--data-dir", new.to_str().expect("UTF-8")], more].concat())
+    };
+    for moment in [&[][..], &["--at", "1ms ago"], &["--revision", "3"]] {
+        let refused = restore(moment);
+        assert!(refused.code == 1 && refused.err.contains("use --revision 1"), "{moment:?}: {}", refused.err);
+    }
+    assert_eq!(json(&restore(&["--revision", "1", "-o", "json"]))["keys"], 1);
+}
+
+#[test]
+fn a_local_time_that_occurs_twice_or_never_is_refused_with_both_readings() {
+    for (at, earlier, later) in [
+        ("2025-10-26 02:30", "2025-10-26T02:30:00+02:00", "2025-10-26T02:30:00+01:00"),
+        ("2025-03-30 02:30", "2025-03-30T02:30:00+02:00", "2025-03-30T02:30:00+01:00"),
+    ] {
+        let mut command = mokv(&["restore", "--prefix", "a", "--at", at, "--endpoints", "127.0.0.1:1"]);
+        let refused = Ended::from(command.env("TZ", "CET-1CEST,M3.5.0,M10.5.0/3").output().expect("mokv"));
+        let readings = format!("Use {earlier} for the earlier moment, or {later} for the later one");
+        assert!(refused.code == 2 && refused.err.contains(&readings), "{}", refused.err);
+    }
 }
