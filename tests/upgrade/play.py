@@ -80,6 +80,23 @@ def until(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.1)
 
 
+def feature_level(binary: pathlib.Path) -> int:
+    """Returns the feature level that a new cluster of this release reaches."""
+    with tempfile.TemporaryDirectory() as directory:
+        node = Node(pathlib.Path(directory), 0)
+        node.start(binary, "--bootstrap")
+        command = [str(binary), "status", "-o", "json", "--endpoints", node.address]
+
+        def level() -> int:
+            return json.loads(subprocess.check_output(command))[0].get("feature_level", 0)
+
+        try:
+            until("a single node has enabled its features", lambda: node.is_ready() and level() > 0)
+            return level()
+        finally:
+            node.kill()
+
+
 def play(
     old: pathlib.Path, new: pathlib.Path, client: pathlib.Path, nodes: list[Node], load: list[subprocess.Popen[str]]
 ) -> None:
@@ -93,6 +110,7 @@ def play(
     def levels() -> set[int]:
         return {node.get("feature_level", 0) for node in json.loads(ask("status", "-o", "json").stdout)}
 
+    new_level = feature_level(new)
     for node in nodes[:NODES]:
         node.start(old, "--bootstrap-expect", str(NODES))
     until("the old cluster is ready", lambda: all(node.is_ready() for node in nodes[:NODES]))
@@ -120,7 +138,7 @@ def play(
         node.start(new)
         until(f"{node.name} is ready with the new release", node.is_ready)
         print(f"{node.name} runs the new release")
-    until("the cluster uses the new features", lambda: min(levels()) > old_level)
+    until("the cluster uses the new features", lambda: min(levels()) == new_level)
     print(f"feature level {max(levels())}, now that all nodes have it")
     time.sleep(2)
 
@@ -130,6 +148,10 @@ def play(
     print(out.strip())
     assert bench.returncode == 0, errors
     assert json.loads(out)["failed"] == 0, "calls failed"
+
+    assert ask("get", "before").stdout.strip() == "the upgrade"
+    if new_level == old_level:
+        return
 
     late = nodes[NODES]
     late.start(old)
@@ -143,7 +165,6 @@ def play(
     until("an old node is refused", is_refused)
     print(refusal)
     assert not late.is_ready()
-    assert ask("get", "before").stdout.strip() == "the upgrade"
 
 
 def main() -> None:
