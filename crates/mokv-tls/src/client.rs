@@ -212,8 +212,9 @@ impl ServerVerifier {
         Ok(Self { inner, revocations, node_name, expected: Some(expected), grace, authorities })
     }
 
-    /// Creates a verifier that trusts the system's `roots`. It ignores the node name, because these CAs also serve
-    /// other clusters, whose nodes could otherwise pose as any host.
+    /// Creates a verifier that trusts the system's `roots` and requires the certificate to match the host name.
+    ///
+    /// A node certificate is not enough here, because the same CAs may also issue them for other clusters.
     fn of_system(
         roots: &[CertificateDer<'static>],
         revoked: &[CertificateRevocationListDer<'static>],

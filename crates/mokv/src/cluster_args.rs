@@ -59,7 +59,7 @@ struct TlsArgs {
     #[arg(long, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
 
-    /// File with the trusted CA certificates. Overrides ca.crt in --tls-dir, or the system's CAs for https://
+    /// File with the trusted CA certificates. Used instead of ca.crt in --tls-dir and the system's CAs
     #[arg(id = "tls_ca", long = "cacert", value_name = "FILE")]
     ca: Option<PathBuf>,
 

@@ -288,8 +288,8 @@ impl Serf {
 
     /// Forwards another node's query response to its destination.
     pub(super) fn relay(&mut self, now: Duration, relay: Relay) {
-        // Forward nothing else. This node may encrypt what it forwards, so a peer without the key could otherwise send
-        // key commands through it.
+        // Relay only query responses. This node encrypts relayed messages, so relaying a query would let a peer without
+        // the gossip key send commands that look authenticated.
         let Ok(Message::QueryResponse(response)) = Message::decode(&relay.message) else {
             self.counters.messages_refused += 1;
             return;

@@ -73,7 +73,7 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
         Moment::Newest | Moment::Time(_) => {
             let stop = if let Moment::Time(limit) = moment { Stop::After(limit) } else { Stop::Never };
             let (restored, end) = restoring.load(moment, stop).await?;
-            // If the replay has ended at a gap, the missing entries may include writes from before the requested moment.
+            // Fail if the replay stopped at missing log entries, because they may hold writes that the restore needs.
             let is_cut = restoring.catalog.has_gap_after(end.index);
             if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
         }

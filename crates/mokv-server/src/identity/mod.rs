@@ -105,7 +105,7 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// The directory of a new node is, contains or is inside etcd's data directory, which has the given path.
+    /// A new node's directory overlaps with etcd's data directory. Contains the path of etcd's directory.
     #[error(
         "{} holds etcd's data, which mökv cannot read, so this node would start without its keys. {}",
         .0.display(),

@@ -33,7 +33,7 @@ const LINGERING_MAX: Duration = Duration::from_secs(30);
 /// In etcd's API, this key starts a range at the first key, or ends it after the last.
 const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
 
-/// What to copy, and what the copy may replace.
+/// Options that select the keys to copy, and the keys at the target that may be replaced.
 #[derive(Default)]
 pub(crate) struct CopyOptions {
     pub(crate) prefix: String,
@@ -43,7 +43,7 @@ pub(crate) struct CopyOptions {
     pub(crate) deletes_others: bool,
     /// Directory for the record of copied keys. With `None`, the record ends with the process.
     pub(crate) ledger_dir: Option<PathBuf>,
-    /// A client for the source if it is a mökv cluster, whose keys can have their own TTL.
+    /// The client that reads the TTLs of keys. Set only if the source is a mökv cluster.
     pub(crate) ttls_from: Option<Client>,
 }
 
@@ -208,7 +208,7 @@ impl Copy {
             let (pair, found) = (at_source.remove(&key), at_target.get(&key));
             self.to.ledger.settle(&key, found);
             let lease = self.to.ledger.get(&key).map_or(0, |copied| copied.lease);
-            // A key that has ended with its lease in both clusters does not count as deleted by a client.
+            // Forget a key whose lease has expired in both clusters. It would otherwise count as deleted by a client.
             if found.is_none() && lease != 0 && !self.leases.is_copied(lease) {
                 self.to.ledger.set(&key, None);
             }
@@ -268,7 +268,7 @@ impl Copy {
         self.leases.compare(&mut self.to.ledger, self.options.prefix.is_empty()).await
     }
 
-    /// Forgets the lingering keys that have expired at the target, and writes their new state if they have one.
+    /// Checks which keys in `lingering` have expired at the target, and copies the new values that waited for that.
     async fn replace_lingering(&mut self) -> Result<(), Failure> {
         let mut writes = Vec::new();
         for key in self.lingering.keys().cloned().collect::<Vec<_>>() {

@@ -58,7 +58,7 @@ impl Ledger {
             let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
             let mut ledger = Self::default();
             for line in BufReader::new(&file).split(b'\n') {
-                // Ignore a line that was cut off. Lines are synced before the writes that depend on them.
+                // Ignore a line that was cut off. This is safe, because a write is sent only after its line is synced.
                 ledger.replay(&String::from_utf8_lossy(&line?));
             }
             // Start on a new line, in case the last line was cut off.

@@ -1,15 +1,15 @@
-//! Decides what a copy does with one key. A copy never replaces a change that was made at its target.
+//! Decides whether to write one key to the target cluster. A change that a client made at the target is never replaced.
 
 use mokv_proto::etcd::mvccpb::KeyValue;
 
 use super::ledger::Copied;
 
-/// The target revisions up to which a copy may replace keys that it has not written itself. 0 allows nothing.
+/// Limits for replacing keys at the target that no import has written. A limit of 0 protects all such keys.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Allowance {
-    /// Applies to keys that also exist at the source.
+    /// A key that differs from the source is overwritten if its `mod_revision` is at most this.
     pub(super) overwrite_until: i64,
-    /// Applies to keys that exist only at the target.
+    /// A key that the source lacks is deleted if its `mod_revision` is at most this.
     pub(super) delete_until: i64,
 }
 

@@ -16,7 +16,7 @@ pub(super) struct Ttls {
     listed_at: Instant,
     /// Seconds from `listed_at` until each key expires, rounded up.
     seconds: BTreeMap<Bytes, u64>,
-    /// The leases granted so far, by the number of seconds in `seconds` that they stand for.
+    /// Maps an expiry time, in seconds from `listed_at`, to the ID of the lease that ends then.
     leases: BTreeMap<u64, i64>,
 }
 

@@ -23,7 +23,7 @@ impl Copy {
         note(format_args!(
             "following {name}'s changes: switch your clients over, then press Ctrl-C once all writes to {name} have stopped"
         ));
-        // Stopping in the middle of a write is safe, because the ledger lets the next comparison settle it.
+        // A signal may interrupt a write. The final comparison then finds out whether that write took effect.
         tokio::select! {
             biased;
             _ = signals.next() => {}
