@@ -79,7 +79,7 @@ gossipEncryption:
   # If true, the chart creates a Secret with a random gossip key and reuses that key across upgrades.
   generate: false
 
-# Continuous backup with point-in-time restore. See docs/operations.md.
+# Continuous backup with point-in-time restore. See docs/backup.md.
 backup:
   # Backup destination, such as s3://BUCKET/FOLDER, gs://... or az://... Leave empty to disable backups.
   to: ""

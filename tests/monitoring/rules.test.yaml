@@ -22,11 +22,13 @@ tests:
       - {series: 'mokv_connections{job="mokv", cluster="c", instance="a"}', values: '80x80'}
       - {series: 'mokv_connections_max{job="mokv", cluster="c", instance="a"}', values: '100x80'}
       - {series: 'mokv_tls_cert_expiry_timestamp_seconds{job="mokv", cluster="c", instance="a"}', values: '9000000x80'}
+      - {series: 'mokv_backup_healthy{job="mokv", cluster="c", instance="a"}', values: '1x80'}
       - {series: 'mokv_backup_age_seconds{job="mokv", cluster="c", instance="a"}', values: '4x80'}
       - {series: 'mokv_backup_verified_age_seconds{job="mokv", cluster="c", instance="a"}', values: '90000x80'}
       - {series: 'grpc_server_handled_total{job="mokv", cluster="c", instance="a", grpc_code="OK"}', values: '0+100x80'}
     alert_rule_test:
       - {eval_time: 20m, alertname: MokvNoLeader, exp_alerts: []}
+      - {eval_time: 20m, alertname: MokvBackupUnhealthy, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvBackupLate, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvBackupUnproven, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvNodeDown, exp_alerts: []}
@@ -98,6 +100,7 @@ tests:
       - {series: 'mokv_connections{job="mokv", cluster="c", instance="a"}', values: '90x80'}
       - {series: 'mokv_connections_max{job="mokv", cluster="c", instance="a"}', values: '100x80'}
       - {series: 'mokv_tls_cert_expiry_timestamp_seconds{job="mokv", cluster="c", instance="a"}', values: '100000x80'}
+      - {series: 'mokv_backup_healthy{job="mokv", cluster="c", instance="a"}', values: '0x80'}
       - {series: 'mokv_backup_age_seconds{job="mokv", cluster="c", instance="a"}', values: '600x80'}
       - {series: 'mokv_backup_verified_age_seconds{job="mokv", cluster="c", instance="a"}', values: '345600x80'}
       - {series: 'grpc_server_handled_total{job="mokv", cluster="c", instance="a", grpc_code="OK"}', values: '0+100x80'}
@@ -194,6 +197,13 @@ tests:
             exp_annotations:
               summary: more than 1 % of the calls to mökv c fail
               runbook: docs/operations.md#mokverrors
+      - eval_time: 20m
+        alertname: MokvBackupUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: the backup of mökv c is failing, or its health is unknown
+              runbook: docs/operations.md#mokvbackupunhealthy
       - eval_time: 20m
         alertname: MokvBackupLate
         exp_alerts:

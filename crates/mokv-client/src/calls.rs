@@ -15,6 +15,7 @@ use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::auth::auth_client::AuthClient;
 use mokv_proto::cluster::StatusRequest;
 use mokv_proto::cluster::cluster_client::ClusterClient;
+use mokv_proto::etcd::etcdserverpb::kv_client::KvClient as EtcdKvClient;
 use mokv_proto::inspect::inspect_client::InspectClient;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -127,6 +128,10 @@ impl Attempt {
 
     pub(crate) fn inspect(&self) -> InspectClient<ClusterChannel> {
         InspectClient::new(self.connection.streams.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    pub(crate) fn etcd(&self) -> EtcdKvClient<ClusterChannel> {
+        EtcdKvClient::new(self.connection.streams.clone())
     }
 
     pub(crate) fn auth(&self) -> AuthClient<ClusterChannel> {

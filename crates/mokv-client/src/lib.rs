@@ -197,6 +197,6 @@ pub mod messages {
     pub use mokv_proto::cluster::{ListMembersResponse, Member, Peer, PeerState, Role, StatusResponse};
     pub use mokv_proto::inspect::finding::Severity;
     pub use mokv_proto::inspect::{
-        BackupSpan, DiagnoseResponse, Event, Finding, GetBackupResponse, NodeReport, PrefixUsage,
+        BackupHealth, BackupSpan, DiagnoseResponse, Event, Finding, GetBackupResponse, NodeReport, PrefixUsage,
     };
 }

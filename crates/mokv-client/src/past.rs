@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use mokv_proto::etcd::etcdserverpb as etcd;
+use mokv_proto::etcd::etcdserverpb::request_op::Request as EtcdOp;
 use mokv_proto::inspect::read_past_request::Moment as WireMoment;
 use mokv_proto::inspect::{GetBackupRequest, GetBackupResponse, ReadPastRequest, TryBackupRequest};
 use tonic::Request;
@@ -31,15 +33,17 @@ pub struct Past {
     /// Time of the most recent write in this version of the store, in milliseconds since the Unix epoch, or 0 if
     /// unknown. A write is timestamped when it is proposed to Raft.
     pub time_ms: u64,
-    /// The pairs, sorted by key. Keys that are not valid UTF-8 are omitted.
+    /// The pairs whose keys are valid UTF-8, sorted by key.
     pub pairs: Vec<PastPair>,
+    /// The other pairs, sorted by key. Such keys can be written through the etcd API.
+    pub binary_pairs: Vec<PastPair<Bytes>>,
 }
 
 /// A historical key-value pair read from the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PastPair {
+pub struct PastPair<Key = String> {
     /// The key.
-    pub key: String,
+    pub key: Key,
     /// The value that the key had at the requested point in time.
     pub value: Bytes,
     /// Whether the key had a lease or a TTL.
@@ -98,11 +102,39 @@ impl Client {
         while let Some(message) = messages.message().await.map_err(|status| Error::of_stream(&status))? {
             past.revision = past.revision.max(message.revision);
             past.time_ms = past.time_ms.max(message.time_ms);
-            past.pairs.extend(message.pairs.into_iter().filter_map(|pair| {
-                let key = String::from_utf8(pair.key.to_vec()).ok()?;
-                Some(PastPair { key, value: pair.value, ends: pair.ends })
-            }));
+            for mokv_proto::inspect::PastPair { key, value, ends, .. } in message.pairs {
+                match str::from_utf8(&key) {
+                    Ok(text) => past.pairs.push(PastPair { key: text.to_owned(), value, ends }),
+                    Err(_) => past.binary_pairs.push(PastPair { key, value, ends }),
+                }
+            }
         }
         Ok(past)
+    }
+
+    /// Sets `key` to `value`, or deletes it if `value` is `None`, provided that the key was last modified at
+    /// `mod_revision`. A `mod_revision` of 0 means that the key must not exist. Returns whether the condition held.
+    ///
+    /// Unlike other writes, this one accepts a key that is not valid UTF-8. It is not retried if its answer is lost.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the request fails.
+    pub async fn replace_binary_key(&self, key: Bytes, mod_revision: u64, value: Option<Bytes>) -> Result<bool, Error> {
+        let compare = etcd::Compare {
+            key: key.clone(),
+            target: etcd::compare::CompareTarget::Mod.into(),
+            target_union: Some(etcd::compare::TargetUnion::ModRevision(mod_revision.cast_signed())),
+            ..etcd::Compare::default()
+        };
+        let write = match value {
+            Some(value) => EtcdOp::RequestPut(etcd::PutRequest { key, value, ..Default::default() }),
+            None => EtcdOp::RequestDeleteRange(etcd::DeleteRangeRequest { key, ..Default::default() }),
+        };
+        let success = vec![etcd::RequestOp { request: Some(write) }];
+        let txn = &etcd::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+        let answer =
+            self.ask(Effect::Write, |attempt| async move { attempt.etcd().txn(attempt.request(txn.clone())).await });
+        Ok(answer.await?.succeeded)
     }
 }

@@ -45,6 +45,8 @@ macro_rules! questions {
                 greet: Greet(GreetRequest) -> GreetResponse,
                 /// Fetches a node's health report and recent events.
                 report: Report(ReportRequest) -> ReportResponse,
+                /// Fetches the leader's knowledge of the continuous backup.
+                backup: Backup(BackupRequest) -> BackupResponse,
             }
             anybody {
                 /// Fetches a node's identity.

@@ -338,7 +338,8 @@ impl Cluster {
         if options.mode == Mode::Alone && !slot.bootstrap {
             options.mode = Mode::Join;
         }
-        options.wall_clock = WallClock::Since(self.inner.epoch);
+        options.wall_clock =
+            WallClock::Since(self.inner.epoch - backup::clock_offset(self.inner.plan.seed, host, start));
         options.begins_with_backup = self.begins_with().is_some();
         let gossip = self.inner.plan.gossip_options(host, count, slot.addr.clone());
         let (feed, surroundings) = gossip::feed();
@@ -378,7 +379,7 @@ impl Cluster {
         self.inner.observer.started(&node, host, &slot.disk, slot.excuse == Some(Excuse::OldDisk));
         self.inner.net.up(host, PeerService::new(node.clone()));
         if let Some(backup) = &self.inner.backup {
-            backup.start(&node);
+            backup.start(host, &node);
         }
         if let Some(disk) = self.begins_with() {
             node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk)))));

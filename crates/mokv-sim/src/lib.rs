@@ -32,5 +32,6 @@ pub mod plan;
 pub mod recorder;
 pub mod run;
 pub mod seed;
+mod share;
 pub mod trace;
 mod watcher;

@@ -504,7 +504,9 @@ impl Reference {
                 let before = self.store.revision();
                 let leases: BTreeSet<u64> = self.store.leases().iter().map(|lease| lease.id).collect();
                 let outcomes = self.store.apply(at, cluster_time, &commands).expect("committed commands should apply");
-                let mut changes = self.changes_after(before);
+                // Installing a backup resets the history, and no client writes meanwhile.
+                let installs = commands.iter().any(|command| matches!(command.op, Some(Op::Install(_))));
+                let mut changes = if installs { BTreeMap::new() } else { self.changes_after(before) };
                 let mut last = before;
                 for (command, outcome) in commands.iter().zip(&outcomes) {
                     let ended = match &command.op {
@@ -555,6 +557,7 @@ fn revision_of(outcome: &Outcome) -> Option<u64> {
         | OutcomeResult::SetAccess(_)
         | OutcomeResult::Compact(_)
         | OutcomeResult::BeginRevisions(_)
+        | OutcomeResult::Install(_)
         | OutcomeResult::RaiseLevel(_)
         | OutcomeResult::Rejected(_) => None,
     }

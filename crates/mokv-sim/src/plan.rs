@@ -20,6 +20,9 @@ use crate::disk;
 use crate::net::{Weather, gossip_addr};
 use crate::seed;
 
+/// Each of these seeds has a continuous backup. Of the other seeds, one in five has.
+const BACKUP_SEEDS: std::ops::Range<u64> = 1_000_000_000..2_000_000_000;
+
 /// Range of TTLs for keys and leases, in milliseconds. Chosen so that some expire during an election and others after
 /// it.
 const LIVES_MS: Range<u64> = 1000..6000;
@@ -232,7 +235,7 @@ impl Plan {
         if rng.random_bool(0.1) && nodes > 2 {
             plan.keep_leases();
         }
-        plan.backup = rng.random_bool(0.2);
+        plan.backup = rng.random_bool(0.2) || BACKUP_SEEDS.contains(&seed);
         plan
     }
 

@@ -131,7 +131,7 @@ where
 async fn safety(world: &World) {
     let (stop, stopped) = watch::channel(false);
     if let Some(backup) = world.cluster.backup() {
-        backup.disturb(world.cluster.plan().seed, world.cluster.plan().safety);
+        backup.disturb(&world.cluster, world.cluster.plan().safety);
     }
     let mut clients = client::start(&world.cluster, &world.recorder, &stopped);
     let mut nemesis = Nemesis::new(&world.cluster);
@@ -174,7 +174,7 @@ impl World {
             self.look_for_storms();
         }
         if let Some(backup) = self.cluster.backup().filter(|_| self.trace.violation().is_none()) {
-            backup.check(self.cluster.observer()).await;
+            backup.check(&self.cluster).await;
         }
     }
 

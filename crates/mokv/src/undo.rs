@@ -1,10 +1,11 @@
 //! The `mokv restore` command, which restores keys from the continuous backup into a running cluster.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use clap::Args;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, future, stream};
 use mokv_client::{Client, Compare, KeyRange, Moment, Pair, Past, Txn, TxnOp};
 
 use crate::cluster_args::ClusterArgs;
@@ -12,16 +13,19 @@ use crate::confirm::{confirm, is_interactive};
 use crate::exit::Failure;
 use crate::moment::{moment, parse_moment};
 use crate::output::{self, note};
-use crate::pair::line_key;
+use crate::pair::line_key_of_bytes;
 
 /// Maximum number of concurrent writes during a restore.
 const CONCURRENT_WRITES_MAX: usize = 64;
+
+/// Number of skipped keys that are named, except in a dry run, which names all.
+const NAMED_MAX: usize = 20;
 
 const EXAMPLES: &str = "\
 Requires a continuous backup (--backup-to) and read and write access to the keys. By default, only
 deleted keys are restored. With --exact, modified keys are also reverted and new keys are deleted.
 Watchers see the restore as ordinary writes. Keys are skipped if they have a lease or TTL, or if
-another client modifies them during the restore.
+another client modifies them during the restore. Skipped keys are counted and named.
 
 Examples:
   mokv restore --prefix users/ --at 12:02 --dry-run    preview the changes
@@ -71,6 +75,27 @@ enum Change {
     Delete(u64),
 }
 
+/// A change, and the key that it applies to.
+type Write = (Bytes, Change);
+
+/// The differences between the earlier and the present state.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Differences {
+    writes: Vec<Write>,
+    /// Differences that are left alone, because the key has or had a lease or a TTL.
+    expiring: Vec<Write>,
+}
+
+/// The result of applying the changes.
+#[derive(Default)]
+struct Applied {
+    written: usize,
+    /// Keys that another client modified after they were listed.
+    skipped: Vec<Bytes>,
+    /// Number of writes that failed, and the first of their errors.
+    failed: Option<(usize, mokv_client::Error)>,
+}
+
 impl UndoArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
@@ -91,11 +116,13 @@ impl UndoArgs {
         })?;
         let present = client.list(KeyRange::prefix(&self.prefix)).await?.all().await?;
         note(format_args!("{}", describe(&past)));
-        let changes = changes(&past, &present);
-        let (missing, changed, new) = count(&changes);
+        let Differences { writes, expiring } = differences(&past, &present);
+        let (missing, changed, new) = count(&writes);
         output::line(format_args!("+ {missing} missing   ~ {changed} changed since   - {new} new since"))?;
-        let wanted: Vec<(String, Change)> =
-            changes.into_iter().filter(|(_, change)| self.exact || matches!(change, Change::Add(_))).collect();
+        let is_wanted = |(_, change): &Write| self.exact || matches!(change, Change::Add(_));
+        let wanted: Vec<Write> = writes.into_iter().filter(is_wanted).collect();
+        let expiring: Vec<Bytes> = expiring.into_iter().filter(is_wanted).map(|(key, _)| key).collect();
+        name_skipped(&expiring, "with a lease or a TTL", if self.dry_run { usize::MAX } else { NAMED_MAX });
         if self.dry_run {
             for (key, change) in &wanted {
                 let sign = match change {
@@ -103,7 +130,7 @@ impl UndoArgs {
                     Change::Set(..) => '~',
                     Change::Delete(_) => '-',
                 };
-                output::line(format_args!("{sign} {}", line_key(key)))?;
+                output::line(format_args!("{sign} {}", line_key_of_bytes(key)))?;
             }
             note(format_args!("dry run: nothing was changed"));
             return Ok(());
@@ -120,14 +147,33 @@ impl UndoArgs {
             return Err(Failure::error("restore cancelled: nothing was changed"));
         }
         let total = wanted.len();
-        let done = restore(&client, wanted).await?;
-        output::line(format_args!("{done} {} as before", if done == 1 { "key is" } else { "keys are" }))?;
-        match total - done {
+        let Applied { written, skipped, failed } = restore(&client, wanted).await;
+        name_skipped(&skipped, "that changed during the restore", NAMED_MAX);
+        if let Some((count, error)) = failed {
+            return Err(Failure::from(error).and(format_args!(
+                "{written} of {total} keys were written, and {count} more may have been. Run the command again to \
+                 restore the rest"
+            )));
+        }
+        output::line(format_args!("{written} {} as before", if written == 1 { "key is" } else { "keys are" }))?;
+        match skipped.len() {
             0 => Ok(()),
             left => Err(Failure::error(format!(
                 "{left} keys were skipped because they changed during the restore: run the command again to review them"
             ))),
         }
+    }
+}
+
+/// Prints the number of skipped `keys`, and the names of the first `named_max`.
+fn name_skipped(keys: &[Bytes], kind: &str, named_max: usize) {
+    if keys.is_empty() {
+        return;
+    }
+    note(format_args!("skipped {} {} {kind}:", keys.len(), if keys.len() == 1 { "key" } else { "keys" }));
+    keys.iter().take(named_max).for_each(|key| note(format_args!("  {}", line_key_of_bytes(key))));
+    if keys.len() > named_max {
+        note(format_args!("  and {} more", keys.len() - named_max));
     }
 }
 
@@ -138,33 +184,36 @@ fn describe(past: &Past) -> String {
     }
 }
 
-/// Computes the writes needed to turn `present` back into `past`. Keys with a TTL or lease are skipped.
-fn changes(past: &Past, present: &[Pair]) -> Vec<(String, Change)> {
-    let mut present: BTreeMap<&str, &Pair> =
-        present.iter().filter(|pair| pair.key_bytes.is_empty()).map(|pair| (pair.key.as_str(), pair)).collect();
-    let mut changes = Vec::new();
-    for pair in &past.pairs {
-        let now = present.remove(pair.key.as_str());
-        let ends = pair.ends || now.is_some_and(ends);
-        match now {
-            _ if ends => {}
-            None => changes.push((pair.key.clone(), Change::Add(pair.value.clone()))),
-            Some(now) if now.value != pair.value => {
-                changes.push((pair.key.clone(), Change::Set(pair.value.clone(), now.mod_revision)));
+/// Computes the writes needed to turn `present` back into `past`.
+fn differences(past: &Past, present: &[Pair]) -> Differences {
+    let mut present: BTreeMap<&[u8], &Pair> = present
+        .iter()
+        .map(|pair| (if pair.key_bytes.is_empty() { pair.key.as_bytes() } else { &pair.key_bytes }, pair))
+        .collect();
+    let mut found = Differences::default();
+    let mut add = |key: &[u8], change, expires: bool| {
+        if expires { &mut found.expiring } else { &mut found.writes }.push((Bytes::copy_from_slice(key), change));
+    };
+    let text = past.pairs.iter().map(|pair| (pair.key.as_bytes(), &pair.value, pair.ends));
+    for (key, value, ended) in text.chain(past.binary_pairs.iter().map(|pair| (&pair.key[..], &pair.value, pair.ends)))
+    {
+        match present.remove(key) {
+            None => add(key, Change::Add(value.clone()), ended),
+            Some(now) if now.value != value || ended != ends(now) => {
+                add(key, Change::Set(value.clone(), now.mod_revision), ended || ends(now));
             }
             Some(_) => {}
         }
     }
-    let new = present.into_values().filter(|pair| !ends(pair));
-    changes.extend(new.map(|pair| (pair.key.clone(), Change::Delete(pair.mod_revision))));
-    changes
+    present.into_iter().for_each(|(key, pair)| add(key, Change::Delete(pair.mod_revision), ends(pair)));
+    found
 }
 
 fn ends(pair: &Pair) -> bool {
     pair.lease_id.is_some() || pair.ttl.is_some()
 }
 
-fn count(changes: &[(String, Change)]) -> (usize, usize, usize) {
+fn count(changes: &[Write]) -> (usize, usize, usize) {
     let of = |is: fn(&Change) -> bool| changes.iter().filter(|(_, change)| is(change)).count();
     (
         of(|change| matches!(change, Change::Add(_))),
@@ -173,18 +222,34 @@ fn count(changes: &[(String, Change)]) -> (usize, usize, usize) {
     )
 }
 
-/// Applies the changes, skipping keys that were modified after they were listed. Returns the number of changes applied.
-async fn restore(client: &Client, changes: Vec<(String, Change)>) -> Result<usize, Failure> {
-    let done = stream::iter(changes).map(|(key, change)| async move {
-        let (revision, op) = match change {
-            Change::Add(value) => (0, TxnOp::from(TxnOp::set(&key, value))),
-            Change::Set(value, revision) => (revision, TxnOp::from(TxnOp::set(&key, value))),
-            Change::Delete(revision) => (revision, TxnOp::from(TxnOp::delete(&key))),
-        };
-        let txn = Txn::new().when(Compare::mod_revision(&key).equals(revision)).then(op);
-        client.txn(txn).await.map(|answer| usize::from(answer.succeeded)).map_err(Failure::of_write)
-    });
-    done.buffer_unordered(CONCURRENT_WRITES_MAX).try_fold(0, |sum, done| async move { Ok(sum + done) }).await
+/// Applies the changes, skipping keys that were modified after they were listed. After a failure, it starts no new
+/// write, but waits for those in flight so that the count is right.
+async fn restore(client: &Client, changes: Vec<Write>) -> Applied {
+    let applied = RefCell::new(Applied::default());
+    let changes = stream::iter(changes).take_while(|_| future::ready(applied.borrow().failed.is_none()));
+    let apply = async |(key, change): Write| {
+        let written = write(client, &key, change).await;
+        let mut applied = applied.borrow_mut();
+        match written {
+            Ok(true) => applied.written += 1,
+            Ok(false) => applied.skipped.push(key),
+            Err(error) => applied.failed.get_or_insert((0, error)).0 += 1,
+        }
+    };
+    changes.for_each_concurrent(CONCURRENT_WRITES_MAX, apply).await;
+    applied.take()
+}
+
+/// Applies one change. Returns `false` if the key was modified after it was listed.
+async fn write(client: &Client, key: &Bytes, change: Change) -> Result<bool, mokv_client::Error> {
+    let (revision, value) = match change {
+        Change::Add(value) => (0, Some(value)),
+        Change::Set(value, revision) => (revision, Some(value)),
+        Change::Delete(revision) => (revision, None),
+    };
+    let Ok(text) = str::from_utf8(key) else { return client.replace_binary_key(key.clone(), revision, value).await };
+    let op = value.map_or_else(|| TxnOp::from(TxnOp::delete(text)), |value| TxnOp::set(text, value).into());
+    Ok(client.txn(Txn::new().when(Compare::mod_revision(text).equals(revision)).then(op)).await?.succeeded)
 }
 
 #[cfg(test)]
@@ -205,14 +270,17 @@ mod tests {
         };
         let pairs =
             vec![was("gone", "1", false), was("other", "1", false), was("same", "1", false), was("lock", "1", true)];
-        let past = Past { revision: 5, time_ms: 0, pairs };
+        let binary_pairs = vec![PastPair { key: Bytes::from_static(b"\xff"), value: "1".into(), ends: false }];
+        let past = Past { revision: 5, time_ms: 0, pairs, binary_pairs };
         let present = [is("other", "2", 0), is("same", "1", 0), is("new", "1", 0), is("session", "1", 7)];
-        let expected = [
-            ("gone".to_owned(), Change::Add("1".into())),
-            ("other".to_owned(), Change::Set("1".into(), 9)),
-            ("new".to_owned(), Change::Delete(9)),
+        let writes = vec![
+            ("gone".into(), Change::Add("1".into())),
+            ("other".into(), Change::Set("1".into(), 9)),
+            (Bytes::from_static(b"\xff"), Change::Add("1".into())),
+            ("new".into(), Change::Delete(9)),
         ];
-        assert_eq!(changes(&past, &present), expected);
-        assert_eq!(count(&expected), (1, 1, 1));
+        assert_eq!(count(&writes), (2, 1, 1));
+        let expiring = vec![("lock".into(), Change::Add("1".into())), ("session".into(), Change::Delete(9))];
+        assert_eq!(differences(&past, &present), Differences { writes, expiring });
     }
 }

@@ -103,6 +103,13 @@ groups:
         annotations:
           summary: 'the certificate of mökv node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
           runbook: docs/operations.md#mokvcertificateexpires
+      - alert: MokvBackupUnhealthy
+        expr: max by (cluster) (mokv_backup_healthy{job="mokv"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'the backup of mökv {{ $labels.cluster }} is failing, or its health is unknown'
+          runbook: docs/operations.md#mokvbackupunhealthy
       - alert: MokvBackupLate
         expr: mokv_backup_age_seconds{job="mokv"} > 300
         labels: {severity: warning}

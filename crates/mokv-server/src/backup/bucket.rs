@@ -3,33 +3,22 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
-use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use http_body_util::BodyExt;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy;
-use hyper_util::client::legacy::connect::HttpConnector as TcpConnector;
-use hyper_util::rt::TokioExecutor;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
-};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
-use tokio::time::timeout;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use object_store::{BackoffConfig, ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 
-use super::target::{Target, TargetError, TargetFuture};
+use super::http::Connector;
+use super::target::{Listed, Target, TargetError, TargetFuture};
 
-/// Timeout for one HTTP request, including the response body. It must allow for objects of several megabytes.
+/// Default timeout for one HTTP request, including the response body. It must allow for objects of several megabytes.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum time to spend retrying a failed request. After that, the operation fails and the next backup cycle tries
@@ -57,7 +46,15 @@ pub(super) fn is_provider_variable(url: &str, name: &str) -> bool {
 pub(super) struct Bucket {
     url: String,
     store: Arc<dyn ObjectStore>,
+    /// The same S3 bucket, with a checksum on each upload. Object Lock requires one, but some servers reject it.
+    with_checksum: Option<Arc<dyn ObjectStore>>,
+    /// Whether the bucket has refused an upload without a checksum.
+    needs_checksum: AtomicBool,
+    /// Whether listings arrive in ascending order. Those of S3's directory buckets do not.
+    is_sorted: bool,
     folder: Path,
+    /// The folder's name with percent signs, accents and the like encoded, as release `15c221b` wrote it.
+    encoded_folder: Path,
 }
 
 impl fmt::Debug for Bucket {
@@ -78,56 +75,45 @@ impl Bucket {
         if bucket.is_empty() {
             return Err(format!("{url} has no bucket name: expected {scheme}://BUCKET/FOLDER"));
         }
-        let connector = Connector { tls: Arc::new(tls(ca)?) };
+        let connector = Connector::new(variables, ca)?;
         let retry = RetryConfig { retry_timeout: RETRY_MAX, max_retries: 5, backoff: BackoffConfig::default() };
+        let client = ClientOptions::new().with_timeout(REQUEST_MAX).with_allow_http(true);
         let variables = || variables.iter().map(|(name, value)| (name.to_ascii_lowercase(), value));
+        let (mut with_checksum, mut is_sorted) = (None, true);
         // Set the bucket last, so that no variable can replace it.
         let store: Arc<dyn ObjectStore> = match scheme {
             "s3" => {
-                let mut builder = AmazonS3Builder::new();
+                let mut builder = AmazonS3Builder::new().with_client_options(client);
                 for (name, value) in variables() {
                     if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
                         builder = builder.with_config(key, value);
                     }
                 }
-                let built = builder
-                    .with_bucket_name(bucket)
-                    .with_allow_http(true)
-                    .with_retry(retry)
-                    .with_http_connector(connector)
-                    .build();
-                Arc::new(built.map_err(failed)?)
+                is_sorted = !bucket.ends_with("--x-s3");
+                let builder = builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(connector);
+                let checked = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map_err(failed)?;
+                with_checksum = Some(Arc::new(checked) as _);
+                Arc::new(builder.build().map_err(failed)?)
             }
             "gs" => {
-                let mut builder = GoogleCloudStorageBuilder::new();
+                let mut builder = GoogleCloudStorageBuilder::new().with_client_options(client);
                 for (name, value) in variables() {
                     if let Ok(key) = name.parse::<GoogleConfigKey>() {
                         builder = builder.with_config(key, value);
                     }
                 }
-                Arc::new(
-                    builder
-                        .with_bucket_name(bucket)
-                        .with_retry(retry)
-                        .with_http_connector(connector)
-                        .build()
-                        .map_err(failed)?,
-                )
+                let builder = builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(connector);
+                Arc::new(builder.build().map_err(failed)?)
             }
             "az" => {
-                let mut builder = MicrosoftAzureBuilder::new();
+                let mut builder = MicrosoftAzureBuilder::new().with_client_options(client);
                 for (name, value) in variables() {
                     if let Ok(key) = name.parse::<AzureConfigKey>() {
                         builder = builder.with_config(key, value);
                     }
                 }
-                let built = builder
-                    .with_container_name(bucket)
-                    .with_allow_http(true)
-                    .with_retry(retry)
-                    .with_http_connector(connector)
-                    .build();
-                Arc::new(built.map_err(failed)?)
+                let builder = builder.with_container_name(bucket).with_retry(retry).with_http_connector(connector);
+                Arc::new(builder.build().map_err(failed)?)
             }
             _ => {
                 return Err(format!(
@@ -136,7 +122,25 @@ impl Bucket {
                 ));
             }
         };
-        Ok(Self { url: url.to_owned(), store, folder: Path::from(folder) })
+        let encoded_folder = Path::from(folder);
+        // Take the name literally, as `aws s3` does, unless it is no valid object name.
+        let folder = Path::parse(folder).unwrap_or_else(|_| encoded_folder.clone());
+        let needs_checksum = AtomicBool::new(false);
+        Ok(Self { url: url.to_owned(), store, with_checksum, needs_checksum, is_sorted, folder, encoded_folder })
+    }
+
+    /// Switches to the folder with the encoded name if release `15c221b` has left a backup there.
+    pub(super) async fn find_folder(self) -> Result<Self, TargetError> {
+        if self.folder == self.encoded_folder {
+            return Ok(self);
+        }
+        let first = self.store.list(Some(&self.encoded_folder)).next().await;
+        match first {
+            Some(Ok(_)) => Ok(Self { folder: self.encoded_folder.clone(), ..self }),
+            // Credentials that are limited to the literal folder cannot have written to the other one.
+            Some(Err(error)) if !in_full(&error).contains("403 Forbidden") => Err(self.failed("", &error)),
+            _ => Ok(self),
+        }
     }
 
     fn path(&self, name: &str) -> Path {
@@ -173,15 +177,27 @@ impl Target for Bucket {
 
     fn list<'a>(&'a self, folder: &'a str, after: &'a str) -> TargetFuture<'a, Vec<String>> {
         Box::pin(async move {
+            Ok(self.page(folder, after, usize::MAX).await?.into_iter().map(|object| object.name).collect())
+        })
+    }
+
+    fn page<'a>(&'a self, folder: &'a str, after: &'a str, limit: usize) -> TargetFuture<'a, Vec<Listed>> {
+        Box::pin(async move {
             let path = self.path(folder);
             let objects = match after {
                 "" => self.store.list(Some(&path)),
                 after => self.store.list_with_offset(Some(&path), &path.clone().join(after)),
             };
-            let names = objects.map_ok(|object| object.location.filename().unwrap_or_default().to_owned());
-            let mut names: Vec<String> = names.try_collect().await.map_err(|error| self.failed(folder, &error))?;
-            names.sort();
-            Ok(names)
+            let listed = |object: ObjectMeta| Listed {
+                name: object.location.filename().unwrap_or_default().to_owned(),
+                size: Some(object.size),
+                modified_ms: u64::try_from(object.last_modified.timestamp_millis()).ok(),
+            };
+            let objects = objects.map_ok(listed).take(if self.is_sorted { limit } else { usize::MAX });
+            let mut page: Vec<Listed> = objects.try_collect().await.map_err(|error| self.failed(folder, &error))?;
+            page.sort_by(|one, other| one.name.cmp(&other.name));
+            page.truncate(limit);
+            Ok(page)
         })
     }
 
@@ -203,7 +219,30 @@ impl Target for Bucket {
 
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> TargetFuture<'a, ()> {
         Box::pin(async move {
-            self.store.put(&self.path(name), bytes.into()).await.map_err(|error| self.failed(name, &error))?;
+            let path = self.path(name);
+            let checked = self.with_checksum.as_ref();
+            let store = checked.filter(|_| self.needs_checksum.load(Ordering::Relaxed)).unwrap_or(&self.store);
+            let stored = match (store.put(&path, bytes.clone().into()).await, checked) {
+                (Err(error), Some(checked)) if in_full(&error).contains("Content-MD5") => {
+                    self.needs_checksum.store(true, Ordering::Relaxed);
+                    checked.put(&path, bytes.into()).await
+                }
+                (stored, _) => stored,
+            };
+            stored.map(drop).map_err(|error| self.failed(name, &error))
+        })
+    }
+
+    fn delete_all<'a>(&'a self, names: &'a [String]) -> TargetFuture<'a, ()> {
+        Box::pin(async move {
+            let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+            let mut deleted = self.store.delete_stream(stream::iter(paths).boxed());
+            while let Some(result) = deleted.next().await {
+                match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(self.failed("", &error)),
+                }
+            }
             Ok(())
         })
     }
@@ -218,58 +257,71 @@ impl Target for Bucket {
     }
 }
 
-/// Builds a TLS configuration that trusts the system's root certificates and the certificates in `ca`.
-fn tls(ca: Option<&[u8]>) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    // Skip system certificates that cannot be parsed. If no trusted roots remain, HTTPS requests fail later with an
-    // error.
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    for certificate in ca.into_iter().flat_map(CertificateDer::pem_slice_iter) {
-        let added = certificate
-            .map_err(|error| error.to_string())
-            .and_then(|certificate| roots.add(certificate).map_err(|error| error.to_string()));
-        added.map_err(|error| format!("invalid ca.crt in backup-secrets: {error}"))?;
-    }
-    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
-}
-
-/// Creates HTTP clients with our TLS configuration for the `object_store` crate.
-#[derive(Debug)]
-struct Connector {
-    tls: Arc<ClientConfig>,
-}
-
-#[derive(Debug)]
-struct Http(legacy::Client<HttpsConnector<TcpConnector>, HttpRequestBody>);
-
-impl HttpConnector for Connector {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let tls = (*self.tls).clone();
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
-        Ok(HttpClient::new(Http(legacy::Client::builder(TokioExecutor::new()).build(connector))))
-    }
-}
-
-#[async_trait::async_trait]
-impl HttpService for Http {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let answered = async {
-            let answer = self.0.request(request).await.map_err(|error| {
-                let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
-                HttpError::new(kind, error)
-            })?;
-            let (parts, body) = answer.into_parts();
-            let body = body.collect().await.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
-            Ok(HttpResponse::from_parts(parts, body.to_bytes().into()))
-        };
-        let timed_out = |_| HttpError::new(HttpErrorKind::Timeout, std::io::Error::from(ErrorKind::TimedOut));
-        timeout(REQUEST_MAX, answered).await.map_err(timed_out)?
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    /// Uploads an empty object to `url`. A server on loopback, whose address the variable `via` holds, gives the
+    /// `answers` in turn. Returns the result and the requests.
+    async fn upload(url: &str, via: &str, answers: &[&str]) -> (Result<(), String>, Vec<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = format!("http://{}", listener.local_addr().expect("an address"));
+        let variables = [
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+            ("AWS_ENDPOINT", "http://127.0.0.2:9"),
+            (via, &address),
+        ];
+        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let bucket = Bucket::open(url, &variables, None).expect("a bucket");
+        let mut requests = Vec::new();
+        let serve = async {
+            for answer in answers {
+                let (mut stream, mut request) = (listener.accept().await.expect("a client").0, Vec::new());
+                while !request.ends_with(b"\r\n\r\n") {
+                    request.push(stream.read_u8().await.expect("a request"));
+                }
+                requests.push(String::from_utf8(request).expect("text"));
+                let answer = format!("HTTP/1.1 {}", answer.replacen("\n", "\r\nETag: 1\r\nConnection: close\r\n", 1));
+                stream.write_all(answer.as_bytes()).await.expect("an answer");
+            }
+            drop(listener);
+            std::future::pending().await
+        };
+        let stored = tokio::select! {
+            stored = bucket.put("x", Bytes::new()) => stored,
+            never = serve => never,
+        };
+        (stored.map_err(|error| error.problem), requests)
+    }
+
+    const OK: &str = "200 OK\n\r\n";
+
+    #[tokio::test]
+    async fn an_upload_goes_through_the_proxy_to_the_folder_as_it_was_typed() {
+        let (stored, requests) = upload("s3://b/m\u{f6}kv 100%", "http_proxy", &[OK]).await;
+        assert_eq!(stored, Ok(()));
+        assert!(requests[0].starts_with("PUT http://127.0.0.2:9/b/m%C3%B6kv%20100%25/x "), "{requests:?}");
+    }
+
+    #[tokio::test]
+    async fn a_checksum_is_added_once_object_lock_asks_for_it() {
+        let refusal = "400 Bad Request\n\r\nContent-MD5 OR x-amz-checksum- HTTP header is required";
+        let (stored, requests) = upload("s3://b/f", "AWS_ENDPOINT", &[refusal, OK]).await;
+        let checksums: Vec<bool> = requests.iter().map(|request| request.contains("x-amz-checksum-sha256")).collect();
+        assert_eq!((stored, checksums), (Ok(()), vec![false, true]));
+    }
+
+    #[tokio::test]
+    async fn only_a_redirect_that_repeats_the_upload_is_followed() {
+        let (stored, requests) = upload("s3://b/f", "AWS_ENDPOINT", &["307 Moved\nLocation: /there\r\n\r\n", OK]).await;
+        assert!(stored.is_ok() && requests[1].starts_with("PUT /there "), "{stored:?} {requests:?}");
+        let (stored, _) = upload("s3://b/f", "AWS_ENDPOINT", &["303 See Other\nLocation: /login\r\n\r\n", OK]).await;
+        assert!(stored.as_ref().is_err_and(|problem| problem.contains("redirects to")), "{stored:?}");
+    }
 
     #[test]
     fn only_the_url_names_the_bucket() {

@@ -3,14 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::names::{BaseName, LogName, PartName, ProofName};
+use super::clock::DAY_MS;
+use super::names::{BaseName, LogName, Note, PartName, ProofName};
 use crate::environment::mutants::mutant;
-
-const DAY_MS: u64 = 86_400_000;
-
-/// Maximum number of old snapshots to delete after each new snapshot. This limits the damage if the leader's clock
-/// jumps far ahead.
-const EXPIRED_MAX: usize = 2;
 
 /// Number of most recent snapshots that are always kept, regardless of their age.
 const KEPT: usize = 2;
@@ -59,6 +54,15 @@ pub struct Catalog {
     proofs: BTreeSet<ProofName>,
 }
 
+/// How much time has certainly passed, for deciding what has expired. The default trusts no clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Elapsed {
+    /// Time since the newest snapshot was taken, in milliseconds.
+    pub(super) since_newest_ms: u64,
+    /// Whether the target's own clock agrees with the time in the newest snapshot's name.
+    pub(super) is_newest_confirmed: bool,
+}
+
 /// Backup objects that are no longer needed and can be deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expired {
@@ -92,6 +96,45 @@ impl Catalog {
         Self { logs, bases, unfinished, proofs }
     }
 
+    /// Replaces the catalog's log objects.
+    pub(super) fn with_logs(self, logs: impl IntoIterator<Item = LogName>) -> Self {
+        let mut logs: Vec<LogName> = logs.into_iter().collect();
+        logs.sort_by_key(|log| (log.first, log.last));
+        Self { logs, ..self }
+    }
+
+    /// Leaves out the objects that `notes` call damaged.
+    pub(super) fn without_damaged(mut self, notes: &[Note]) -> Self {
+        for note in notes {
+            match note {
+                Note::DamagedLog(damaged) => self.logs.retain(|log| log != damaged),
+                Note::DamagedPart(part) => drop(self.bases.remove(&part.base)),
+                Note::Alive { .. } | Note::Origin { .. } => {}
+            }
+        }
+        self
+    }
+
+    /// Leaves out the snapshots that `is_kept` rejects.
+    pub(super) fn retain_bases(&mut self, is_kept: impl Fn(&BaseName) -> bool) {
+        self.bases.retain(|base, _| is_kept(base));
+    }
+
+    /// Returns the complete snapshots, oldest first.
+    pub(super) fn bases(&self) -> Vec<BaseName> {
+        self.bases.keys().copied().collect()
+    }
+
+    /// Returns the parts of all incomplete snapshots.
+    pub(super) fn unfinished(&self) -> &[PartName] {
+        &self.unfinished
+    }
+
+    /// Returns the records of successful test restores.
+    pub(super) fn proofs(&self) -> impl Iterator<Item = ProofName> {
+        self.proofs.iter().copied()
+    }
+
     /// Returns the newest complete snapshot.
     pub fn newest_base(&self) -> Option<BaseName> {
         self.bases.last_key_value().map(|(base, _)| *base)
@@ -103,9 +146,9 @@ impl Catalog {
         (0..count).map(|number| PartName { base, number, is_last: number + 1 == count }).collect()
     }
 
-    /// Returns the record of the most recent successful test restore.
+    /// Returns the record of the most recent successful test restore. It goes by log index, because clocks can jump.
     pub fn proof(&self) -> Option<ProofName> {
-        self.proofs.last().copied()
+        self.proofs().max_by_key(|proof| proof.index)
     }
 
     /// Returns the log objects to replay after entry `index`, in order, stopping at the first gap. Consecutive objects
@@ -129,6 +172,16 @@ impl Catalog {
         }
     }
 
+    /// Like [`Catalog::after`], but continues after each gap.
+    pub(super) fn across_gaps(&self, index: u64) -> Vec<LogName> {
+        let mut path = self.after(index);
+        loop {
+            let end = path.last().map_or(index, |log| log.last);
+            let Some(next) = self.logs.iter().find(|log| log.last > end) else { return path };
+            path.extend(self.after(next.first - 1));
+        }
+    }
+
     /// Returns whether the log ends at entry `index` although the backup has later objects.
     pub(super) fn has_gap_after(&self, index: u64) -> bool {
         let has_later =
@@ -142,7 +195,7 @@ impl Catalog {
         for log in self.after(base.index) {
             end.index = log.last;
             end.revision = end.revision.max(log.revision);
-            end.time_ms = end.time_ms.max(log.time_ms);
+            end.time_ms = base.time_ms.max(log.time_ms);
         }
         end
     }
@@ -174,20 +227,44 @@ impl Catalog {
 
     /// Returns the backup objects that are not needed to restore any point in the last `keep_ms` milliseconds.
     ///
-    /// The cutoff is the time of the newest snapshot, minus `keep_ms`, minus one extra day. A snapshot expires if the
-    /// next snapshot was also taken before the cutoff. The two newest snapshots and the snapshot used by the last test
-    /// restore are always kept.
+    /// A snapshot expires once the next snapshot is older than `keep_ms` plus one day. Ages are counted back from the
+    /// newest snapshot. The two newest snapshots and the snapshot used by the last test restore are always kept.
     pub fn expired(&self, keep_ms: u64) -> Expired {
-        let bases: Vec<BaseName> = self.bases.keys().copied().collect();
+        self.expired_after(keep_ms, Elapsed::default())
+    }
+
+    /// Returns the age of each snapshot in milliseconds, oldest first. A jump of the clock adds at most one day.
+    ///
+    /// A running cluster takes a snapshot every day. A longer step between two snapshots is downtime or a wrong clock,
+    /// and counts as one day unless the target's clock confirms it.
+    pub(super) fn ages(&self, elapsed: Elapsed) -> Vec<u64> {
+        let times: Vec<i128> = self.bases.keys().map(|base| base.time_ms.into()).collect();
+        let Some(&newest) = times.last() else { return Vec::new() };
+        let day = i128::from(DAY_MS);
+        let steps: Vec<i128> = times.windows(2).map(|pair| (pair[1] - pair[0]).clamp(-day, day)).chain([0]).collect();
+        let (mut counted, mut latest) = (steps.iter().sum::<i128>(), None);
+        let age = |(time, step): (&i128, &i128)| {
+            // A snapshot is never older than an earlier one, and a time in the future says nothing.
+            latest = latest.max(Some(*time).filter(|time| *time <= newest));
+            let by_clock = latest.filter(|_| elapsed.is_newest_confirmed).map_or(0, |latest| newest - latest);
+            let age = u64::try_from(counted.max(by_clock)).unwrap_or(0);
+            counted -= step;
+            age.saturating_add(elapsed.since_newest_ms)
+        };
+        times.iter().zip(&steps).map(age).collect()
+    }
+
+    /// Like [`Catalog::expired`], but also counts the time that has `elapsed`.
+    pub(super) fn expired_after(&self, keep_ms: u64, elapsed: Elapsed) -> Expired {
+        let (bases, ages) = (self.bases(), self.ages(elapsed));
         let Some(newest) = bases.last() else { return Expired::default() };
         let proven = self.proof().and_then(|proof| bases.iter().rfind(|base| base.index <= proof.index));
         let candidates = bases.len().saturating_sub(KEPT);
         let is_expired = |(number, base): &(usize, &BaseName)| {
-            let next = bases[number + 1];
-            let is_needed = next.time_ms.saturating_add(keep_ms).saturating_add(DAY_MS) >= newest.time_ms;
+            let is_needed = ages[number + 1] <= keep_ms.saturating_add(DAY_MS);
             Some(*base) != proven && (!is_needed || mutant!(BackupForgetsEarly))
         };
-        let gone = bases[..candidates].iter().enumerate().take_while(is_expired).take(EXPIRED_MAX).count();
+        let gone = bases[..candidates].iter().enumerate().take_while(is_expired).count();
         // Delete each snapshot's last part first. This marks the snapshot as incomplete, so a restore never picks a
         // partially deleted one.
         let mut parts: Vec<PartName> =
@@ -254,12 +331,27 @@ mod tests {
             catalog.expired(30 * DAY_MS).parts.iter().map(|part| part.base.index).collect::<Vec<_>>()
         };
         let whole = catalog(&days, &logs, &[]);
-        assert_eq!(gone(&whole), [0, 10], "two at a time");
-        assert_eq!(whole.expired(30 * DAY_MS).logs.last(), Some(&log(20, 20)));
         assert_eq!(gone(&catalog(&days[..32], &logs, &[])), [0; 0], "day 1 is 30 days old, and is needed");
+        assert_eq!(gone(&whole), [0, 10, 20, 30, 40, 50, 60]);
+        assert_eq!(whole.expired(30 * DAY_MS).logs.last(), Some(&log(70, 70)));
         assert_eq!(gone(&catalog(&days, &logs, &[ProofName { time_ms: 0, index: 15 }])), [0], "day 1 is proven");
-        let jump = BaseName { time_ms: 9000 * DAY_MS, ..base(40) };
-        assert_eq!(gone(&catalog(&[base(0), base(1), jump], &logs, &[])), [0], "the newest two stay");
+        let waited = Elapsed { since_newest_ms: 99 * DAY_MS, ..Elapsed::default() };
+        assert_eq!(whole.expired_after(30 * DAY_MS, waited).parts.len(), 38, "the newest two stay");
+    }
+
+    #[test]
+    fn a_jump_of_the_clock_ages_no_snapshot_by_more_than_a_day() {
+        let ages = |days: &[u64], is_newest_confirmed| {
+            let bases: Vec<_> =
+                (0..).zip(days).map(|(index, day)| BaseName { time_ms: day * DAY_MS, ..base(index) }).collect();
+            let ages = catalog(&bases, &[], &[]).ages(Elapsed { since_newest_ms: 0, is_newest_confirmed });
+            ages.iter().map(|age| age / DAY_MS).collect::<Vec<_>>()
+        };
+        assert_eq!(ages(&[100, 101, 9000], false), [2, 1, 0], "ahead");
+        assert_eq!(ages(&[100, 9000, 100, 9000, 100, 101], false), [1, 0, 1, 0, 1, 0], "two leaders disagree");
+        assert_eq!(ages(&[100, 9000, 101, 102], true), [2, 2, 1, 0], "ahead and back");
+        assert_eq!(ages(&[100, 0, 101, 102], true), [2, 2, 1, 0], "behind and back");
+        assert_eq!(ages(&[100, 101, 150], true), [50, 49, 0], "the cluster was off");
     }
 
     #[cfg(mokv_mutants)]

@@ -1,21 +1,25 @@
-//! Verifies the backup once a day with a test restore. A follower loads the backup into memory and, if that succeeds,
-//! uploads a marker object to record the result.
+//! Verifies the backup with a test restore, once a day and on demand. A node loads the backup into memory. It then
+//! records its success in the backup, or tells the leader which objects are damaged.
 
 use std::time::Duration;
 
-use rand::RngExt;
+use bytes::Bytes;
+use mokv_proto::inspect::BackupHealth;
+use mokv_proto::internal::{BackupRequest, BackupResponse};
+use rand::{Rng, RngExt};
 use tokio::time::sleep;
 
-use super::load::load;
-use super::names::ProofName;
-use super::{Backup, BackupError, Catalog, Moment, proof_path};
-use crate::types::units::millis;
+use super::clock::DAY_MS;
+use super::load::Restoring;
+use super::marker::CHECK_FOLDER;
+use super::names::{ProofName, proof_path};
+use super::{Backup, BackupError, Moment};
 
 /// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Interval between test restores of the backup (one day).
-const PROOF_INTERVAL_MS: u64 = 86_400_000;
+/// Time in milliseconds that a test restore waits for the leader to check, repair and upload.
+const LEADER_WITHIN_MS: u64 = 30_000;
 
 /// Periodically verifies the backup with a test restore. The leader does this only if it is the sole voter.
 pub(super) async fn run(backup: Backup) {
@@ -23,29 +27,34 @@ pub(super) async fn run(backup: Backup) {
         // Add jitter, so that the nodes do not all start a test restore at the same time.
         let pause = LOOK_INTERVAL.mul_f64(backup.node().tasks().rng().random_range(0.5..1.5));
         sleep(pause).await;
-        if let Err(error) = backup.drill_if_due().await {
+        if backup.is_drill_due()
+            && let Err(error) = backup.drill().await
+        {
             tracing::error!(%error, "test restore of the backup failed");
         }
     }
 }
 
 impl Backup {
-    async fn drill_if_due(&self) -> Result<(), BackupError> {
-        let Some(folder) = self.folder() else { return Ok(()) };
-        // Skip listing the log objects. There can be very many, and this check does not need them.
-        let parts = self.inner.target.list(&format!("{folder}base"), "").await?;
-        let proofs = self.inner.target.list(&format!("{folder}proof"), "").await?;
-        let catalog = Catalog::new(&[], &parts, &proofs);
-        if let Some(proof) = catalog.proof() {
-            self.inner.progress.send_modify(|progress| progress.proven_ms = progress.proven_ms.max(proof.time_ms));
-        }
-        let now = millis(self.node().options().wall_clock.now());
-        let is_due = catalog.proof().is_none_or(|proof| proof.time_ms.saturating_add(PROOF_INTERVAL_MS) < now);
-        let others = self.node().raft().members().iter().filter(|member| member.is_voter).count() > 1;
-        if !is_due || catalog.newest_base().is_none() || others && self.node().raft().is_leader() {
-            return Ok(());
-        }
-        self.drill().await.map(drop)
+    fn is_drill_due(&self) -> bool {
+        let (state, raft) = (self.known_state(), self.node().raft());
+        let is_old = self.now_ms().abs_diff(state.proven_ms) > DAY_MS || state.proven_ms == 0;
+        let has_others = raft.members().iter().filter(|member| member.is_voter).count() > 1;
+        let has_failed = self.inner.drill_error.borrow().is_some();
+        has_failed || (is_old && !state.spans.is_empty() && !(has_others && raft.is_leader()))
+    }
+
+    /// Checks access to the backup location by writing, reading, listing and deleting a test object.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BackupError::Target`] for the first operation that fails.
+    pub async fn check_rights(&self) -> Result<(), BackupError> {
+        let (target, name) = (self.target(), format!("{CHECK_FOLDER}/{:016x}", self.node().tasks().rng().next_u64()));
+        target.put(&name, Bytes::from_static(b"mokv")).await?;
+        target.get(&name).await?;
+        target.list(CHECK_FOLDER, "").await?;
+        Ok(target.delete(&name).await?)
     }
 
     /// Verifies the backup by restoring its latest state into memory and checking the recorded state hashes. On
@@ -53,20 +62,59 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// Fails if the backup is empty, corrupt or inaccessible.
+    /// Fails if the backup is empty, corrupt or inaccessible, or if the leader does not find it healthy.
     pub async fn drill(&self) -> Result<(ProofName, u64), BackupError> {
-        let folder = self.folder().ok_or_else(|| BackupError::Empty(self.inner.target.name()))?;
-        let _alone = self.inner.loading.lock().await;
-        let restored = load(&*self.inner.target, &folder, Moment::Newest).await?;
-        let stats = restored.store.stats();
-        self.node().tasks().free(restored);
-        let proof = ProofName {
-            time_ms: millis(self.node().options().wall_clock.now()),
-            index: stats.applied.map_or(0, |applied| applied.index),
+        let tested = self.restore_and_record().await;
+        self.inner.drill_error.send_replace(tested.as_ref().err().map(ToString::to_string));
+        let (proof, revision) = tested?;
+        tracing::info!(revision, "test restore of the backup succeeded");
+        let state = self.have_leader_check(Vec::new()).await.state.unwrap_or_default();
+        if state.health() == BackupHealth::Healthy {
+            Ok((proof, revision))
+        } else {
+            Err(BackupError::Unhealthy(state.problem))
+        }
+    }
+
+    async fn have_leader_check(&self, damaged: Vec<String>) -> BackupResponse {
+        self.ask_leader(BackupRequest { check_within_ms: LEADER_WITHIN_MS, upload: true, damaged }).await
+    }
+
+    async fn restore_and_record(&self) -> Result<(ProofName, u64), BackupError> {
+        let folder = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
+        let alone = self.inner.loading.lock().await;
+        let BackupResponse { state, index: expected } = self.have_leader_check(Vec::new()).await;
+        if let Some(state) = state.filter(|state| state.health() == BackupHealth::Failing) {
+            return Err(BackupError::Unhealthy(state.problem));
+        }
+        let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
+        let stats = match restoring.load(Moment::Newest).await {
+            Ok(restored) => {
+                let stats = restored.store.stats();
+                self.room().free(restored.store).await;
+                Ok(stats)
+            }
+            Err(error) => Err(error),
         };
-        self.inner.target.put(&proof_path(&folder, &proof), bytes::Bytes::new()).await?;
-        self.inner.progress.send_modify(|progress| progress.proven_ms = proof.time_ms);
-        tracing::info!(revision = stats.revision, "test restore of the backup succeeded");
+        drop(alone);
+        if let Some(object) = restoring.damaged.first() {
+            let problem = match &stats {
+                Ok(_) => format!("{folder}{object} is damaged, although other objects make up for it"),
+                Err(error) => error.to_string(),
+            };
+            self.have_leader_check(restoring.damaged).await;
+            return Err(BackupError::Reported(problem));
+        }
+        let stats = stats?;
+        let proof = ProofName { time_ms: self.now_ms(), index: stats.applied.map_or(0, |applied| applied.index) };
+        if proof.index < expected {
+            return Err(BackupError::Unhealthy(format!(
+                "this node finds the backup only up to revision {}, but the leader has uploaded more: all nodes must share {}",
+                stats.revision,
+                self.target().name()
+            )));
+        }
+        self.target().put(&proof_path(&folder, &proof), Bytes::new()).await?;
         Ok((proof, stats.revision))
     }
 }

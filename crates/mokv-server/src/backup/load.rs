@@ -1,28 +1,40 @@
 //! Point-in-time restore. Loads the last snapshot before the requested point, then replays the log with the same code
-//! that a running node uses.
+//! that a running node uses. Every kind of restore goes through here, and gets the requested state or an error.
 
 use std::io;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use openraft::EntryPayload;
 use tokio::task::yield_now;
 
-use super::names::BaseName;
-use super::object::{decode_log, unpack};
+use super::listing::{LogPages, Logs};
+use super::names::{BaseName, LogName, log_path, part_path};
+use super::object::{LogObject, decode_log, unpack};
+use super::source::{self, Fetched, Source, fetch};
 use super::target::Target;
-use super::{BackupError, Catalog, Moment, log_path, part_path, read_catalog};
+use super::{BackupError, Catalog, Moment};
+use crate::environment::mutants::mutant;
+use crate::environment::runtime::Tasks;
 use crate::raft::snapshot::codec::{Block, Decoder};
 use crate::raft::snapshot::push_block;
 use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
 use crate::store::command::Batch;
-use crate::store::{Loaded, Loader, Position, Store};
+use crate::store::{Loader, Position, Store};
 
-/// Number of log objects to prefetch during replay.
-const AHEAD: usize = 8;
+/// Limits on the log objects that are downloaded together. An object of unknown size fills a group by itself.
+const GROUP_OBJECTS_MAX: usize = 64;
+const GROUP_BYTES_MAX: u64 = 2 << 20;
+
+/// Number of groups that are downloaded ahead of the replay.
+const GROUPS_AHEAD: usize = 2;
 
 /// Number of snapshot bytes to decode before yielding to other tasks.
 const PIECE_BYTES: u64 = 1 << 20;
+
+/// Memory in bytes that the store needs for a key, beyond the key's size in a snapshot.
+const KEY_OVERHEAD_BYTES: u64 = 48;
 
 /// A store restored from a backup, with its metadata.
 #[derive(Debug)]
@@ -36,26 +48,105 @@ pub struct Restored {
     pub time_ms: u64,
 }
 
+/// The memory that a restore may use.
+#[derive(Clone, Copy)]
+pub(super) struct Room<'a> {
+    pub(super) bytes_max: u64,
+    /// Frees discarded stores, so that a node's other tasks keep running.
+    pub(super) tasks: Option<&'a Tasks>,
+}
+
+impl Room<'_> {
+    /// Drops `store`, and waits until its memory is free.
+    pub(super) async fn free(self, store: Store) {
+        if let Some(tasks) = self.tasks {
+            drop(tasks.compute("free", move || drop(store)).await);
+        }
+    }
+}
+
 /// Condition for stopping the log replay.
 #[derive(Debug, Clone, Copy)]
 enum Stop {
     /// Replay all available entries.
     Never,
-    /// Stop before the first entry that was proposed after this time.
+    /// Stop after the entry with this index.
     After(u64),
     /// Stop after the first entry that brings the store to this revision or beyond.
     At(u64),
     /// Stop partway through a log entry that contains several writes. The fields are the entry's index and the revision
     /// to stop at.
     Within(u64, u64),
+    /// Stop once an encrypted object has confirmed everything up to the entry with this index.
+    Confirmed(u64),
 }
 
-/// The position at which a log replay stopped.
-struct End {
-    /// The leader's timestamp for the last replayed write, in Unix milliseconds.
-    time_ms: u64,
+/// The progress of a log replay.
+struct Replay {
+    base: BaseName,
+    restored: Restored,
     /// Index of the last applied entry.
     index: u64,
+    /// The first unencrypted object that no encrypted object has confirmed yet.
+    unconfirmed: Option<String>,
+}
+
+impl Replay {
+    fn revision(&self) -> u64 {
+        self.restored.store.stats().revision
+    }
+
+    fn is_at(&self, stop: Stop) -> bool {
+        match stop {
+            Stop::Never => false,
+            Stop::After(index) | Stop::Within(index, _) => self.index >= index,
+            Stop::At(revision) => self.revision() >= revision,
+            Stop::Confirmed(index) => self.index >= index && self.unconfirmed.is_none(),
+        }
+    }
+
+    /// Applies the new entries of a log object, up to `stop`. Returns the problem if the object is wrong.
+    fn apply(&mut self, path: &str, object: &LogObject, is_authentic: bool, stop: Stop) -> Result<(), String> {
+        if !is_authentic {
+            self.unconfirmed.get_or_insert_with(|| path.to_owned());
+        }
+        for entry in &object.entries {
+            let (index, store) = (entry.log_id.index, &self.restored.store);
+            if index <= self.index {
+                continue;
+            }
+            if self.is_at(stop) {
+                return Ok(());
+            }
+            if index != self.index + 1 {
+                return Err(format!("entry {} is missing", self.index + 1));
+            }
+            let applied = match (stop, &entry.payload) {
+                (Stop::Within(last, revision), EntryPayload::Normal(batch)) if index == last => {
+                    self.index = index;
+                    self.restored.time_ms = batch.wall_time_ms();
+                    return apply_until(store, entry, batch, revision).map_err(|error| error.to_string());
+                }
+                _ => apply_entry(store, entry, false),
+            };
+            applied.map_err(|error| error.to_string())?;
+            self.index = index;
+            if let EntryPayload::Normal(batch) = &entry.payload
+                && batch.wall_time_ms() > 0
+            {
+                self.restored.time_ms = batch.wall_time_ms();
+            }
+        }
+        let Some(expected) = object.state_hash else { return Ok(()) };
+        let found = self.restored.store.stats().state_hash;
+        if found != expected {
+            return Err(format!("state hash mismatch after replaying the log: found {found}, expected {expected}"));
+        }
+        if is_authentic {
+            self.unconfirmed = None;
+        }
+        Ok(())
+    }
 }
 
 /// Restores the state at `moment` from the backup into a new in-memory store.
@@ -64,50 +155,116 @@ struct End {
 ///
 /// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
 pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<Restored, BackupError> {
-    let catalog = read_catalog(target, folder).await?;
-    if catalog.newest_base().is_none() {
-        return Err(BackupError::Empty(target.name()));
+    Restoring::open(target, folder, Room { bytes_max: u64::MAX, tasks: None }).await?.load(moment).await
+}
+
+/// A restore from one cluster's backup.
+pub(super) struct Restoring<'a> {
+    source: Source<'a>,
+    room: Room<'a>,
+    /// The unusable objects met so far, as paths within the cluster's folder. The restore may succeed without them.
+    pub(super) damaged: Vec<String>,
+}
+
+impl<'a> Restoring<'a> {
+    pub(super) async fn open(target: &'a dyn Target, folder: &'a str, room: Room<'a>) -> Result<Self, BackupError> {
+        Ok(Self { source: Source::open(target, folder).await?, room, damaged: Vec::new() })
     }
-    let restoring = Restoring { target, folder, catalog };
-    match moment {
-        Moment::Newest | Moment::Time(_) => {
-            let stop = if let Moment::Time(limit) = moment { Stop::After(limit) } else { Stop::Never };
-            let (restored, end) = restoring.load(moment, stop).await?;
-            // Fail if the replay stopped at missing log entries, because they may hold writes that the restore needs.
-            let is_cut = restoring.catalog.has_gap_after(end.index);
-            if is_cut { Err(BackupError::Gap(restored.store.stats().revision)) } else { Ok(restored) }
+
+    /// Restores the state at `moment`.
+    pub(super) async fn load(&mut self, moment: Moment) -> Result<Restored, BackupError> {
+        let (latest_base, stop) = match moment {
+            Moment::Newest => (u64::MAX, Stop::Never),
+            Moment::Revision(revision) => {
+                let base = self.source.outline.catalog.bases_for(moment).first().copied();
+                (base.ok_or_else(|| self.too_early())?.index, Stop::At(revision))
+            }
+            Moment::Time(time_ms) => match self.source.locate(time_ms).await? {
+                source::Position::End => (u64::MAX, Stop::Never),
+                source::Position::After(index) => (index, Stop::After(index)),
+                source::Position::BeforeGap(index) => {
+                    let replay = self.replay_from(index, Stop::Never).await?;
+                    return Err(BackupError::Gap(self.discard(replay).await));
+                }
+                source::Position::Either(earlier, later) => {
+                    let (earlier, later) = (self.revision_at(earlier).await?, self.revision_at(later).await?);
+                    return Err(BackupError::TimeOccursTwice { earlier, later });
+                }
+            },
+        };
+        let (mut replay, mut stop) = (self.replay_from(latest_base, stop).await?, stop);
+        if let Stop::At(wanted) = stop
+            && replay.revision() > wanted
+        {
+            // The last entry had several writes and went past the revision. Replay again, and stop within that entry.
+            let base = replay.base;
+            stop = Stop::Within(replay.index, wanted);
+            self.discard(replay).await;
+            replay = self.replay_from(base.index, stop).await?;
         }
-        Moment::Revision(wanted) => {
-            let (restored, end) = restoring.load(moment, Stop::At(wanted)).await?;
-            match restored.store.stats().revision {
-                found if found < wanted && restoring.catalog.has_gap_after(end.index) => Err(BackupError::Gap(found)),
-                found if found < wanted => Err(BackupError::TooLate { revision: found, time_ms: end.time_ms }),
-                found if found == wanted => Ok(restored),
-                // The last entry contained several writes and overshot the requested revision. Replay again and stop
-                // partway through that entry.
-                _ => restoring.load(moment, Stop::Within(end.index, wanted)).await.map(|(restored, _)| restored),
+        let Some(object) = replay.unconfirmed.clone() else { return Ok(replay.restored) };
+        // Replay further, until the state hash in an encrypted object shows that the unencrypted ones were genuine.
+        let (base, index) = (replay.base, replay.index);
+        self.discard(replay).await;
+        if !matches!(stop, Stop::Never) {
+            match self.replay_from(base.index, Stop::Confirmed(index)).await {
+                Ok(confirmed) => {
+                    self.discard(confirmed).await;
+                    return Ok(self.replay_from(base.index, stop).await?.restored);
+                }
+                Err(BackupError::TooLate { .. } | BackupError::Gap(_)) => {}
+                Err(error) => return Err(error),
             }
         }
+        self.note_damaged(&object);
+        Err(BackupError::Unencrypted(object))
     }
-}
 
-/// A restore in progress. Holds the backup's location and the list of objects stored there.
-struct Restoring<'a> {
-    target: &'a dyn Target,
-    folder: &'a str,
-    catalog: Catalog,
-}
+    async fn revision_at(&mut self, index: u64) -> Result<u64, BackupError> {
+        let replay = self.replay_from(index, Stop::After(index)).await?;
+        Ok(self.discard(replay).await)
+    }
 
-impl Restoring<'_> {
-    async fn load(&self, moment: Moment, stop: Stop) -> Result<(Restored, End), BackupError> {
+    /// Frees the store of `replay` and returns its revision.
+    async fn discard(&self, replay: Replay) -> u64 {
+        let revision = replay.revision();
+        self.room.free(replay.restored.store).await;
+        revision
+    }
+
+    fn too_early(&self) -> BackupError {
+        BackupError::TooEarly(self.source.outline.catalog.bases().first().map_or(0, |base| base.time_ms))
+    }
+
+    fn note_damaged(&mut self, path: &str) {
+        self.damaged.push(path.strip_prefix(self.source.folder).unwrap_or(path).to_owned());
+    }
+
+    fn damaged(&mut self, object: String, problem: String, revision: u64) -> BackupError {
+        self.note_damaged(&object);
+        BackupError::Damaged { object, problem, revision }
+    }
+
+    fn check_room(&self, bytes: u64) -> Result<(), BackupError> {
+        if bytes > self.room.bytes_max { Err(BackupError::TooLarge(self.room.bytes_max)) } else { Ok(()) }
+    }
+
+    /// Loads the newest usable snapshot that ends at or before the entry `index`, and replays the log up to `stop`.
+    async fn replay_from(&mut self, index: u64, stop: Stop) -> Result<Replay, BackupError> {
         let mut damaged = None;
-        for base in self.catalog.bases_for(moment) {
-            match load_base(self.target, self.folder, &self.catalog, base).await {
-                Ok((cluster_id, state)) => {
-                    let store = Store::new();
-                    store.replace(state);
-                    let end = self.replay(base, stop, &store).await?;
-                    return Ok((Restored { store, cluster_id, time_ms: end.time_ms }, end));
+        for base in self.source.outline.catalog.bases().into_iter().rev().filter(|base| base.index <= index) {
+            match self.load_base(base).await {
+                Ok(mut replay) => {
+                    let Err(error) = self.replay(&mut replay, stop).await else { return Ok(replay) };
+                    self.discard(replay).await;
+                    return Err(match (error, damaged) {
+                        // Name the damaged snapshot, because it is the reason why the gap matters.
+                        (BackupError::Gap(revision), Some(BackupError::Damaged { object, problem, .. })) => {
+                            let problem = format!("{problem}; the log from an older snapshot has a gap");
+                            BackupError::Damaged { object, problem, revision }
+                        }
+                        (error, _) => error,
+                    });
                 }
                 Err(error @ BackupError::Damaged { .. }) => {
                     tracing::warn!(%error, "backup snapshot is damaged; falling back to the previous snapshot");
@@ -116,62 +273,118 @@ impl Restoring<'_> {
                 Err(error) => return Err(error),
             }
         }
-        let begin = self.catalog.spans().first().map_or(0, |span| span.from_ms);
-        Err(damaged.unwrap_or(BackupError::TooEarly(begin)))
+        Err(damaged.unwrap_or_else(|| self.too_early()))
     }
 
-    /// Replays the log entries that follow the snapshot `base` into `store`, until the `stop` condition is met.
-    async fn replay(&self, base: BaseName, stop: Stop, store: &Store) -> Result<End, BackupError> {
-        let logs = stream::iter(self.catalog.after(base.index)).map(|name| async move {
-            let bytes = self.target.get(&log_path(self.folder, &name)).await;
-            (name, bytes)
-        });
-        let mut logs = std::pin::pin!(logs.buffered(AHEAD));
-        let mut end = End { time_ms: 0, index: base.index };
-        while let Some((name, bytes)) = logs.next().await {
-            let damaged = |problem: String| BackupError::Damaged {
-                object: log_path(self.folder, &name),
-                problem,
-                revision: store.stats().revision,
+    /// Replays the log up to `stop`. Where an object is damaged, uses any other object that has the same entries.
+    async fn replay(&mut self, replay: &mut Replay, stop: Stop) -> Result<(), BackupError> {
+        let mut pages = LogPages::after(self.source.target, self.source.folder, replay.index);
+        let (mut logs, mut damaged, mut listed_at) = (Logs::new(), None, None);
+        while !replay.is_at(stop) {
+            logs.retain(|log, _| log.last > replay.index);
+            let chain = Catalog::default().with_logs(logs.keys().copied()).after(replay.index);
+            if !chain.is_empty() {
+                if let Some((log, error)) = self.replay_chain(replay, groups(&chain, &logs), stop).await? {
+                    logs.remove(&log);
+                    damaged = Some((log, error));
+                }
+                continue;
+            }
+            // Give up once a whole page has brought no progress.
+            if listed_at.replace(replay.index) != Some(replay.index)
+                && let Some(mut page) = pages.next().await?
+            {
+                logs.append(&mut page);
+                continue;
+            }
+            let is_cut = !logs.is_empty() || self.source.outline.reached() > replay.index;
+            return match (damaged.filter(|(log, _)| log.last > replay.index), stop) {
+                (_, Stop::Never) if mutant!(RestoreStopsSilently) => Ok(()),
+                (Some((_, error)), _) => Err(error),
+                (None, _) if is_cut => Err(BackupError::Gap(replay.revision())),
+                (None, Stop::Never) => Ok(()),
+                (None, _) => {
+                    let time_ms = replay.restored.time_ms.max(replay.base.time_ms);
+                    Err(BackupError::TooLate { revision: replay.revision(), time_ms })
+                }
             };
-            let object = decode_log(&bytes?).map_err(damaged)?;
-            for entry in object.entries {
-                let index = entry.log_id.index;
-                if index <= end.index {
-                    continue;
-                }
-                if index != end.index + 1 {
-                    return Err(damaged(format!("entry {} is missing", end.index + 1)));
-                }
-                let proposed_ms =
-                    if let EntryPayload::Normal(batch) = &entry.payload { batch.wall_time_ms() } else { 0 };
-                if matches!(stop, Stop::After(limit) if proposed_ms > limit) {
-                    return Ok(end);
-                }
-                end = End { time_ms: end.time_ms.max(proposed_ms), index };
-                if let (Stop::Within(last, revision), EntryPayload::Normal(batch)) = (stop, &entry.payload)
-                    && index == last
-                {
-                    apply_until(store, &entry, batch, revision).map_err(|error| damaged(error.to_string()))?;
-                    return Ok(end);
-                }
-                apply_entry(store, &entry, false).map_err(|error| damaged(error.to_string()))?;
-                if matches!(stop, Stop::At(revision) if store.stats().revision >= revision) {
-                    return Ok(end);
-                }
+        }
+        Ok(())
+    }
+
+    /// Downloads and applies the objects in `groups`, up to `stop`. If one is unreadable, stops there and returns it.
+    async fn replay_chain(
+        &mut self,
+        replay: &mut Replay,
+        groups: Vec<Vec<LogName>>,
+        stop: Stop,
+    ) -> Result<Option<(LogName, BackupError)>, BackupError> {
+        let Source { target, folder, .. } = self.source;
+        let download = |log: LogName| async move { (log, fetch(target, &log_path(folder, &log)).await) };
+        let groups = stream::iter(groups).map(|group| join_all(group.into_iter().map(download)));
+        let mut objects = std::pin::pin!(groups.buffered(GROUPS_AHEAD).flat_map(stream::iter));
+        while !replay.is_at(stop)
+            && let Some((log, fetched)) = objects.next().await
+        {
+            let (path, revision) = (log_path(folder, &log), replay.revision());
+            let decoded = fetched?.and_then(|Fetched { bytes, is_authentic }| {
+                let object = decode_log(&bytes)?;
+                let range =
+                    [object.entries.first(), object.entries.last()].map(|end| end.map(|entry| entry.log_id.index));
+                let fits = range == [Some(log.first), Some(log.last)];
+                if fits { Ok((object, is_authentic)) } else { Err("its entries do not match its name".to_owned()) }
+            });
+            let (object, is_authentic) = match decoded {
+                Ok(decoded) => decoded,
+                Err(problem) => return Ok(Some((log, self.damaged(path, problem, revision)))),
+            };
+            if let Err(problem) = replay.apply(&path, &object, is_authentic, stop) {
+                return Err(self.damaged(path, problem, revision));
             }
-            if let Some(expected) = object.state_hash.filter(|_| end.index == name.last) {
-                let found = store.stats().state_hash;
-                if found != expected {
-                    return Err(damaged(format!(
-                        "state hash mismatch after replaying the log: found {found}, expected {expected}"
-                    )));
-                }
-            }
+            self.check_room(replay.restored.store.stats().memory_bytes)?;
             yield_now().await;
         }
-        Ok(end)
+        Ok(None)
     }
+
+    async fn load_base(&mut self, base: BaseName) -> Result<Replay, BackupError> {
+        let (mut loading, mut unconfirmed, mut path) = (Loading::default(), None, String::new());
+        for part in self.source.outline.catalog.parts(base) {
+            path = part_path(self.source.folder, &part);
+            let fetched = fetch(self.source.target, &path).await?;
+            let Fetched { bytes, is_authentic } = fetched.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
+            if !is_authentic {
+                unconfirmed.get_or_insert_with(|| path.clone());
+            }
+            for piece in unpack(&bytes, PIECE_BYTES) {
+                let pushed = piece.map_err(|error| error.to_string()).and_then(|piece| loading.push(&piece));
+                pushed.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
+                self.check_room(loading.memory_bytes)?;
+                yield_now().await;
+            }
+        }
+        let restored = loading.finish(base).map_err(|problem| self.damaged(path, problem, 0))?;
+        Ok(Replay { base, restored, index: base.index, unconfirmed })
+    }
+}
+
+/// Splits `chain` into groups that are small enough to download at once.
+fn groups(chain: &[LogName], sizes: &Logs) -> Vec<Vec<LogName>> {
+    let (mut groups, mut bytes) = (Vec::<Vec<LogName>>::new(), 0);
+    for log in chain {
+        let size = sizes.get(log).copied().flatten().unwrap_or(GROUP_BYTES_MAX);
+        match groups.last_mut() {
+            Some(group) if group.len() < GROUP_OBJECTS_MAX && bytes + size <= GROUP_BYTES_MAX => {
+                group.push(*log);
+                bytes += size;
+            }
+            _ => {
+                groups.push(vec![*log]);
+                bytes = size;
+            }
+        }
+    }
+    groups
 }
 
 /// Applies a log entry's commands one at a time until the store reaches `revision`.
@@ -190,38 +403,44 @@ fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io
     Ok(())
 }
 
-async fn load_base(
-    target: &dyn Target,
-    folder: &str,
-    catalog: &Catalog,
-    base: BaseName,
-) -> Result<(String, Loaded), BackupError> {
-    let damaged =
-        |problem: String| BackupError::Damaged { object: format!("{folder}base/{base}"), problem, revision: 0 };
-    let (mut decoder, mut loader, mut cluster_id) = (Decoder::new(), None, String::new());
-    for part in catalog.parts(base) {
-        let packed = target.get(&part_path(folder, &part)).await?;
-        for piece in unpack(&packed, PIECE_BYTES) {
-            decoder.push(&piece.map_err(|error| damaged(error.to_string()))?);
-            while let Some(block) = decoder.next_block().map_err(|error| damaged(error.to_string()))? {
-                take(block, &mut loader, &mut cluster_id).map_err(damaged)?;
-            }
-            yield_now().await;
-        }
-    }
-    decoder.finish().map_err(|error| damaged(error.to_string()))?;
-    let loader = loader.ok_or_else(|| damaged("the snapshot header is missing".into()))?;
-    Ok((cluster_id, loader.finish().map_err(|error| damaged(error.to_string()))?))
+/// A snapshot that is being decoded.
+#[derive(Default)]
+struct Loading {
+    decoder: Decoder,
+    loader: Option<Loader>,
+    cluster_id: String,
+    /// Estimate of the memory that the store will need.
+    memory_bytes: u64,
 }
 
-fn take(block: Block, loader: &mut Option<Loader>, cluster_id: &mut String) -> Result<(), String> {
-    match (block, loader) {
-        (Block::Head(head), loader) => {
-            cluster_id.clone_from(&head.cluster_id);
-            *loader = Some(Loader::new(*head).map_err(|error| error.to_string())?);
+impl Loading {
+    fn push(&mut self, piece: &[u8]) -> Result<(), String> {
+        self.decoder.push(piece);
+        self.memory_bytes += piece.len() as u64;
+        while let Some(block) = self.decoder.next_block().map_err(|error| error.to_string())? {
+            match (block, &mut self.loader) {
+                (Block::Head(head), loader) => {
+                    self.cluster_id.clone_from(&head.cluster_id);
+                    self.memory_bytes += head.keys.saturating_mul(KEY_OVERHEAD_BYTES);
+                    *loader = Some(Loader::new(*head).map_err(|error| error.to_string())?);
+                }
+                (block, Some(loader)) => push_block(loader, block).map_err(|error| error.to_string())?,
+                (_, None) => return Err("the snapshot header is missing".into()),
+            }
         }
-        (block, Some(loader)) => push_block(loader, block).map_err(|error| error.to_string())?,
-        (_, None) => return Err("the snapshot header is missing".into()),
+        Ok(())
     }
-    Ok(())
+
+    fn finish(self, base: BaseName) -> Result<Restored, String> {
+        self.decoder.finish().map_err(|error| error.to_string())?;
+        let loader = self.loader.ok_or("the snapshot header is missing")?;
+        let state = loader.finish().map_err(|error| error.to_string())?;
+        if state.applied().index != base.index {
+            return Err("its contents do not match its name".into());
+        }
+        // Keep no history, because only the final state is read.
+        let store = Store::with_history(0);
+        store.replace(state);
+        Ok(Restored { store, cluster_id: self.cluster_id, time_ms: 0 })
+    }
 }

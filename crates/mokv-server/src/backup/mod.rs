@@ -9,29 +9,43 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `names`, `object` | object names and encoding |
-//! | [`catalog`] | restore planning and retention |
-//! | [`target`], [`place`], `bucket`, `sealed` | storage backends and encryption |
-//! | `ship` | uploads by the leader |
-//! | `load` | point-in-time restore |
+//! | `names`, `object`, `listing` | object names, their encoding, and paged listings |
+//! | [`catalog`], `clock`, `lineage` | which objects, which log entry and which cluster a restore uses |
+//! | [`target`], [`place`], `bucket`, `http`, `sealed`, `marker` | storage backends and encryption |
+//! | `lead`, `check`, `ship` | the leader's checks, repairs and uploads |
+//! | `history`, `retention` | the leader's listing of old objects, and their expiry |
+//! | `health`, `status` | the one verdict on the backup's health, and how each node gets it |
+//! | `source`, `load` | point-in-time restore |
 //! | `drill` | daily test restore on a follower |
 //! | `past` | historical reads of a key range |
 //! | `revive` | automatic restore into a new cluster |
 
 mod bucket;
 pub mod catalog;
+mod check;
+mod clock;
 mod drill;
+mod health;
+mod history;
+mod http;
+mod lead;
+mod lineage;
+mod listing;
 #[doc(hidden)]
 pub mod load;
+mod marker;
 #[doc(hidden)]
 pub mod names;
 mod object;
 mod past;
 pub mod place;
+mod retention;
 #[doc(hidden)]
 pub mod revive;
 mod sealed;
 mod ship;
+mod source;
+mod status;
 pub mod target;
 
 use std::fmt;
@@ -39,15 +53,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::DateTime;
-use tokio::sync::watch;
+use mokv_proto::inspect::GetBackupResponse;
+use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::catalog::{Catalog, End, Moment, Span};
-use self::names::{LogName, PartName, ProofName};
+use self::lineage::Location;
+pub use self::lineage::find_cluster;
+pub use self::listing::read_catalog;
+use self::load::{Restored, Room};
+pub use self::marker::init;
 #[doc(hidden)]
 pub use self::past::Past;
 use self::target::{Target, TargetError};
 use crate::node::Node;
+use crate::types::units::millis;
+
+/// Number of requests that may wait for the leader's backup task.
+const REQUESTS_MAX: usize = 64;
 
 /// Settings for the continuous backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,22 +88,20 @@ pub enum BackupError {
     #[error(transparent)]
     Target(#[from] TargetError),
     /// A backup object is corrupt.
-    #[error(
-        "{object} is damaged ({problem}). Restore to a point before revision {revision} or after the next snapshot"
-    )]
+    #[error("{object} is damaged ({problem}){}", instead(*.revision))]
     Damaged {
         /// Path of the corrupt object.
         object: String,
         /// Description of the corruption.
         problem: String,
-        /// Last revision restored before the corruption was detected.
+        /// Last revision before the corrupt object, or 0 if it is unknown.
         revision: u64,
     },
     /// The directory or bucket does not contain a complete snapshot.
     #[error("{0} has no backup. The first backup is written a few seconds after a node starts with --backup-to")]
     Empty(String),
-    /// The location holds backups of several clusters that ran at the same time, so the user must choose one.
-    #[error("{target} has backups of several clusters that ran at the same time: specify one of {}", .clusters.join(", "))]
+    /// The location holds backups of several clusters, and none has replaced the others. The user must choose one.
+    #[error("{target} has backups of several independent clusters: specify one of {} (in the order in which they began)", .clusters.join(", "))]
     SeveralClusters {
         /// Path or URL of the backup location.
         target: String,
@@ -91,7 +112,7 @@ pub enum BackupError {
     #[error("the requested point is before the start of the backup ({})", written(*.0))]
     TooEarly(u64),
     /// The requested point is after the end of the backup.
-    #[error("the requested point is after the end of the backup ({}, revision {revision})", written(*.time_ms))]
+    #[error("the requested point is after the end of the backup ({}, revision {revision}){}", written(*.time_ms), instead(*.revision))]
     TooLate {
         /// Last revision in the backup.
         revision: u64,
@@ -106,16 +127,44 @@ pub enum BackupError {
     /// This node's own log or snapshot could not be read for upload.
     #[error("{0}")]
     Local(String),
-}
-
-/// Backup progress, as seen by this node.
-#[derive(Debug, Clone, Copy)]
-struct Progress {
-    /// When the backup started to lag behind the store. `None` if the backup is up to date or this node is not the
-    /// leader.
-    behind_since: Option<Instant>,
-    /// Unix time in milliseconds of the last successful test restore. Initially set to this node's start time.
-    proven_ms: u64,
+    /// A cluster's folder has log objects or notes, but no complete snapshot. Contains the folder's path or URL.
+    #[error("{0} has lost all its snapshots and cannot be restored. Bring them back, or move the folder away")]
+    NoSnapshot(String),
+    /// A key is set, but this object is not encrypted, and no encrypted object continues it.
+    #[error(
+        "{0} is not encrypted although backup.key is set, so anyone could have written it. If you trust it, restore \
+         with `mokv snapshot restore --allow-unencrypted` or the setting restore-unencrypted"
+    )]
+    Unencrypted(String),
+    /// A leader's clock was set back, so the requested time refers to two different states.
+    #[error(
+        "a leader's clock was set back, so the requested time occurs twice in the backup. Use --revision {earlier} for \
+         the earlier moment, or --revision {later} for the later one"
+    )]
+    TimeOccursTwice {
+        /// The revision when the clock first showed that time.
+        earlier: u64,
+        /// The revision when the clock last showed that time.
+        later: u64,
+    },
+    /// The restored store would exceed the node's memory budget. Contains the free memory in bytes.
+    #[error(
+        "the restored data needs more than the {} MiB that this node's memory-budget has left. Raise memory-budget, or run \
+         `mokv snapshot restore` on another machine", .0 >> 20
+    )]
+    TooLarge(u64),
+    /// The backup directory lacks the marker that it had before. Contains the directory's path.
+    #[error(
+        "{0} is not the directory that held this cluster's backup. If it is a share, mount it on all nodes. If it was \
+         emptied or replaced on purpose, confirm that with `mokv backup init {0}`"
+    )]
+    Unmarked(String),
+    /// The leader does not find the backup healthy. Contains the reason.
+    #[error("the backup is not healthy: {0}")]
+    Unhealthy(String),
+    /// A test restore has found damage and has asked the leader to repair it. Contains the problem.
+    #[error("{0}. The leader was asked to upload a new snapshot: run `mokv backup verify` again to check it")]
+    Reported(String),
 }
 
 /// A node's handle to the cluster's continuous backup. Cheap to clone.
@@ -129,11 +178,18 @@ struct Inner {
     node: Node,
     target: Arc<dyn Target>,
     options: BackupOptions,
-    progress: watch::Sender<Progress>,
-    /// Error message from the last upload attempt, or `None` if it succeeded.
-    problem: watch::Sender<Option<String>>,
+    started: Instant,
+    /// What this node knows as the leader. It is empty on a follower.
+    ledger: watch::Sender<lead::Ledger>,
+    /// What this node last heard from the leader.
+    heard: watch::Sender<GetBackupResponse>,
+    requests: mpsc::Sender<lead::Request>,
+    expiry_due: Notify,
+    memo: Mutex<history::Memo>,
+    /// The error of this node's last test restore, if it failed.
+    drill_error: watch::Sender<Option<String>>,
     /// Allows only one in-memory restore at a time, because concurrent restores could exhaust the node's memory.
-    loading: tokio::sync::Mutex<()>,
+    loading: Mutex<()>,
 }
 
 impl fmt::Debug for Backup {
@@ -142,34 +198,28 @@ impl fmt::Debug for Backup {
     }
 }
 
-/// Status of the backup, as shown to operators.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[doc(hidden)]
-pub struct Report {
-    /// Path or URL of the backup.
-    pub target: String,
-    /// Time ranges that can be restored, oldest first.
-    pub spans: Vec<Span>,
-    /// The most recent successful test restore.
-    pub proof: Option<ProofName>,
-    /// Error message from the last upload attempt, if it failed. Set only on the leader.
-    pub problem: Option<String>,
-}
-
 impl Backup {
     /// Spawns the background tasks that upload changes and run test restores.
     pub fn start(node: Node, target: Arc<dyn Target>, options: BackupOptions) -> Self {
-        let proven_ms = crate::types::units::millis(node.options().wall_clock.now());
-        let inner = Inner {
+        let (requests, requested) = mpsc::channel(REQUESTS_MAX);
+        let inner = Arc::new(Inner {
             node,
             target,
             options,
-            progress: watch::Sender::new(Progress { behind_since: None, proven_ms }),
-            problem: watch::Sender::new(None),
-            loading: tokio::sync::Mutex::default(),
-        };
-        let backup = Self { inner: Arc::new(inner) };
-        backup.node().tasks().spawn(ship::run(backup.clone()));
+            started: Instant::now(),
+            ledger: watch::Sender::default(),
+            heard: watch::Sender::default(),
+            requests,
+            expiry_due: Notify::new(),
+            memo: Mutex::default(),
+            drill_error: watch::Sender::new(None),
+            loading: Mutex::default(),
+        });
+        inner.node.link_backup(Arc::<Inner>::downgrade(&inner));
+        let backup = Self { inner };
+        backup.inner.heard.send_replace(backup.unknown("this node has just started".into()).state.unwrap_or_default());
+        backup.node().tasks().spawn(lead::run(backup.clone(), requested));
+        backup.node().tasks().spawn(status::follow(backup.clone()));
         backup.node().tasks().spawn(drill::run(backup.clone()));
         backup
     }
@@ -183,110 +233,44 @@ impl Backup {
         &self.inner.target
     }
 
-    /// Returns how long writes have been waiting to be uploaded, and the time since the last successful test restore.
-    pub fn ages(&self) -> (Duration, Duration) {
-        let Progress { behind_since, proven_ms } = *self.inner.progress.borrow();
-        let now = self.node().options().wall_clock.now();
-        (
-            behind_since.map_or(Duration::ZERO, |since| since.elapsed()),
-            now.saturating_sub(Duration::from_millis(proven_ms)),
-        )
-    }
-
-    /// Checks access to the backup location by writing, reading, listing and deleting a test object.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`BackupError::Target`] for the first operation that fails.
-    pub async fn check_rights(&self) -> Result<(), BackupError> {
-        const NAME: &str = "check/rights";
-        let target = &self.inner.target;
-        target.put(NAME, bytes::Bytes::from_static(b"mokv")).await?;
-        target.get(NAME).await?;
-        target.list("check", "").await?;
-        Ok(target.delete(NAME).await?)
-    }
-
-    /// Returns the status of the backup, including the time ranges that can be restored.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`BackupError::Target`] if the objects cannot be listed.
-    pub async fn report(&self) -> Result<Report, BackupError> {
-        let catalog = match self.folder() {
-            Some(folder) => read_catalog(&*self.inner.target, &folder).await?,
-            None => Catalog::default(),
-        };
-        Ok(Report {
-            target: self.inner.target.name(),
-            spans: catalog.spans(),
-            proof: catalog.proof(),
-            problem: self.inner.problem.borrow().clone(),
-        })
-    }
-
     /// Returns the backup folder of this node's cluster, or `None` if the node has not joined a cluster.
     fn folder(&self) -> Option<String> {
         self.node().data_dir().identity().cluster_id.map(|cluster_id| format!("{cluster_id}/"))
     }
-}
 
-/// Lists all objects in a cluster's backup folder and builds a catalog of them.
-///
-/// # Errors
-///
-/// Returns [`BackupError::Target`] if the objects cannot be listed.
-pub async fn read_catalog(target: &dyn Target, folder: &str) -> Result<Catalog, BackupError> {
-    let logs = target.list(&format!("{folder}log"), "").await?;
-    let parts = target.list(&format!("{folder}base"), "").await?;
-    let proofs = target.list(&format!("{folder}proof"), "").await?;
-    Ok(Catalog::new(&logs, &parts, &proofs))
-}
-
-/// Lists the backup's snapshots and the log objects that follow the newest snapshot. This is much faster than a full
-/// listing, which can include hundreds of thousands of older log objects.
-async fn read_newest(target: &dyn Target, folder: &str) -> Result<Catalog, BackupError> {
-    let parts = target.list(&format!("{folder}base"), "").await?;
-    let Some(base) = Catalog::new(&[], &parts, &[]).newest_base() else { return Ok(Catalog::default()) };
-    let logs = target.list(&format!("{folder}log"), &format!("{:020}", base.index)).await?;
-    Ok(Catalog::new(&logs, &parts, &[]))
-}
-
-/// Returns the backup folder of the cluster that wrote most recently, ignoring the cluster ID `except`.
-///
-/// A location can hold several folders, because a restored cluster gets a new ID.
-///
-/// # Errors
-///
-/// Returns [`BackupError::Empty`] if there is no backup, [`BackupError::SeveralClusters`] if the two latest backups
-/// overlap in time, and [`BackupError::Target`] if listing fails.
-pub async fn find_cluster(target: &dyn Target, except: Option<&str>) -> Result<String, BackupError> {
-    let folders = target.folders().await?;
-    if folders.iter().any(|folder| folder == "base") {
-        return Ok(String::new());
+    fn now_ms(&self) -> u64 {
+        millis(self.node().options().wall_clock.now())
     }
-    let is_cluster = |folder: &&String| {
-        folder.len() == 32 && folder.bytes().all(|byte| byte.is_ascii_hexdigit()) && Some(folder.as_str()) != except
-    };
-    let mut found = Vec::new();
-    for cluster in folders.iter().filter(is_cluster) {
-        let spans = read_catalog(target, &format!("{cluster}/")).await?.spans();
-        if let (Some(first), Some(last)) = (spans.first(), spans.last()) {
-            found.push((last.until.time_ms, first.from_ms, cluster));
-        }
+
+    /// Returns the memory that this node has left for a restored copy of the store.
+    fn room(&self) -> Room<'_> {
+        let node = self.node();
+        let bytes_max = node.options().states_bytes_max.saturating_sub(node.store().stats().memory_bytes);
+        Room { bytes_max, tasks: Some(node.tasks()) }
     }
-    found.sort();
-    match &found[..] {
-        [] => Err(BackupError::Empty(target.name())),
-        [.., (until, ..), (_, from, _)] if until > from => {
-            let name = target.name();
-            let path = |cluster: &String| format!("{}/{cluster}", name.trim_end_matches('/'));
-            Err(BackupError::SeveralClusters {
-                clusters: found.iter().map(|(.., cluster)| path(cluster)).collect(),
-                target: name,
-            })
-        }
-        [.., (.., cluster)] => Ok(format!("{cluster}/")),
+}
+
+/// Restores `moment` from whichever cluster in the location was running then. Also returns the highest revision that any
+/// cluster there has given out.
+pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> Result<(Restored, u64), BackupError> {
+    let location = Location::read(target).await?;
+    let cluster = location.at(location.latest()?, moment)?;
+    cluster.check_reaches(moment)?;
+    Ok((load::load(target, &cluster.folder(), moment).await?, location.highest_revision(target).await))
+}
+
+/// Returns how far to advance the `restored` revision, so that it ends up `bump` beyond the `highest` one given out.
+/// A `bump` of 0 keeps the revision, for inspecting old data.
+pub(crate) fn revisions_to_skip(restored: u64, highest: u64, bump: u64) -> u64 {
+    if bump == 0 { 0 } else { bump.saturating_add(highest.saturating_sub(restored)) }
+}
+
+/// Tells the user how to restore `revision` instead, unless it is 0.
+fn instead(revision: u64) -> String {
+    if revision == 0 {
+        String::new()
+    } else {
+        format!(". To restore the last state before that, use --revision {revision}")
     }
 }
 
@@ -294,16 +278,4 @@ pub async fn find_cluster(target: &dyn Target, except: Option<&str>) -> Result<S
 fn written(time_ms: u64) -> String {
     let time = i64::try_from(time_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
     time.format("%Y-%m-%d %H:%M:%S UTC").to_string()
-}
-
-fn log_path(folder: &str, name: &LogName) -> String {
-    format!("{folder}log/{name}")
-}
-
-fn part_path(folder: &str, name: &PartName) -> String {
-    format!("{folder}base/{name}")
-}
-
-fn proof_path(folder: &str, name: &ProofName) -> String {
-    format!("{folder}proof/{name}")
 }

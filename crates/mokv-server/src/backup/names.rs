@@ -4,6 +4,8 @@
 //! CLUSTER_ID/log/LAST-FIRST-REVISION-MS-RANDOM        log entries FIRST to LAST
 //!            base/INDEX-REVISION-MS-RANDOM-PART[-end]  a snapshot, in parts
 //!            proof/MS-INDEX                            marker for a successful test restore
+//!            notes/KIND-...                            see `Note`
+//! .mokv-init-RANDOM/, .mokv-backup-RANDOM/             markers that identify the location, see `marker.rs`
 //! ```
 //!
 //! The first number is zero-padded to 20 digits, so that names sort by log index or time. `MS` is a Unix time in
@@ -12,7 +14,7 @@
 use std::fmt;
 
 /// Name of a backup object that holds a range of log entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogName {
     /// Index of the last entry in the object.
     pub last: u64,
@@ -57,6 +59,95 @@ pub struct ProofName {
     pub time_ms: u64,
     /// Index of the last log entry that was restored.
     pub index: u64,
+}
+
+/// A fact about a cluster's backup. It is stored as the name of an empty object.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Note {
+    /// The cluster was running, and its backup had every change.
+    Alive {
+        /// Unix time of the note, in milliseconds.
+        time_ms: u64,
+        /// Index of the last log entry in the backup.
+        index: u64,
+    },
+    /// The cluster was restored from another cluster, directly or through further restores.
+    Origin {
+        /// Unix time in milliseconds at which this cluster began its own backup.
+        time_ms: u64,
+        /// ID of the other cluster.
+        ancestor: String,
+    },
+    /// A log object cannot be read.
+    DamagedLog(LogName),
+    /// A part of a snapshot cannot be read.
+    DamagedPart(PartName),
+}
+
+impl Note {
+    /// Parses the name of a note. Returns `None` if the name is malformed.
+    pub fn parse(name: &str) -> Option<Self> {
+        let (kind, rest) = name.split_once('-')?;
+        let (first, rest) = rest.split_once('-')?;
+        match (kind, first) {
+            ("alive", _) => numbers([first, rest]).map(|[time_ms, index]| Self::Alive { time_ms, index }),
+            ("origin", _) if is_cluster_id(rest) => {
+                Some(Self::Origin { time_ms: first.parse().ok()?, ancestor: rest.to_owned() })
+            }
+            ("damaged", _) => Self::of_damaged(&format!("{first}/{rest}")),
+            _ => None,
+        }
+    }
+
+    /// Returns the note that calls the object at `path` damaged. The path is relative to the cluster's folder.
+    pub fn of_damaged(path: &str) -> Option<Self> {
+        match path.split_once('/')? {
+            ("log", name) => LogName::parse(name).map(Self::DamagedLog),
+            ("base", name) => PartName::parse(name).map(Self::DamagedPart),
+            _ => None,
+        }
+    }
+
+    /// If this note is about a damaged object, returns the index of the last log entry in that object.
+    pub fn damaged_index(&self) -> Option<u64> {
+        match self {
+            Self::DamagedLog(log) => Some(log.last),
+            Self::DamagedPart(part) => Some(part.base.index),
+            Self::Alive { .. } | Self::Origin { .. } => None,
+        }
+    }
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Alive { time_ms, index } => write!(f, "alive-{time_ms}-{index}"),
+            Self::Origin { time_ms, ancestor } => write!(f, "origin-{time_ms}-{ancestor}"),
+            Self::DamagedLog(log) => write!(f, "damaged-log-{log}"),
+            Self::DamagedPart(part) => write!(f, "damaged-base-{part}"),
+        }
+    }
+}
+
+/// Returns whether `name` has the form of a cluster ID.
+pub(super) fn is_cluster_id(name: &str) -> bool {
+    name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+pub(super) fn log_path(folder: &str, name: &LogName) -> String {
+    format!("{folder}log/{name}")
+}
+
+pub(super) fn part_path(folder: &str, name: &PartName) -> String {
+    format!("{folder}base/{name}")
+}
+
+pub(super) fn proof_path(folder: &str, name: &ProofName) -> String {
+    format!("{folder}proof/{name}")
+}
+
+pub(super) fn note_path(folder: &str, note: &Note) -> String {
+    format!("{folder}notes/{note}")
 }
 
 impl fmt::Display for LogName {
@@ -146,6 +237,12 @@ mod tests {
         }
         let proof = ProofName { time_ms: 5, index: 12 };
         assert_eq!(ProofName::parse(&proof.to_string()), Some(proof));
+        let part = PartName { base, number: 0, is_last: true };
+        let origin = Note::Origin { time_ms: 5, ancestor: "a".repeat(32) };
+        for note in [Note::Alive { time_ms: 5, index: 7 }, origin, Note::DamagedLog(log), Note::DamagedPart(part)] {
+            assert_eq!(Note::parse(&format!("{note}.tmp")), None);
+            assert_eq!(Note::parse(&note.to_string()), Some(note));
+        }
         for strange in ["", "x", "1-2", "00000000000000000012-7-9-1800000000000-000000ab.tmp", "12-7-9-1-000000ab"] {
             assert_eq!(
                 (LogName::parse(strange), PartName::parse(strange), ProofName::parse(strange)),

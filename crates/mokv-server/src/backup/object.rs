@@ -164,6 +164,11 @@ fn without_token_key(mut head: SnapshotHead) -> SnapshotHead {
     head
 }
 
+/// Returns whether `bytes` decompress without an error.
+pub(super) fn is_intact(bytes: &[u8]) -> bool {
+    io::copy(&mut GzDecoder::new(bytes), &mut io::sink()).is_ok()
+}
+
 /// Decompresses a snapshot part in pieces of at most `piece_bytes`.
 pub(super) fn unpack(part: &[u8], piece_bytes: u64) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut decoder = GzDecoder::new(part);

@@ -2,23 +2,16 @@
 
 use std::time::Duration;
 
+use mokv_proto::internal::BackupRequest;
+use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep};
 
-use super::load::{Restored, load};
-use super::{Backup, BackupError, Moment, read_newest};
-use crate::store::{ChunkLimit, KeyRange, Pair};
-
-/// The contents of a key range at an earlier point in time.
-#[derive(Debug)]
-pub struct Past {
-    /// Store revision at which the range was read.
-    pub revision: u64,
-    /// The leader's timestamp for the last restored write, in Unix milliseconds. It is 0 if all data came from a
-    /// snapshot.
-    pub time_ms: u64,
-    /// The key-value pairs, sorted by key.
-    pub pairs: Vec<Pair>,
-}
+use super::clock::SKEW_MS;
+use super::lineage::Location;
+use super::listing::Outline;
+use super::load::{Restored, Restoring};
+use super::{Backup, BackupError, End, Moment};
+use crate::store::{Chunk, ChunkLimit, KeyRange, Store};
 
 /// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload
 /// interval.
@@ -26,22 +19,53 @@ const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(200);
 
+/// The store at an earlier point in time. A node has room for only one, so others wait until it is closed.
+#[derive(Debug)]
+pub struct Past<'a> {
+    /// Store revision at that time.
+    pub revision: u64,
+    /// The leader's timestamp for the last restored write, in Unix milliseconds. It is 0 if all data came from a
+    /// snapshot.
+    pub time_ms: u64,
+    store: Store,
+    backup: &'a Backup,
+    _alone: MutexGuard<'a, ()>,
+}
+
+impl Past<'_> {
+    /// Returns the next chunk of pairs in `range`.
+    pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
+        self.store.pin().scan(range, limit)
+    }
+
+    /// Frees the store, and then lets the next read begin.
+    pub async fn close(self) {
+        self.backup.room().free(self.store).await;
+    }
+}
+
 impl Backup {
-    /// Waits until the backup covers `moment`, or has caught up with this node's current revision. Without this wait,
-    /// undoing a recent deletion could miss the writes made just before it.
-    async fn await_stored(&self, folder: &str, moment: Moment) -> Result<(), BackupError> {
-        let (revision, began) = (self.node().store().stats().revision, Instant::now());
+    /// Waits until the backup covers `moment`, or has caught up with the cluster. Without this wait, undoing a recent
+    /// deletion could miss the writes made just before it.
+    async fn await_stored(&self, moment: Moment) -> Result<(), BackupError> {
+        let (began, mut revision) = (Instant::now(), None);
         loop {
-            let catalog = read_newest(&*self.inner.target, folder).await?;
-            let last = catalog.newest_base().map(|base| catalog.end_of(base)).unwrap_or_default();
+            let state = self.ask_leader(BackupRequest::default()).await.state.unwrap_or_default();
+            let revision = *revision.get_or_insert(state.revision.max(self.node().store().revision()));
+            // If the leader knows nothing, what is already stored may still be enough.
+            let last = match state.spans.last() {
+                Some(span) => End { index: 0, revision: span.revision, time_ms: span.until_ms },
+                None => match self.own_ledger().await {
+                    Err(BackupError::Empty(_)) if began.elapsed() < STORED_WITHIN => End::default(),
+                    listed => listed?.safe,
+                },
+            };
             let is_covered = match moment {
                 // This moment means whatever the backup has now.
                 Moment::Newest => true,
                 Moment::Revision(wanted) => last.revision >= wanted,
-                // Ignore the snapshot's time, because it is later than the snapshot's last write.
-                Moment::Time(time_ms) => catalog
-                    .newest_base()
-                    .is_some_and(|base| catalog.after(base.index).iter().any(|log| log.time_ms > time_ms)),
+                // A time in the future comes from a wrong clock, and says nothing.
+                Moment::Time(time_ms) => last.time_ms > time_ms && last.time_ms <= state.now_ms + SKEW_MS,
             };
             if is_covered || last.revision >= revision {
                 return Ok(());
@@ -53,24 +77,31 @@ impl Backup {
         }
     }
 
-    /// Reads `range` from the backup as of `moment`. This restores a full copy of the store into memory, so only one
-    /// such read runs at a time.
+    /// Returns the folder that holds `moment`: this cluster's own, or that of a cluster which it was restored from.
+    async fn folder_at(&self, moment: Moment) -> Result<String, BackupError> {
+        let target = &**self.target();
+        let own = self.folder().ok_or_else(|| BackupError::Empty(target.name()))?;
+        if !Outline::read(target, &own, 0).await?.catalog.bases_for(moment).is_empty() {
+            return Ok(own);
+        }
+        let location = Location::read(target).await?;
+        let Some(this) = location.clusters.iter().find(|cluster| cluster.folder() == own) else { return Ok(own) };
+        let earlier = location.at(this, moment)?;
+        earlier.check_reaches(moment)?;
+        Ok(earlier.folder())
+    }
+
+    /// Restores the store as of `moment` into memory.
     ///
     /// # Errors
     ///
-    /// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
-    pub async fn read_past(&self, range: &KeyRange, moment: Moment) -> Result<Past, BackupError> {
-        let folder = self.folder().ok_or_else(|| BackupError::Empty(self.inner.target.name()))?;
-        self.await_stored(&folder, moment).await?;
+    /// Fails if the backup is inaccessible or corrupt, does not cover `moment`, or does not fit the memory budget.
+    pub async fn open_past(&self, moment: Moment) -> Result<Past<'_>, BackupError> {
+        self.await_stored(moment).await?;
+        let folder = self.folder_at(moment).await?;
         let _alone = self.inner.loading.lock().await;
-        let Restored { store, time_ms, .. } = load(&*self.inner.target, &folder, moment).await?;
-        let revision = store.stats().revision;
-        let limit = ChunkLimit { entries_max: usize::MAX, bytes_max: usize::MAX };
-        let pairs = match store.view(revision) {
-            Ok(view) if revision > 0 => view.scan(range, limit).pairs,
-            _ => Vec::new(),
-        };
-        self.node().tasks().free(store);
-        Ok(Past { revision, time_ms, pairs })
+        let Restored { store, time_ms, .. } =
+            Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await?;
+        Ok(Past { revision: store.revision(), time_ms, store, backup: self, _alone })
     }
 }

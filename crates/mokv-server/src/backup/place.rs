@@ -13,8 +13,10 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::bucket::{Bucket, SCHEMES, is_provider_variable};
+use super::http::is_proxy_variable;
+use super::names::is_cluster_id;
 use super::sealed::{Keys, Sealed};
-use super::target::{Folder, Target, TargetError, TargetFuture};
+use super::target::{Folder, KeyIds, Listed, Object, Target, TargetError, TargetFuture};
 use crate::environment::disk::{self, Disk};
 use crate::environment::runtime::Tasks;
 
@@ -43,6 +45,7 @@ pub struct Place {
     tasks: Tasks,
     disk: Arc<dyn Disk>,
     options: PlaceOptions,
+    allows_unencrypted: bool,
     opened: Mutex<Option<Opened>>,
 }
 
@@ -86,7 +89,14 @@ pub fn check(to: &str) -> Result<String, String> {
 impl Place {
     /// Creates a backup target without doing any I/O. The directory or bucket is opened on first use.
     pub fn new(tasks: Tasks, disk: Arc<dyn Disk>, options: PlaceOptions) -> Self {
-        Self { tasks, disk, options, opened: Mutex::default() }
+        Self { tasks, disk, options, allows_unencrypted: false, opened: Mutex::default() }
+    }
+
+    /// Sets whether a restore accepts unencrypted objects although a key is set. By default, it accepts them only if a
+    /// later encrypted object continues them.
+    #[must_use]
+    pub fn allow_unencrypted(self, allows_unencrypted: bool) -> Self {
+        Self { allows_unencrypted, ..self }
     }
 
     fn failed(&self, problem: String) -> TargetError {
@@ -107,26 +117,27 @@ impl Place {
         }
         let target = match &*opened {
             Some(opened) if opened.secrets == secrets => opened.target.clone(),
-            _ => self.open(&secrets)?,
+            _ => self.open(&secrets).await?,
         };
         *opened = Some(Opened { at: Instant::now(), secrets, target: target.clone() });
         Ok(target)
     }
 
-    fn open(&self, secrets: &BTreeMap<String, Vec<u8>>) -> Result<Arc<dyn Target>, TargetError> {
+    async fn open(&self, secrets: &BTreeMap<String, Vec<u8>>) -> Result<Arc<dyn Target>, TargetError> {
         let PlaceOptions { to, variables, .. } = &self.options;
         let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).trim().to_owned();
         let keys = secrets.get(KEY).map(|key| Keys::parse(&text(key))).transpose().map_err(|why| self.failed(why))?;
         let target: Arc<dyn Target> = if to.contains("://") {
             let mut variables = variables.clone();
-            variables.retain(|name, _| is_provider_variable(to, name));
+            variables.retain(|name, _| is_provider_variable(to, name) || is_proxy_variable(name));
             variables.extend(secrets.iter().map(|(name, value)| (name.clone(), text(value))));
             let ca = secrets.get(CA).map(Vec::as_slice);
-            Arc::new(Bucket::open(to, &variables, ca).map_err(|why| self.failed(why))?)
+            let bucket = Bucket::open(to, &variables, ca).map_err(|why| self.failed(why))?;
+            Arc::new(bucket.find_folder().await?)
         } else {
             Arc::new(Folder::new(self.tasks.clone(), self.disk.clone(), to.into()))
         };
-        Ok(Arc::new(Sealed { target, keys }))
+        Ok(Arc::new(Sealed { target, keys, allows_unencrypted: self.allows_unencrypted }))
     }
 
     async fn read_secrets(&self) -> Result<BTreeMap<String, Vec<u8>>, TargetError> {
@@ -175,5 +186,32 @@ impl Target for Place {
 
     fn delete<'a>(&'a self, name: &'a str) -> TargetFuture<'a, ()> {
         Box::pin(async move { self.target().await?.delete(name).await })
+    }
+
+    fn page<'a>(&'a self, folder: &'a str, after: &'a str, limit: usize) -> TargetFuture<'a, Vec<Listed>> {
+        Box::pin(async move { self.target().await?.page(folder, after, limit).await })
+    }
+
+    fn read<'a>(&'a self, name: &'a str) -> TargetFuture<'a, Object> {
+        Box::pin(async move { self.target().await?.read(name).await })
+    }
+
+    fn delete_all<'a>(&'a self, names: &'a [String]) -> TargetFuture<'a, ()> {
+        Box::pin(async move { self.target().await?.delete_all(names).await })
+    }
+
+    fn key_ids(&self) -> TargetFuture<'_, Option<KeyIds>> {
+        Box::pin(async move { self.target().await?.key_ids().await })
+    }
+
+    fn is_directory(&self) -> bool {
+        !self.options.to.contains("://")
+    }
+
+    fn parent(&self) -> Option<Arc<dyn Target>> {
+        let path = self.options.to.trim_end_matches('/');
+        let (parent, folder) = path.rsplit_once('/').unwrap_or((".", path));
+        let options = PlaceOptions { to: format!("{parent}/"), ..self.options.clone() };
+        is_cluster_id(folder).then(|| Arc::new(Self::new(self.tasks.clone(), self.disk.clone(), options)) as _)
     }
 }

@@ -1,7 +1,7 @@
 //! Automatically restores a new cluster from the latest backup, for example after all disks were lost.
 //!
-//! The cluster first forms normally, with an empty store. Its leader then writes the backup's data as ordinary log
-//! entries, so bootstrapping and the log need no special handling.
+//! The cluster first forms normally, with an empty store. Its leader then loads the backup and replicates its exact
+//! state through the log (see `store/install.rs`), so bootstrapping needs no special handling.
 //!
 //! All nodes reject clients until the restore is complete. If the leader changes, the new leader starts over. This is
 //! safe because no client has written anything yet.
@@ -9,36 +9,42 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_proto::internal::access_rules::Restore;
-use mokv_proto::internal::{Compact, GrantLease, Set};
-use tokio::time::{Instant, sleep};
+use mokv_proto::internal::access_rules::{Mode, Restore};
+use mokv_proto::internal::install::Step;
+use mokv_proto::internal::{
+    self, DeleteRange, Install, InstallBegin, InstallEnd, InstallItems, ReportRequest, SetAccess, SnapshotHead,
+};
+use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::load::{Restored, load};
+use super::lineage::{Location, hand_on};
+use super::load::{Restored, Restoring, Room};
+use super::marker::is_first_installation;
 use super::target::Target;
-use super::{BackupError, Moment, find_cluster};
+use super::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
-use crate::store::access::{Asker, Rules};
-use crate::store::command::{self, Command, Op};
-use crate::store::features::LATER_BEGINNING;
-use crate::store::{ChunkLimit, ClusterTime, KeyRange, Store};
+use crate::peer;
+use crate::raft::Leader;
+use crate::store::access::{Asker, Rules, RulesError};
+use crate::store::command::{self, Command, Group, Op, OutcomeResult};
+use crate::store::features::INSTALL;
+use crate::store::{ChunkLimit, ClusterTime, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store};
 use crate::types::error::RequestError;
-use crate::types::units::millis;
 
-/// Delay before retrying a failed restore.
-const RETRY: Duration = Duration::from_secs(2);
+/// Delay before retrying a failed restore. It grows with the time that the attempt took.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// Interval for checking whether this node has become the leader of a cluster that needs to be restored.
 const POLL: Duration = Duration::from_millis(100);
 
-/// Timeout for writing one batch of restored data.
-const WRITE_MAX: Duration = Duration::from_secs(10);
+/// Timeout for a request to another node.
+const REQUEST_MAX: Duration = Duration::from_secs(10);
 
-/// Amount by which a restore advances the revision counter, so that clients never see a revision number reused. It must
-/// exceed the number of writes that the old cluster made after its last backup upload.
-const REVISIONS_SKIPPED: u64 = 1_000_000_000;
+/// Maximum number and total size of the items in one log entry.
+const GROUP: ChunkLimit = ChunkLimit { entries_max: 2000, bytes_max: 512 << 10 };
 
-/// Maximum number and total size of the key-value pairs written in one batch.
-const GROUP: ChunkLimit = ChunkLimit { entries_max: 500, bytes_max: 512 << 10 };
+const WAITING: &str = "this new cluster waits for its restore";
+const RESTORING: &str = "this new cluster is being restored from its backup: try again later";
 
 /// An error during an automatic restore. The restore is retried from the beginning.
 #[derive(Debug, thiserror::Error)]
@@ -47,27 +53,55 @@ enum ReviveError {
     Backup(#[from] BackupError),
     #[error(transparent)]
     Write(#[from] RequestError),
+    #[error(transparent)]
+    Rules(#[from] RulesError),
+    #[error(
+        "{0} has no backup. If a share is not mounted or the location is wrong, correct that. To start with an empty \
+         store, run `mokv backup init {0}`"
+    )]
+    Missing(String),
+    #[error(
+        "{0} no longer has the backup that was being restored. Bring it back, or move the data directories of all nodes \
+         away and start again"
+    )]
+    Vanished(String),
+    #[error("{0}")]
+    Interrupted(&'static str),
 }
 
 /// Restores the backup in `target` if this node becomes the leader of a new cluster. Returns once the cluster no longer
 /// needs a restore.
 pub async fn run(node: Node, target: Arc<dyn Target>) {
-    let mut last_error = String::new();
+    let (mut leadership, mut last_error) = (node.raft().leadership(), String::new());
+    node.explain_restore(RESTORING.into());
     loop {
         sleep(POLL).await;
-        let is_in_cluster = node.store().stats().applied.is_some() && node.store().feature_level() >= LATER_BEGINNING;
-        if !is_in_cluster {
+        if node.store().stats().applied.is_none() {
             continue;
         }
         if !node.awaits_restore() {
             return;
         }
         if !node.raft().is_leader() {
+            repeat_leader(&node).await;
             continue;
         }
-        match revive(&node, &*target).await {
+        if node.store().feature_level() < INSTALL {
+            node.explain_restore(format!("{WAITING}: all members must be running, with this release or a later one"));
+            continue;
+        }
+        if last_error.is_empty() {
+            node.explain_restore(RESTORING.into());
+        }
+        let (term, began) = (leadership.borrow().term, Instant::now());
+        let revived = tokio::select! {
+            biased;
+            _ = leadership.wait_for(|now| !now.is_leader() || now.term != term) => continue,
+            revived = revive(&node, &*target, term) => revived,
+        };
+        match revived {
             Ok(Some(revision)) => {
-                tracing::info!(revision, from = target.name(), "restored the new cluster from the backup")
+                tracing::info!(revision, from = target.name(), "restored the new cluster from the backup");
             }
             Ok(None) => tracing::warn!(from = target.name(), "no backup found; the new cluster starts empty"),
             Err(error) => {
@@ -75,91 +109,145 @@ pub async fn run(node: Node, target: Arc<dyn Target>) {
                 if error != last_error {
                     tracing::warn!(%error, "failed to restore the backup; the cluster rejects clients until a retry succeeds");
                 }
+                node.explain_restore(format!("{WAITING}: {error}"));
                 last_error = error;
-                sleep(RETRY).await;
+                sleep(RETRY + began.elapsed()).await;
             }
         }
     }
 }
 
-/// Writes the backup's latest state into the cluster. Returns the backup's revision, or `None` if there is no backup.
-async fn revive(node: &Node, target: &dyn Target) -> Result<Option<u64>, ReviveError> {
-    let own = node.data_dir().identity().cluster_id;
-    let folder = match find_cluster(target, own.as_deref()).await {
-        Err(BackupError::Empty(_)) => {
-            finish(node, None).await?;
+/// Makes this follower give the same reason for rejecting clients as the leader.
+async fn repeat_leader(node: &Node) {
+    let Leader::Other(node_id, leader) = node.raft().leader() else { return };
+    let peer = node.peer(&peer::Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
+    let Ok(Ok(answer)) = timeout(REQUEST_MAX, peer.report(ReportRequest {})).await else { return };
+    let reason = answer.report.map(|report| report.not_ready_reason).filter(|reason| reason.starts_with(WAITING));
+    node.explain_restore(reason.unwrap_or_else(|| RESTORING.into()));
+    sleep(RETRY).await;
+}
+
+/// Installs the backup's latest state in the cluster. Returns the backup's revision, or `None` if this is a first
+/// installation.
+async fn revive(node: &Node, target: &dyn Target, term: u64) -> Result<Option<u64>, ReviveError> {
+    let location = Location::read(target).await.map_err(BackupError::from)?;
+    let folder = match location.latest() {
+        Err(BackupError::Empty(name)) if node.store().restore() == Restore::UnderWay => {
+            return Err(ReviveError::Vanished(name));
+        }
+        Err(BackupError::Empty(_)) if is_first_installation(&location.folders, target.is_directory()) => {
+            advance(node, Restore::Done).await?;
             return Ok(None);
         }
-        folder => folder?,
+        Err(BackupError::Empty(name)) => return Err(ReviveError::Missing(name)),
+        latest => latest?.folder(),
     };
-    let Restored { store, .. } = load(target, &folder, Moment::Newest).await?;
-    change_rules(node, |rules| rules.set_restore(Restore::UnderWay)).await?;
-    let (revision, began) = (store.stats().revision, store.stats().cluster_time);
-    let begin = revision.saturating_add(REVISIONS_SKIPPED);
-    write(node, vec![command::begin_revisions_at(begin)]).await?;
-    // Compact all earlier revisions, so that a client that resumes an old watch is forced to list the keys again.
-    write(node, vec![command::of(Op::Compact(Compact { revision: begin }))]).await?;
-    let leases = store.leases().into_iter().map(|lease| {
-        let (ttl_ms, owner) = (millis(lease.ttl), store.lease_owner(lease.id));
-        let owner = owner.map(|owner| owner.to_string()).unwrap_or_default();
-        command::of(Op::GrantLease(GrantLease { lease_id: lease.id, ttl_ms, owner }))
-    });
-    for lease in leases {
-        // Ignore errors, because an earlier restore attempt may already have granted this lease.
-        drop(write(node, vec![lease]).await);
-    }
-    write_pairs(node, &store, began).await?;
-    finish(node, Some(&store)).await?;
-    node.tasks().free(store);
-    Ok(Some(revision))
+    let room = Room { bytes_max: node.options().states_bytes_max, tasks: Some(node.tasks()) };
+    let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
+    let revision = store.revision();
+    let skipped = revisions_to_skip(revision, location.highest_revision(target).await, REVISIONS_SKIPPED);
+    let installed = match store.skip(skipped, IDS_SKIPPED) {
+        true => Installing { node, term }.install(&store, &cluster_id).await,
+        false => Err(ReviveError::Interrupted("the backup's revision is too high to continue from")),
+    };
+    room.free(store).await;
+    installed.map(|()| Some(revision))
 }
 
-async fn write_pairs(node: &Node, store: &Store, began: ClusterTime) -> Result<(), ReviveError> {
-    let Ok(view) = store.view(store.stats().revision) else { return Ok(()) };
-    let mut rest = Some(KeyRange::all());
-    while let Some(range) = rest {
-        let chunk = view.scan(&range, GROUP);
-        let sets = chunk.pairs.into_iter().map(|pair| {
-            let left =
-                pair.record.deadline.map(|deadline| deadline.as_millis().saturating_sub(began.as_millis()).max(1));
-            let set = Set {
-                key: pair.key,
-                value: pair.record.value,
-                lease_id: pair.record.lease_id,
-                ttl_ms: left.unwrap_or(0),
-                ..Set::default()
-            };
-            command::of(Op::Set(set))
-        });
-        write(node, sets.collect()).await?;
-        rest = chunk.next.map(|key| range.starting_at(key));
-    }
-    Ok(())
-}
-
-/// Installs the access rules from the backup and marks the restore as done, so that nodes start serving clients.
-async fn finish(node: &Node, store: Option<&Store>) -> Result<(), ReviveError> {
-    let restored = store.map(|store| store.access().rules().clone());
-    change_rules(node, |rules| {
-        if let Some(restored) = restored.clone().filter(|restored| *restored != Rules::default()) {
-            *rules = restored;
-        }
-        rules.set_restore(Restore::Done);
-    })
-    .await
-}
-
-async fn change_rules(node: &Node, edit: impl Fn(&mut Rules)) -> Result<(), ReviveError> {
+/// Records that the restore has begun or is not needed. Does nothing if any leader has already decided that.
+async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
     let edit = |rules: &mut Rules| {
-        edit(rules);
+        if rules.restore() == Restore::None && node.awaits_restore() {
+            rules.set_restore(to);
+        }
         Ok(())
     };
-    Ok(node.change_rules(&Asker::Node, edit, Instant::now() + WRITE_MAX).await?)
+    node.change_rules(&Asker::Node, edit, Instant::now() + REQUEST_MAX).await
 }
 
-async fn write(node: &Node, commands: Vec<Command>) -> Result<(), ReviveError> {
-    for outcome in node.write_all(&Asker::Node, commands, Instant::now() + WRITE_MAX).await {
-        outcome?;
+/// One leader's attempt to install a backup.
+struct Installing<'a> {
+    node: &'a Node,
+    term: u64,
+}
+
+impl Installing<'_> {
+    /// Replicates the state of `copy`, which was loaded from the backup of the cluster `source`. Empties `copy`.
+    async fn install(&self, copy: &Store, source: &str) -> Result<(), ReviveError> {
+        let (mut rules, stats) = (copy.access().rules().clone(), copy.stats());
+        if rules.mode() == Mode::On {
+            self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
+        }
+        self.node.explain_restore(RESTORING.into());
+        advance(self.node, Restore::UnderWay).await?;
+        let checkpoint = copy.checkpoint().ok_or(ReviveError::Interrupted("the backup is empty"))?;
+        let SnapshotHead { revision, next_client_id, next_lease_id, leases, .. } = checkpoint.head(source);
+        self.step(Step::Begin(InstallBegin { revision, next_client_id, next_lease_id })).await?;
+        for leases in leases.chunks(GROUP.entries_max) {
+            self.step(Step::Items(InstallItems { leases: leases.to_vec(), ..InstallItems::default() })).await?;
+        }
+        let sessions: Vec<internal::Session> = checkpoint.sessions().collect();
+        drop(checkpoint);
+        self.install_sessions(sessions).await?;
+        self.install_pairs(copy).await?;
+
+        let current = self.node.store().access();
+        if rules.is_off_by_default() && !current.rules().is_off_by_default() {
+            rules.set_mode(current.rules().mode());
+        }
+        let mut record = rules.backup().cloned().unwrap_or_default();
+        hand_on(&mut record, source);
+        rules.set_backup(record);
+        rules.set_restore(Restore::Done);
+        let access =
+            internal::Access { enforced: rules.mode() == Mode::On, rules: rules.encode()?, ..Default::default() };
+        let rules = Some(SetAccess { expected_version: current.version(), access: Some(access) });
+        self.step(Step::End(InstallEnd { keys: stats.keys, leases: stats.leases, sessions: stats.sessions, rules }))
+            .await
     }
-    Ok(())
+
+    async fn install_sessions(&self, sessions: Vec<internal::Session>) -> Result<(), ReviveError> {
+        let (mut items, mut bytes, mut left) = (InstallItems::default(), 0, sessions.len());
+        for session in sessions {
+            (bytes, left) = (bytes + session.encoded_len(), left - 1);
+            items.sessions.push(session);
+            if bytes >= GROUP.bytes_max || left == 0 {
+                self.step(Step::Items(std::mem::take(&mut items))).await?;
+                bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the pairs of `copy` into the cluster. Deleting them from `copy` keeps this node from holding them twice.
+    async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
+        let now_ms = copy.cluster_time().as_millis();
+        let with_time_left = |pair: internal::Pair| match pair.deadline_ms {
+            0 => pair,
+            deadline_ms => internal::Pair { deadline_ms: deadline_ms.saturating_sub(now_ms).max(1), ..pair },
+        };
+        loop {
+            let chunk = copy.pin().scan(&KeyRange::all(), GROUP);
+            let pairs = chunk.pairs.into_iter().map(|pair| with_time_left(pair.into())).collect();
+            self.step(Step::Items(InstallItems { pairs, ..InstallItems::default() })).await?;
+            let (Some(end), Some(applied)) = (chunk.next, copy.stats().applied) else { return Ok(()) };
+            let delete = command::of(Op::DeleteRange(DeleteRange { end, ..DeleteRange::default() }));
+            let delete = Command { access_version: copy.access().version(), ..delete };
+            let at = Position { index: applied.index + 1, ..applied };
+            copy.apply(at, ClusterTime::default(), &[delete]).expect("this release knows its own commands");
+        }
+    }
+
+    /// Replicates one step. The memory quota does not apply, so that a store that was full comes back too.
+    async fn step(&self, step: Step) -> Result<(), ReviveError> {
+        if !self.node.log().has_room() {
+            return Err(RequestError::DiskFull.into());
+        }
+        let install = command::of(Op::Install(Install { term: self.term, step: Some(step) }));
+        let outcomes = self.node.propose(Group::new([&install])).await.unwrap_or_default();
+        match outcomes.first().and_then(|outcome| outcome.result.as_ref()) {
+            Some(OutcomeResult::Install(outcome)) if !outcome.unmet => Ok(()),
+            _ => Err(ReviveError::Interrupted("the last attempt was interrupted, and the next one starts over")),
+        }
+    }
 }

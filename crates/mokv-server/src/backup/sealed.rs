@@ -16,10 +16,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::target::{Target, TargetError, TargetFuture};
+use super::target::{KeyIds, Listed, Object, Target, TargetError, TargetFuture};
 
 const MAGIC: &[u8; 8] = b"mokvseal";
 
@@ -58,18 +59,27 @@ impl Keys {
         Ok([&MAGIC[..], &nonce, &sealed].concat().into())
     }
 
-    fn open(&self, name: &str, sealed: &[u8]) -> Result<Bytes, &'static str> {
-        let rest = sealed.strip_prefix(MAGIC).ok_or("the object is damaged or not encrypted")?;
-        let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>().ok_or("the encrypted object is truncated")?;
-        let opened = self.0.iter().find_map(|key| {
+    fn open(&self, name: &str, bytes: Bytes) -> Object {
+        let Some(rest) = bytes.strip_prefix(MAGIC) else { return Object::Unencrypted(bytes) };
+        let Some((nonce, sealed)) = rest.split_first_chunk::<NONCE_LEN>() else {
+            return Object::Undecryptable("the encrypted object is truncated");
+        };
+        let opened = self.0.iter().enumerate().find_map(|(number, key)| {
             let mut bytes = sealed.to_vec();
             let key = object_key(key, name).ok()?;
             let length =
                 key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut bytes).ok()?.len();
             bytes.truncate(length);
-            Some(bytes.into())
+            Some(if number == 0 { Object::Current(bytes.into()) } else { Object::UnderOlderKey(bytes.into()) })
         });
-        opened.ok_or("decryption failed: the object is damaged, or its key is not in backup.key")
+        opened.unwrap_or(Object::Undecryptable(
+            "decryption failed: the object was altered, or its key is not in backup.key",
+        ))
+    }
+
+    fn ids(&self) -> KeyIds {
+        let id = |keys: &[u8]| digest(&SHA256, keys).as_ref().iter().fold(0, |id, byte| id << 8 | u64::from(*byte));
+        KeyIds { current: id(&self.0[0]), all: id(self.0.as_flattened()) }
     }
 }
 
@@ -79,17 +89,14 @@ fn object_key(key: &[u8], name: &str) -> Result<LessSafeKey, ring::error::Unspec
     Ok(LessSafeKey::new(UnboundKey::from(key.expand(&info, &AES_256_GCM)?)))
 }
 
-/// Returns true if `bytes` starts with the magic number of an encrypted object.
-fn is_sealed(bytes: &[u8]) -> bool {
-    bytes.starts_with(MAGIC)
-}
-
 /// Wraps a backup target to encrypt objects on write and decrypt them on read.
 #[derive(Debug)]
 pub(super) struct Sealed {
     pub(super) target: Arc<dyn Target>,
     /// The encryption keys. If `None`, objects are stored unencrypted.
     pub(super) keys: Option<Keys>,
+    /// Whether unencrypted objects count as [`Object::Current`] although a key is set.
+    pub(super) allows_unencrypted: bool,
 }
 
 impl Sealed {
@@ -117,21 +124,41 @@ impl Target for Sealed {
         self.target.folders()
     }
 
+    fn page<'a>(&'a self, folder: &'a str, after: &'a str, limit: usize) -> TargetFuture<'a, Vec<Listed>> {
+        self.target.page(folder, after, limit)
+    }
+
     fn get<'a>(&'a self, name: &'a str) -> TargetFuture<'a, Bytes> {
         Box::pin(async move {
+            match self.read(name).await? {
+                Object::Current(bytes) | Object::UnderOlderKey(bytes) | Object::Unencrypted(bytes) => Ok(bytes),
+                Object::Undecryptable(problem) => Err(self.failed(name, problem)),
+            }
+        })
+    }
+
+    fn read<'a>(&'a self, name: &'a str) -> TargetFuture<'a, Object> {
+        Box::pin(async move {
             let bytes = self.target.get(name).await?;
-            match &self.keys {
-                Some(keys) if is_sealed(&bytes) => {
-                    keys.open(proven_name(name), &bytes).map_err(|problem| self.failed(name, problem))
-                }
-                None if is_sealed(&bytes) => {
+            match (&self.keys, bytes.starts_with(MAGIC)) {
+                (None, true) => {
                     Err(self
                         .failed(name, "the object is encrypted, but the backup-secrets directory has no backup.key"))
                 }
-                // Return unencrypted objects unchanged. They may have been written before a key was configured.
-                _ => Ok(bytes),
+                (Some(keys), is_sealed) if is_sealed || !self.allows_unencrypted => {
+                    Ok(keys.open(proven_name(name), bytes))
+                }
+                _ => Ok(Object::Current(bytes)),
             }
         })
+    }
+
+    fn key_ids(&self) -> TargetFuture<'_, Option<KeyIds>> {
+        Box::pin(async { Ok(self.keys.as_ref().map(Keys::ids)) })
+    }
+
+    fn delete_all<'a>(&'a self, names: &'a [String]) -> TargetFuture<'a, ()> {
+        self.target.delete_all(names)
     }
 
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> TargetFuture<'a, ()> {
@@ -162,14 +189,18 @@ mod tests {
         let old = Keys::parse(ONE).expect("a key");
         let sealed = old.seal("log/1", b"secret").expect("random numbers");
         assert!(!sealed.windows(6).any(|part| part == b"secret"));
-        assert_eq!(old.open("log/1", &sealed).as_deref(), Ok(&b"secret"[..]));
-        assert!(old.open("log/2", &sealed).is_err(), "a renamed object must not decrypt");
+        let refuses = |keys: &Keys, name, bytes: &[u8]| {
+            matches!(keys.open(name, bytes.to_vec().into()), Object::Undecryptable(_))
+        };
+        assert_eq!(old.open("log/1", sealed.clone()), Object::Current("secret".into()));
+        assert_eq!(old.open("log/1", "plain".into()), Object::Unencrypted("plain".into()));
+        assert!(refuses(&old, "log/2", &sealed), "a renamed object must not decrypt");
         let newer = Keys::parse(&format!("{TWO}\n{ONE}\n")).expect("keys");
-        assert_eq!(newer.open("log/1", &sealed).as_deref(), Ok(&b"secret"[..]), "old keys still open");
-        assert!(Keys::parse(TWO).expect("a key").open("log/1", &sealed).is_err());
+        assert_eq!(newer.open("log/1", sealed.clone()), Object::UnderOlderKey("secret".into()));
+        assert!(refuses(&Keys::parse(TWO).expect("a key"), "log/1", &sealed));
         let mut damaged = sealed.to_vec();
         damaged[22] ^= 1;
-        assert!(old.open("log/1", &damaged).is_err());
+        assert!(refuses(&old, "log/1", &damaged));
         for text in ["", "short", "AAAA"] {
             assert!(Keys::parse(text).is_err(), "{text}");
         }

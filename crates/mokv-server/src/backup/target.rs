@@ -26,6 +26,39 @@ pub struct TargetError {
     pub is_missing: bool,
 }
 
+/// An object in a listing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Listed {
+    /// Name of the object within its folder.
+    pub name: String,
+    /// Size of the object in bytes, if the listing includes it.
+    pub size: Option<u64>,
+    /// Unix time in milliseconds at which the object was written, if the target has a clock of its own.
+    pub modified_ms: Option<u64>,
+}
+
+/// The contents of an object, and how they were encrypted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Object {
+    /// The object is stored as a new object would be: under the current key, or unencrypted if no key is set.
+    Current(Bytes),
+    /// The object is encrypted with a key that is only kept for reading.
+    UnderOlderKey(Bytes),
+    /// The object is unencrypted although a key is set. Anyone who can write to the target could have made it.
+    Unencrypted(Bytes),
+    /// The object is damaged, or its key is gone. The two cannot be told apart. Contains the error message.
+    Undecryptable(&'static str),
+}
+
+/// Fingerprints of a target's encryption keys, used to notice that the keys have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyIds {
+    /// Fingerprint of the key that encrypts new objects.
+    pub current: u64,
+    /// Fingerprint of all keys together.
+    pub all: u64,
+}
+
 /// Storage for backup objects. Object names are paths separated by `/`.
 pub trait Target: fmt::Debug + Send + Sync + 'static {
     /// Returns the target's path or URL for use in messages. Must not include credentials.
@@ -46,6 +79,45 @@ pub trait Target: fmt::Debug + Send + Sync + 'static {
 
     /// Deletes an object. Succeeds even if the object does not exist.
     fn delete<'a>(&'a self, name: &'a str) -> TargetFuture<'a, ()>;
+
+    /// Like [`Target::list`], but returns only the first `limit` objects.
+    fn page<'a>(&'a self, folder: &'a str, after: &'a str, limit: usize) -> TargetFuture<'a, Vec<Listed>> {
+        Box::pin(async move { Ok(listed(self.list(folder, after).await?.into_iter().take(limit))) })
+    }
+
+    /// Like [`Target::get`], but also tells how the object was encrypted.
+    fn read<'a>(&'a self, name: &'a str) -> TargetFuture<'a, Object> {
+        Box::pin(async move { self.get(name).await.map(Object::Current) })
+    }
+
+    /// Deletes many objects, in any order.
+    fn delete_all<'a>(&'a self, names: &'a [String]) -> TargetFuture<'a, ()> {
+        Box::pin(async move {
+            for name in names {
+                self.delete(name).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the fingerprints of the encryption keys, or `None` if no key is set.
+    fn key_ids(&self) -> TargetFuture<'_, Option<KeyIds>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    /// Returns whether the target is a directory. An empty directory may be the mount point of a missing share.
+    fn is_directory(&self) -> bool {
+        false
+    }
+
+    /// Returns the location that holds this one, if this one is the folder of a single cluster.
+    fn parent(&self) -> Option<Arc<dyn Target>> {
+        None
+    }
+}
+
+fn listed(names: impl IntoIterator<Item = String>) -> Vec<Listed> {
+    names.into_iter().map(|name| Listed { name, ..Listed::default() }).collect()
 }
 
 /// A backup target in a local or network-mounted directory. A hung mount blocks only backup operations.
@@ -65,6 +137,16 @@ impl Folder {
     /// Creates a target that stores objects in `dir`. The directory is created on the first write.
     pub fn new(tasks: Tasks, disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
         Self { tasks, disk, dir }
+    }
+
+    fn names<'a>(&'a self, folder: &'a str, after: &str, limit: usize) -> TargetFuture<'a, Vec<String>> {
+        let after = after.to_owned();
+        self.run(folder, move |disk, path| async move {
+            match disk.list_after(&path, &after, limit).await {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                names => names,
+            }
+        })
     }
 
     /// Runs a disk operation on a dedicated thread.
@@ -95,15 +177,15 @@ impl Target for Folder {
     }
 
     fn list<'a>(&'a self, folder: &'a str, after: &'a str) -> TargetFuture<'a, Vec<String>> {
-        let after = after.to_owned();
-        self.run(folder, |disk, path| async move {
-            let mut names = match disk.list(&path).await {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                names => names?,
-            };
-            names.retain(|name| *name > after);
-            Ok(names)
-        })
+        self.names(folder, after, usize::MAX)
+    }
+
+    fn page<'a>(&'a self, folder: &'a str, after: &'a str, limit: usize) -> TargetFuture<'a, Vec<Listed>> {
+        Box::pin(async move { self.names(folder, after, limit).await.map(listed) })
+    }
+
+    fn is_directory(&self) -> bool {
+        true
     }
 
     fn folders(&self) -> TargetFuture<'_, Vec<String>> {
@@ -117,7 +199,12 @@ impl Target for Folder {
     fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> TargetFuture<'a, ()> {
         self.run(name, |disk, path| async move {
             disk.create_dir(disk::parent(&path)).await?;
-            disk::write_atomically(&*disk, &path, &bytes).await
+            let written = disk::write_atomically(&*disk, &path, &bytes).await;
+            if written.is_err() {
+                // Give the space back. If this fails too, the leader deletes the file along with expired objects.
+                drop(disk.remove(&disk::unfinished(&path)).await);
+            }
+            written
         })
     }
 

@@ -52,6 +52,8 @@ mod active {
                             | Self::UserOpensNewCluster
                             | Self::BackupForgetsEarly
                             | Self::BackupKeepsSecret
+                            | Self::HalfRestoreServed
+                            | Self::InstallOfAnotherTerm
                     )
                 }
 
@@ -175,6 +177,20 @@ mod active {
         BackupForgetsEarly,
         /// A backup includes the token signing key.
         BackupKeepsSecret,
+        /// The leader does not notice that the newest objects of the backup have vanished.
+        BackupTrustsMemory,
+        /// The leader uploads no new snapshot after the backup key has changed.
+        BackupKeyUnchecked,
+        /// The leader ignores the damage that a test restore has found.
+        BackupDamageIgnored,
+        /// A directory without a marker is used for the backup although it had one before.
+        BackupOnLocalDisk,
+        /// A restore stops at a missing or damaged object and reports success.
+        RestoreStopsSilently,
+        /// A cluster serves clients while its backup is being installed.
+        HalfRestoreServed,
+        /// A step of an earlier leader's restore takes effect.
+        InstallOfAnotherTerm,
     }
 
     thread_local! {

@@ -60,21 +60,17 @@ pub(super) async fn begin(node: Node) {
     }
 }
 
-/// Returns whether the cluster is new and still waiting to be restored from its backup. Always `false` if
-/// `begins_with_backup` is not set.
+/// Returns whether the cluster is new and still waiting to be restored from its backup.
 pub(super) fn awaits_restore(store: &Store, begins_with_backup: bool) -> bool {
-    begins_with_backup
-        && match store.access().rules().restore() {
-            Restore::Done => false,
-            Restore::UnderWay => true,
-            // The restore has not started. Wait for it only if the cluster is new, meaning that no client has written
-            // to it.
-            Restore::None => !store.stats().is_taken(),
-        }
+    match store.restore() {
+        Restore::Done => false,
+        // Never serve half of a backup, whatever this node's settings are.
+        Restore::UnderWay => !mutant!(HalfRestoreServed),
+        // The restore has not started. Wait for it only if the cluster is new, meaning that no client has written to it
+        // and it has no backup of its own.
+        Restore::None => begins_with_backup && !store.stats().is_taken() && store.access().rules().backup().is_none(),
+    }
 }
-
-/// Error message for clients while a new cluster is being restored from its backup.
-pub(super) const RESTORING: &str = "this new cluster is being restored from its backup: try again later";
 
 impl Node {
     /// Returns whether the cluster is new and still waiting to be restored from its backup. All client requests are
@@ -109,8 +105,10 @@ impl Node {
     ///
     /// Returns [`RequestError::Unauthenticated`] or [`RequestError::PermissionDenied`] if access is denied.
     pub fn let_in(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
-        if *asker != Asker::Node && self.awaits_restore() {
-            return Err(RequestError::Unavailable { reason: RESTORING.into() });
+        if self.awaits_restore() {
+            // A caller with a node certificate may manage the cluster, but must not see half of the keys.
+            let is_allowed = *asker == Asker::Node && needs().read.is_empty();
+            return if is_allowed { Ok(self.store().access().version()) } else { Err(self.restoring()) };
         }
         if !self.store().has_permissions() {
             return match *asker != Asker::Node && self.awaits_permissions() {
@@ -130,17 +128,26 @@ impl Node {
         Err(denied)
     }
 
-    /// Rejects data writes until a new cluster has enabled permissions, even if the caller has a node certificate. A
-    /// cluster with data no longer counts as new, so an early write would leave permissions disabled.
+    fn restoring(&self) -> RequestError {
+        RequestError::Unavailable { reason: self.inner.backup.restore_reason() }
+    }
+
+    /// Rejects data writes until a new cluster has been restored and has enabled permissions, even if the caller has a
+    /// node certificate. A cluster with data no longer counts as new, so an early write would skip both steps.
     ///
     /// # Errors
     ///
-    /// Returns [`RequestError::Unavailable`] until permissions are enabled.
+    /// Returns [`RequestError::Unavailable`] until both steps are done.
     pub(super) fn let_data_in(&self, command: &Command) -> Result<(), RequestError> {
         let prepares = matches!(command.op, Some(Op::SetAccess(_) | Op::BeginRevisions(_)));
-        match !prepares && command.op.as_ref().is_some_and(is_of_client) && self.awaits_permissions() {
-            true => Err(no_permissions_yet()),
-            false => Ok(()),
+        if prepares || !command.op.as_ref().is_some_and(is_of_client) {
+            Ok(())
+        } else if self.awaits_restore() {
+            Err(self.restoring())
+        } else if self.awaits_permissions() {
+            Err(no_permissions_yet())
+        } else {
+            Ok(())
         }
     }
 
@@ -151,7 +158,10 @@ impl Node {
     /// See [`Node::let_in`].
     pub fn let_read(&self, asker: &Asker, key: &[u8]) -> Result<(), RequestError> {
         let may = |rights: Option<&Rights>| rights.is_none_or(|rights| rights.may_read(key));
-        if self.store().has_permissions() && self.store().access().rights(asker).is_ok_and(may) {
+        if self.store().has_permissions()
+            && self.store().access().rights(asker).is_ok_and(may)
+            && !self.awaits_restore()
+        {
             return Ok(());
         }
         self.let_in(asker, || Needs::read(KeyRange::key(Bytes::copy_from_slice(key)))).map(drop)
@@ -282,7 +292,7 @@ impl Node {
     }
 
     /// Checks that every member requires TLS, because a client could impersonate a node over a plaintext connection.
-    async fn check_all_require_tls(&self, deadline: Instant) -> Result<(), RequestError> {
+    pub(crate) async fn check_all_require_tls(&self, deadline: Instant) -> Result<(), RequestError> {
         let refused = |reason: String| Err(RequestError::Refused(format!("cannot enable permissions: {reason}")));
         let members = self.raft().members();
         let asked = members.iter().map(async |member| {

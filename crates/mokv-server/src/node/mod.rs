@@ -4,6 +4,7 @@
 //! node gets the commit index from the leader, waits until it has applied that index, and responds from its own memory.
 
 mod access;
+pub(crate) mod backup_link;
 mod compaction;
 pub mod diagnosis;
 pub mod forward;
@@ -35,6 +36,7 @@ use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use self::backup_link::BackupLink;
 use self::diagnosis::Notes;
 use self::forward::Forwarder;
 pub use self::freshness::{Consistency, Freshness};
@@ -109,6 +111,8 @@ pub struct NodeOptions {
     pub limits: Limits,
     /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota: Option<u64>,
+    /// Memory in bytes that the store and a copy loaded from the backup may use together.
+    pub states_bytes_max: u64,
     /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that
     /// is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
@@ -147,6 +151,7 @@ impl NodeOptions {
             log: LogOptions::default(),
             limits: Limits::default(),
             memory_quota: None,
+            states_bytes_max: u64::MAX,
             snapshot_log_bytes: 64 << 20,
             history_bytes: 64 << 20,
             pod_uid: None,
@@ -252,6 +257,7 @@ struct Inner {
     /// Whether the voters are out of disk space or memory. See [`room::start`].
     shortage: watch::Receiver<Shortage>,
     notes: Notes,
+    backup: BackupLink,
     read_sample: ReadSample,
     draining: watch::Sender<bool>,
     /// Log index after which compaction keeps entries. Set by [`Node::hold_log`].
@@ -359,9 +365,15 @@ impl Node {
         let proposing =
             Proposing { raft: raft.clone(), clock: clock.clone(), lessor: lessor.clone(), bytes_max, wall_clock };
         let proposer = Proposer::start(&tasks, proposing);
-        let begins_with_backup = options.begins_with_backup;
-        let readiness =
-            readiness::watch(&parts, rounds.any().clone(), bootstrap.outlook(), drained, begins_with_backup);
+        let (begins_with_backup, backup) = (options.begins_with_backup, BackupLink::default());
+        let readiness = readiness::watch(
+            &parts,
+            rounds.any().clone(),
+            bootstrap.outlook(),
+            drained,
+            begins_with_backup,
+            backup.clone(),
+        );
         let leaderless = leaderless::watch(&tasks, readiness.clone(), options.raft.election_timeout_max);
         let log_hold = watch::Sender::new(None);
         compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
@@ -405,6 +417,7 @@ impl Node {
             leaderless,
             shortage,
             notes: Notes::default(),
+            backup,
             read_sample: ReadSample::default(),
             draining,
             log_hold,

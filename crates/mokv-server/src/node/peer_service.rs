@@ -136,6 +136,7 @@ impl Peer for PeerService {
             Question::TransferLeader(request) => self.take_over(request).await.map(Answer::TransferLeader),
             Question::Admin(request) => self.admin(request).await.map(Answer::Admin),
             Question::Report(ReportRequest {}) => Ok(Answer::Report(self.node.report().await)),
+            Question::Backup(request) => self.node.answer_about_backup(request).await.map(Answer::Backup),
             Question::Greet(GreetRequest { node_id }) => Ok(Answer::Greet(self.node.raft().greeting(node_id))),
             Question::Identify(IdentifyRequest {}) => Ok(Answer::Identify(self.identify())),
             Question::Adopt(request) => self.adopt(request).await.map(Answer::Adopt),

@@ -7,7 +7,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cluster::bootstrap::BootstrapStatus;
 use crate::node::Readiness;
-use crate::node::access::{RESTORING, awaits_restore};
+use crate::node::access::awaits_restore;
+use crate::node::backup_link::BackupLink;
 use crate::node::read_index::ReadIndexBatcher;
 use crate::raft::{Leadership, Parts, Raft, Role};
 use crate::store::Store;
@@ -32,9 +33,18 @@ pub(super) fn watch(
     bootstrap: watch::Receiver<BootstrapStatus>,
     draining: watch::Receiver<bool>,
     begins_with_backup: bool,
+    backup: BackupLink,
 ) -> watch::Receiver<Readiness> {
     let (publish, watched) = watch::channel(Readiness::NotReady("the node is starting".into()));
-    parts.tasks.spawn(publish_readiness(parts.clone(), reads, bootstrap, draining, begins_with_backup, publish));
+    parts.tasks.spawn(publish_readiness(
+        parts.clone(),
+        reads,
+        bootstrap,
+        draining,
+        begins_with_backup,
+        backup,
+        publish,
+    ));
     watched
 }
 
@@ -44,6 +54,7 @@ async fn publish_readiness(
     bootstrap: watch::Receiver<BootstrapStatus>,
     mut draining: watch::Receiver<bool>,
     begins_with_backup: bool,
+    backup: BackupLink,
     publish: watch::Sender<Readiness>,
 ) {
     let Parts { raft, log, store, .. } = parts;
@@ -63,7 +74,7 @@ async fn publish_readiness(
             None => readiness(&leadership.borrow_and_update(), &raft, &store, waits_for, draining_now),
         };
         if now == Readiness::Ready && awaits_restore(&store, begins_with_backup) {
-            now = Readiness::NotReady(RESTORING.into());
+            now = Readiness::NotReady(backup.restore_reason());
         }
         // Probe the leader, because a follower keeps reporting a dead leader until a new one is elected.
         if now == Readiness::Ready {

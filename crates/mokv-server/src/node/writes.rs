@@ -220,7 +220,8 @@ impl Node {
         (used >= quota).then_some((used, quota))
     }
 
-    pub(super) async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ForwardFailure> {
+    /// Replicates and applies commands without any admission check. Fails if this node is not the leader.
+    pub(crate) async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ForwardFailure> {
         self.inner.proposer.propose(group).await.map_err(|error| match error {
             ProposeError::NotLeader => ForwardFailure::NotLeader,
             ProposeError::Unknown(reason) => ForwardFailure::Unknown(reason),

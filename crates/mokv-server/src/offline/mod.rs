@@ -44,17 +44,9 @@ use crate::raft::log::LogError;
 use crate::raft::snapshot::codec::DecodeError;
 use crate::raft::snapshot::{Backup, SnapshotError};
 use crate::raft::types::NodeId;
+#[doc(inline)]
+pub use crate::store::{IDS_SKIPPED, REVISIONS_SKIPPED};
 use crate::store::{LoadError, StateHash};
-
-/// Number of session and lease IDs to skip on restore, so that IDs issued after the backup are not reused. A 64-bit ID
-/// still allows billions of restores.
-pub const IDS_SKIPPED: u64 = 1 << 32;
-
-/// Default number of revisions to skip on restore, so that revisions issued after the backup are not reused.
-///
-/// This covers 115 days at 100,000 writes per second. Even after 9,000 restores, the revision stays below 2^53 and is
-/// exact as a JSON number.
-pub const REVISIONS_SKIPPED: u64 = 1_000_000_000_000;
 
 /// Options for the first member of a restored or recovered cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

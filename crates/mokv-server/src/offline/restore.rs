@@ -7,7 +7,7 @@ use super::founding::Founding;
 use super::{Founded, InitialMember, OfflineError, load};
 use crate::backup::load::Restored;
 use crate::backup::target::Target;
-use crate::backup::{self, Moment, find_cluster};
+use crate::backup::{Moment, load_from_location, revisions_to_skip};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, Identity, Origin, fresh_cluster_id};
@@ -38,6 +38,9 @@ pub async fn restore(
 /// Restores a continuous backup, as of `moment`, into `data_dir` as the first member of a new cluster. Also returns the
 /// Unix time in milliseconds of the last restored write.
 ///
+/// The skipped revisions are counted from the highest revision in the location, so that a second restore does not reuse
+/// those of the first.
+///
 /// # Errors
 ///
 /// See [`restore`].
@@ -50,9 +53,10 @@ pub async fn restore_moment(
     initial_member: &InitialMember,
 ) -> Result<(Founded, u64), OfflineError> {
     let data_dir = DataDir::open_empty(tasks, disk.clone(), data_dir, &initial_member.name).await?;
-    let folder = find_cluster(target, None).await?;
-    let Restored { store, cluster_id, time_ms } = backup::load::load(target, &folder, moment).await?;
-    let founded = found_in(tasks, disk, data_dir, &store, cluster_id, initial_member).await?;
+    let (Restored { store, cluster_id, time_ms }, highest) = load_from_location(target, moment).await?;
+    let revisions_skipped = revisions_to_skip(store.revision(), highest, initial_member.revisions_skipped);
+    let initial_member = InitialMember { revisions_skipped, ..initial_member.clone() };
+    let founded = found_in(tasks, disk, data_dir, &store, cluster_id, &initial_member).await?;
     Ok((founded, time_ms))
 }
 

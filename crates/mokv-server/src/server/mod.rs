@@ -235,8 +235,10 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             backup: config
                 .backup_to
                 .as_ref()
-                .map(|to| BackupSetup { target: backup_target(&tasks, &config, to), options: config.backup }),
-            restore_from: config.restore_from.as_ref().map(|from| backup_target(&tasks, &config, from)),
+                .map(|to| BackupSetup { target: Arc::new(backup_place(&tasks, &config, to)), options: config.backup }),
+            restore_from: config.restore_from.as_ref().map(|from| {
+                Arc::new(backup_place(&tasks, &config, from).allow_unencrypted(config.restore_unencrypted)) as _
+            }),
             delay: config.shutdown_delay,
             grace: config.shutdown_grace,
         };
@@ -290,6 +292,7 @@ fn node_options(config: &Config) -> NodeOptions {
             request_timeout: config.request_timeout,
         },
         memory_quota: config.memory.quota,
+        states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),
         pod_uid: config.pod_uid.clone(),
         snapshot_log_bytes: config.snapshot_log_bytes,
         history_bytes: config.memory.history,
@@ -303,10 +306,10 @@ fn node_options(config: &Config) -> NodeOptions {
     }
 }
 
-fn backup_target(tasks: &Tasks, config: &Config, to: &str) -> Arc<dyn Target> {
+fn backup_place(tasks: &Tasks, config: &Config, to: &str) -> Place {
     let secrets = config.backup_secrets.clone();
     let place = PlaceOptions { to: to.to_owned(), secrets, variables: place::variables() };
-    Arc::new(Place::new(tasks.clone(), Arc::new(OsDisk), place))
+    Place::new(tasks.clone(), Arc::new(OsDisk), place)
 }
 
 fn policy(config: &Config) -> Policy {

@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -38,3 +38,6 @@ pub const ETCD_3_7: u32 = 6;
 
 /// Minimum feature level at which a new cluster can start at a revision greater than 1.
 pub const LATER_BEGINNING: u32 = 7;
+
+/// Minimum feature level at which a new cluster can install the exact state of a backup.
+pub const INSTALL: u32 = 8;

@@ -16,6 +16,7 @@ pub(super) fn operation(command: &Command) -> Option<&Op> {
         Op::Delete(delete) => is_condition(delete.condition.as_ref()),
         Op::Txn(txn) => is_txn(txn),
         Op::RaiseLevel(raise) => raise.level <= FEATURE_LEVEL,
+        Op::Install(install) => install.step.is_some(),
         _ => true,
     };
     is_known.then_some(op)

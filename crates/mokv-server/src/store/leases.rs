@@ -80,20 +80,24 @@ impl Leases {
     /// zero or duplicated.
     pub(super) fn load(next_id: u64, leases: &[internal::Lease]) -> Result<Self, &'static str> {
         let mut loaded = Self { next_id: next_id.max(1), ..Self::default() };
-        for lease in leases {
-            if lease.lease_id == 0 || loaded.by_id.contains_key(&lease.lease_id) {
-                return Err("missing or duplicate lease ID");
-            }
-            let granted = Granted {
-                ttl_ms: lease.ttl_ms,
-                deadline: ClusterTime::from_millis(lease.deadline_ms),
-                is_renewed_in_memory: lease.renewed_in_memory,
-                keys: AttachedKeys::default(),
-                owner: owner(&lease.owner),
-            };
-            loaded.insert(lease.lease_id, granted);
-        }
+        leases.iter().try_for_each(|lease| loaded.add(lease))?;
         Ok(loaded)
+    }
+
+    /// Adds a lease from a snapshot or a backup. Fails if its ID is zero or already in use.
+    pub(super) fn add(&mut self, lease: &internal::Lease) -> Result<(), &'static str> {
+        if lease.lease_id == 0 || self.by_id.contains_key(&lease.lease_id) {
+            return Err("missing or duplicate lease ID");
+        }
+        let granted = Granted {
+            ttl_ms: lease.ttl_ms,
+            deadline: ClusterTime::from_millis(lease.deadline_ms),
+            is_renewed_in_memory: lease.renewed_in_memory,
+            keys: AttachedKeys::default(),
+            owner: owner(&lease.owner),
+        };
+        self.insert(lease.lease_id, granted);
+        Ok(())
     }
 
     /// Grants a lease that expires one TTL after `now`, and returns its ID. If the requested ID is 0, the next free ID

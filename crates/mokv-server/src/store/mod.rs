@@ -28,6 +28,7 @@ mod forgotten;
 mod hash;
 mod hints;
 mod history;
+mod install;
 mod key;
 mod known;
 mod leases;
@@ -58,11 +59,11 @@ mod writes;
 mod tests;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
-use mokv_proto::internal::access_rules::Mode;
+use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{Txn, TxnOutcome};
 use tokio::sync::watch;
 
@@ -91,6 +92,16 @@ use access::Access;
 use attached_keys::AttachedKeys;
 use state::{State, garbage_bytes};
 use superseded::Collected;
+
+/// Number of session and lease IDs to skip on restore, so that IDs issued after the backup are not reused. A 64-bit ID
+/// still allows billions of restores.
+pub const IDS_SKIPPED: u64 = 1 << 32;
+
+/// Default number of revisions to skip on restore, so that revisions issued after the backup are not reused.
+///
+/// This covers 115 days at 100,000 writes per second. Even after 9,000 restores, the revision stays below 2^53 and is
+/// exact as a JSON number.
+pub const REVISIONS_SKIPPED: u64 = 1_000_000_000_000;
 
 /// Maximum number of commands applied per acquisition of the write lock. Applying them takes about 0.1 ms.
 const LOCKED_COMMANDS_MAX: usize = 64;
@@ -196,6 +207,8 @@ struct Shared {
     access: watch::Sender<Arc<Access>>,
     /// Whether requests must be checked against the access rules.
     has_permissions: AtomicBool,
+    /// Progress of the restore, copied from the access rules because every request checks it.
+    restore: AtomicI32,
     progress: watch::Sender<Progress>,
     /// Runs the threads that free large amounts of memory.
     tasks: OnceLock<Tasks>,
@@ -210,6 +223,7 @@ impl Store {
                 state: RwLock::new(State::new()),
                 access: watch::Sender::default(),
                 has_permissions: AtomicBool::new(false),
+                restore: AtomicI32::default(),
                 progress: watch::Sender::default(),
                 tasks: OnceLock::new(),
             }),
@@ -336,6 +350,11 @@ impl Store {
     /// Returns `true` if permissions are checked, whether violations are rejected or only logged.
     pub fn has_permissions(&self) -> bool {
         self.shared.has_permissions.load(Ordering::Acquire)
+    }
+
+    /// Returns the progress of restoring this cluster from a backup.
+    pub fn restore(&self) -> Restore {
+        Restore::try_from(self.shared.restore.load(Ordering::Acquire)).unwrap_or_default()
     }
 
     /// Returns the current access rules.
@@ -486,6 +505,7 @@ impl Store {
             access: state.access.export(),
             compacted: state.pairs.compacted(),
             last_changes: state.pairs.last_changes(),
+            end: state.installed_until(),
         })
     }
 
@@ -573,7 +593,10 @@ impl Shared {
         if state.access.version() != self.access.borrow().version() {
             let access = Access::new(&state.access);
             self.has_permissions.store(access.rules().mode() != Mode::Off, Ordering::Release);
+            let restore = access.rules().restore();
             self.access.send_replace(Arc::new(access));
+            // Open a restored cluster last, so that no client is checked against the earlier rules.
+            self.restore.store(restore.into(), Ordering::Release);
         }
     }
 }
@@ -597,9 +620,12 @@ fn locked_together(commands: &[Known<'_>]) -> usize {
         bytes += match op {
             Op::Set(set) => set.value.len(),
             // These commands can touch many keys, so release the lock after each one.
-            Op::DeleteRange(_) | Op::Txn(_) | Op::RevokeLease(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) => {
-                LOCKED_BYTES_MAX
-            }
+            Op::DeleteRange(_)
+            | Op::Txn(_)
+            | Op::RevokeLease(_)
+            | Op::ExpireKeys(_)
+            | Op::ExpireLeases(_)
+            | Op::Install(_) => LOCKED_BYTES_MAX,
             Op::Delete(_)
             | Op::Increment(_)
             | Op::GrantLease(_)

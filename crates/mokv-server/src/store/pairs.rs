@@ -80,6 +80,29 @@ impl Pairs {
         Ok(Self { live, ..loaded })
     }
 
+    /// Creates empty pairs at `revision`. All earlier revisions count as compacted.
+    pub(super) fn empty_at(revision: u64, leases: Leases) -> Self {
+        let history = History::default().anew(revision, Deletions::unknown_until(revision));
+        Self { leases, history, revision, compacted: revision, ..Self::default() }
+    }
+
+    /// Returns the greatest key, if there is one.
+    pub(super) fn last_key(&self) -> Option<&[u8]> {
+        self.live.range(&KeyRange::all()).next_back().map(Stored::key)
+    }
+
+    /// Adds a record from a backup, with its original revisions. Returns `false` and changes nothing unless the key is
+    /// greater than all others and its lease exists.
+    pub(super) fn append(&mut self, record: Stored) -> bool {
+        let (key, lease_id) = (Key::new(record.key()), record.ends().lease_id);
+        let fits = self.last_key().is_none_or(|last| last < record.key())
+            && (lease_id == 0 || self.leases.attach(lease_id, &key));
+        if fits {
+            self.live.put(key.as_slice(), |_| record);
+        }
+        fits
+    }
+
     /// Restores the compacted revision and the latest revision's changes from a snapshot.
     pub(super) fn load_past(&mut self, compacted: u64, last_changes: Option<&internal::LastChanges>) {
         self.compacted = compacted;

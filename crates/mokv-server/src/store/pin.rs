@@ -116,6 +116,8 @@ pub struct Checkpoint {
     pub(super) access: Option<internal::Access>,
     pub(super) compacted: u64,
     pub(super) last_changes: Option<internal::LastChanges>,
+    /// If set, keys from this one on are not part of the checkpoint, although the view shows them.
+    pub(super) end: Option<Bytes>,
 }
 
 impl Checkpoint {
@@ -175,12 +177,15 @@ impl Checkpoint {
 
     /// Returns the next chunk of pairs in `range`. See [`ReadView::scan`].
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
-        self.pin.scan(range, limit)
+        self.scan_borrowed(range, limit).into()
     }
 
     /// A faster version of [`Checkpoint::scan`] whose result borrows the keys and values from the stored records.
     pub(crate) fn scan_borrowed(&self, range: &KeyRange, limit: ChunkLimit) -> Found {
-        self.pin.find(range, limit, Order::Ascending)
+        match &self.end {
+            Some(end) => self.pin.find(&range.clone().ending_before(end.clone()), limit, Order::Ascending),
+            None => self.pin.find(range, limit, Order::Ascending),
+        }
     }
 }
 

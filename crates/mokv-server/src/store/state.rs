@@ -6,7 +6,7 @@ use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    BeginRevisionsOutcome, OpenSessionOutcome, RaiseLevelOutcome, RecordStartOutcome, SetAccessOutcome,
+    BeginRevisionsOutcome, InstallOutcome, OpenSessionOutcome, RaiseLevelOutcome, RecordStartOutcome, SetAccessOutcome,
 };
 
 use super::Position;
@@ -124,6 +124,7 @@ impl State {
                 Ok(OutcomeResult::BeginRevisions(BeginRevisionsOutcome {}))
             }
             Op::SetAccess(set) => Ok(OutcomeResult::SetAccess(SetAccessOutcome { unmet: !self.access.set(set) })),
+            Op::Install(install) => Ok(OutcomeResult::Install(InstallOutcome { unmet: !self.install(install, term) })),
             Op::RenewLeases(renew) => Ok(OutcomeResult::RenewLeases(pairs.renew_leases(renew, now))),
             Op::RaiseLevel(raise) => {
                 if self.feature_level < LOGGED_RENEWALS {
@@ -161,9 +162,7 @@ impl State {
 
     /// Replaces the state with a loaded snapshot. The old data is kept as long as any read view uses it.
     pub(super) fn replace(&mut self, loaded: Loaded) -> Garbage {
-        let mut pairs = loaded.pairs;
-        pairs.succeed(&self.pairs);
-        let old = mem::replace(&mut self.pairs, pairs);
+        let garbage = self.replace_pairs(loaded.pairs);
         if !mutant!(SnapshotKeepsOldSessions) || self.sessions.len() == 0 {
             self.sessions = loaded.sessions;
         }
@@ -173,6 +172,13 @@ impl State {
         self.cluster_time = loaded.cluster_time;
         self.feature_level = loaded.feature_level;
         self.settled = self.figures(Some(loaded.applied));
+        garbage
+    }
+
+    /// Replaces the key-value data and the leases. The old data is kept as long as any read view uses it.
+    pub(super) fn replace_pairs(&mut self, mut pairs: Pairs) -> Garbage {
+        pairs.succeed(&self.pairs);
+        let old = mem::replace(&mut self.pairs, pairs);
         let generation = self.generation;
         self.generation += 1;
         if old.pins() == 0 {

@@ -59,13 +59,26 @@ fn s70_restore_from_backup_survives_leader_crashes() {
                     let mut rng = generator(&world);
                     let killing = async {
                         for _ in 0..4 {
-                            sleep(Duration::from_millis(rng.random_range(20..900))).await;
+                            for _ in 0..rng.random_range(20..900) {
+                                sleep(Duration::from_millis(1)).await;
+                                let is_half_open = |host| {
+                                    world.cluster.running(host).is_some_and(|running| {
+                                        !running.node.awaits_restore()
+                                            && running.node.store().stats().keys < KEYS as u64
+                                    })
+                                };
+                                ensure(
+                                    !(0..world.cluster.len()).any(is_half_open),
+                                    "a node serves half of the backup",
+                                )?;
+                            }
                             let host = world.cluster.leader().unwrap_or(0);
                             world.cluster.kill(host);
                             world.cluster.start(host);
                         }
+                        Ok::<(), String>(())
                     };
-                    tokio::join!(world.cluster.form(), killing);
+                    tokio::join!(world.cluster.form(), killing).1?;
                     all_ready(&world).await?;
                     for host in 0..world.cluster.len() {
                         let found = kept(&world, host);
@@ -79,6 +92,15 @@ fn s70_restore_from_backup_survives_leader_crashes() {
             },
         );
     }
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "serves half of the backup")]
+fn planted_half_restore_served() {
+    use mokv_server::environment::mutants::{Mutant, activate};
+    activate(Some(Mutant::HalfRestoreServed));
+    s70_restore_from_backup_survives_leader_crashes();
 }
 
 /// Each run ends by checking that the backup catches up and restores the cluster's state.

@@ -1,5 +1,6 @@
 //! The `mokv backup` command, which inspects and verifies a cluster's continuous backup.
 
+mod init;
 mod status;
 mod verify;
 
@@ -11,7 +12,8 @@ const EXAMPLES: &str = "\
 To enable continuous backup, start the nodes with --backup-to. For a one-off backup, use `mokv snapshot save`.
 
 Examples:
-  mokv backup status              show how recent the backup is
+  mokv backup init /mnt/backups   confirm that this directory is the place for backups
+  mokv backup status              show whether the backup is healthy
   mokv backup verify              run a test restore in a node's memory
   mokv restore --prefix users/ --at 12:02 --dry-run
                                   preview which keys would be restored
@@ -28,6 +30,7 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
+    Init(init::InitArgs),
     Status(status::StatusArgs),
     Verify(verify::VerifyArgs),
 }
@@ -35,6 +38,7 @@ enum BackupCommand {
 impl BackupArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self.command {
+            BackupCommand::Init(args) => args.run().await,
             BackupCommand::Status(args) => args.run().await,
             BackupCommand::Verify(args) => args.run().await,
         }

@@ -1,7 +1,7 @@
 //! Implements the `mokv backup status` command.
 
 use clap::Args;
-use mokv_client::messages::{BackupSpan, GetBackupResponse};
+use mokv_client::messages::{BackupHealth, BackupSpan, GetBackupResponse};
 use serde::Serialize;
 
 use crate::cluster_args::ClusterArgs;
@@ -10,16 +10,18 @@ use crate::moment::moment;
 use crate::output::{self, ValueFormat, ValueOutput};
 
 const EXIT: &str = "\
-Exits with code 0 if the backup is at most one minute behind, and with code 1 if it is further behind, failing or missing.
+Exits with code 0 if the backup is healthy, and with code 1 if it is failing or its health is unknown. A backup is
+healthy if it is complete, uploads work, no change is more than a minute overdue, and a test restore has succeeded
+within three days.
 
 Examples:
   mokv backup status
   mokv backup status -o json | jq .safe.revision";
 
-/// Maximum backup lag in milliseconds before `mokv backup status` reports a failure.
+/// Maximum lag in milliseconds of a backup whose node does not judge its health.
 const BEHIND_MAX_MS: u64 = 60_000;
 
-/// Show how recent the backup is and which time ranges can be restored
+/// Show whether the backup is healthy and which time ranges can be restored
 #[derive(Debug, Args)]
 #[command(after_help = EXIT)]
 pub(crate) struct StatusArgs {
@@ -38,6 +40,13 @@ struct Answer {
     /// Time of the last successful test restore, in milliseconds since the Unix epoch.
     proven_ms: Option<u64>,
     problem: Option<String>,
+    /// One of `healthy`, `unknown` and `failing`.
+    health: &'static str,
+    /// Age of the oldest change that is not in the backup, or `None` if the backup has every change.
+    lag_ms: Option<u64>,
+    /// Whether the ranges before the newest snapshot have been listed yet.
+    history_known: bool,
+    warning: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -55,7 +64,7 @@ impl From<&BackupSpan> for SpanJson {
 
 impl StatusArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let found = self.cluster.client()?.backup().await?;
+        let found = with_health(self.cluster.client()?.backup().await?);
         match self.output.format {
             ValueFormat::Plain => output::text(&report(&found))?,
             ValueFormat::Json => {
@@ -67,22 +76,43 @@ impl StatusArgs {
                     spans,
                     proven_ms: Some(found.proven_ms).filter(|time_ms| *time_ms != 0),
                     problem: some(&found.problem),
+                    health: in_words(found.health()),
+                    lag_ms: found.lag_ms,
+                    history_known: !found.history_unknown,
+                    warning: some(&found.warning),
                 })?;
             }
         }
-        match found.spans.last() {
-            _ if !found.problem.is_empty() => Err(Failure::error(found.problem)),
-            None => Err(Failure::error("no backup exists yet: the first one should be written within a few seconds")),
-            Some(last) if last.revision < found.revision && last.until_ms + BEHIND_MAX_MS < found.now_ms => {
-                Err(Failure::error(format!(
-                    "revisions {} to {} have not been backed up yet",
-                    last.revision + 1,
-                    found.revision
-                )))
-            }
-            _ => Ok(()),
-        }
+        if found.health() == BackupHealth::Healthy { Ok(()) } else { Err(Failure::error(found.problem)) }
     }
+}
+
+fn in_words(health: BackupHealth) -> &'static str {
+    match health {
+        BackupHealth::Healthy => "healthy",
+        BackupHealth::Failing => "failing",
+        BackupHealth::Unknown | BackupHealth::Unspecified => "unknown",
+    }
+}
+
+/// Fills in the health for a node of release `15c221b`, which does not report it.
+fn with_health(found: GetBackupResponse) -> GetBackupResponse {
+    if found.health() != BackupHealth::Unspecified {
+        return found;
+    }
+    let last = found.spans.last().copied();
+    let lag_ms =
+        last.filter(|last| last.revision < found.revision).map(|last| found.now_ms.saturating_sub(last.until_ms));
+    let problem = match last {
+        _ if !found.problem.is_empty() => found.problem.clone(),
+        None => "no backup exists yet: the first one should be written within a few seconds".into(),
+        Some(last) if lag_ms > Some(BEHIND_MAX_MS) => {
+            format!("the revisions after {} have not been backed up yet", last.revision)
+        }
+        Some(_) => String::new(),
+    };
+    let health = if problem.is_empty() { BackupHealth::Healthy } else { BackupHealth::Failing };
+    GetBackupResponse { health: health.into(), lag_ms, problem, ..found }
 }
 
 /// Formats a duration in a single unit, e.g. `3 s` or `5 min`.
@@ -96,28 +126,33 @@ fn span(millis: u64) -> String {
 }
 
 fn report(found: &GetBackupResponse) -> String {
-    let GetBackupResponse { target, spans, proven_ms, now_ms, revision, .. } = found;
-    let ago = |time_ms: u64| format!("{} ago", span(now_ms.saturating_sub(time_ms)));
-    let mut text = format!("backup in {target}\n");
-    let Some(last) = spans.last() else {
-        text.push_str("nothing can be restored yet\n");
-        return text;
+    let GetBackupResponse { target, spans, proven_ms, now_ms, lag_ms, warning, .. } = found;
+    let is_whole = found.health() == BackupHealth::Healthy && lag_ms.is_none();
+    let health = match (spans.last(), lag_ms) {
+        (Some(last), _) if is_whole => format!("healthy: everything is safe, up to revision {}", last.revision),
+        (_, Some(lag_ms)) if found.health() == BackupHealth::Healthy => {
+            format!("healthy: the changes of the last {} are waiting for the next upload", span((*lag_ms).max(1000)))
+        }
+        _ => in_words(found.health()).to_owned(),
     };
-    text.push_str(&match last.revision >= *revision {
-        true => format!("everything is safe, up to revision {}\n", last.revision),
-        false => format!("safe up to {} ({}), revision {}\n", moment(last.until_ms), ago(last.until_ms), last.revision),
-    });
-    text.push_str(&match proven_ms {
-        0 => "not tried yet: `mokv backup verify` does it now\n".to_owned(),
-        proven_ms => format!("restored to try it {}\n", ago(*proven_ms)),
-    });
-    text.push_str(&format!("any moment since {}", moment(spans[0].from_ms)));
-    for (number, gap) in spans.windows(2).enumerate() {
-        let word = if number == 0 { " but from" } else { ", and from" };
-        text.push_str(&format!("{word} {} to {}", moment(gap[0].until_ms), moment(gap[1].from_ms)));
+    let mut lines = vec![("location", target.clone()), ("health", health)];
+    for (number, range) in spans.iter().enumerate() {
+        let until = if is_whole && number + 1 == spans.len() { "now".to_owned() } else { moment(range.until_ms) };
+        let label = if number == 0 { "can restore" } else { "and" };
+        lines.push((label, format!("from {} until {until} (revision {})", moment(range.from_ms), range.revision)));
     }
-    text.push('\n');
-    text
+    match (spans.is_empty(), found.history_unknown) {
+        (true, _) => lines.push(("can restore", "no usable snapshot was found".into())),
+        (false, true) => lines.push(("older data", "not checked yet".into())),
+        (false, false) => {}
+    }
+    let tested = match proven_ms {
+        0 => "none so far: run one with `mokv backup verify`".to_owned(),
+        _ => format!("last passed {} ago", span(now_ms.saturating_sub(*proven_ms))),
+    };
+    lines.push(("test restore", tested));
+    lines.extend(Some(("warning", warning.clone())).filter(|_| !warning.is_empty()));
+    lines.iter().map(|(label, text)| format!("{label:<14}{text}\n")).collect()
 }
 
 #[cfg(test)]
@@ -125,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_lists_gaps() {
+    fn report_lists_each_range_and_calls_only_a_healthy_backup_safe() {
         let span = |from_ms, until_ms, revision| BackupSpan { from_ms, until_ms, revision };
         let day = 86_400_000;
         let found = GetBackupResponse {
@@ -133,14 +168,31 @@ mod tests {
             spans: vec![span(day, 2 * day, 40), span(3 * day, 4 * day, 90)],
             proven_ms: 4 * day - 5 * 3_600_000,
             now_ms: 4 * day + 3000,
-            revision: 91,
+            health: BackupHealth::Healthy.into(),
             ..GetBackupResponse::default()
         };
-        let text = report(&found);
-        assert!(text.contains("(3 s ago), revision 90\n") && text.contains("restored to try it 5 h ago"), "{text}");
-        let gap = format!(" but from {} to {}\n", moment(2 * day), moment(3 * day));
-        assert!(text.ends_with(&gap), "{text}");
-        let all = report(&GetBackupResponse { revision: 90, ..found });
-        assert!(all.contains("everything is safe, up to revision 90"), "{all}");
+        let [first, second, third] = [1, 2, 3].map(|days| moment(days * day));
+        let expected = format!(
+            "location      /mnt/backups\n\
+             health        healthy: everything is safe, up to revision 90\n\
+             can restore   from {first} until {second} (revision 40)\n\
+             and           from {third} until now (revision 90)\n\
+             test restore  last passed 5 h ago\n"
+        );
+        assert_eq!(report(&found), expected);
+        let behind = report(&GetBackupResponse { lag_ms: Some(3000), ..found.clone() });
+        assert!(behind.contains("the changes of the last 3 s are waiting"), "{behind}");
+        let unknown = report(&GetBackupResponse { health: BackupHealth::Unknown.into(), ..found });
+        assert!(!unknown.contains("safe") && !unknown.contains("until now"), "{unknown}");
+    }
+
+    #[test]
+    fn a_node_of_the_previous_release_is_judged_by_its_newest_range() {
+        let spans = vec![BackupSpan { from_ms: 0, until_ms: 1000, revision: 7 }];
+        let health = |revision, now_ms| {
+            with_health(GetBackupResponse { spans: spans.clone(), revision, now_ms, ..Default::default() }).health()
+        };
+        let expected = [BackupHealth::Healthy, BackupHealth::Healthy, BackupHealth::Failing];
+        assert_eq!([health(7, 999_000), health(8, 5000), health(8, 999_000)], expected);
     }
 }

@@ -8,9 +8,9 @@ use crate::output;
 
 /// Verify the backup by restoring it in a node's memory
 ///
-/// The node first checks the backup storage by writing, reading, listing and deleting a small object. It then restores
-/// the latest state and compares it with the hashes recorded by the cluster. The cluster also runs this check
-/// automatically once a day.
+/// The node restores the latest state and compares it with the hashes recorded by the cluster. It also writes, reads,
+/// lists and deletes a small object. If it finds damage, the command fails and the leader uploads a new snapshot. The
+/// cluster runs a test restore by itself once a day.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
@@ -20,6 +20,8 @@ pub(crate) struct VerifyArgs {
 impl VerifyArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let revision = self.cluster.client()?.try_backup().await?;
-        Ok(output::line(format_args!("the backup works: revision {revision} was restored, and is whole"))?)
+        Ok(output::line(format_args!(
+            "the backup is healthy: revision {revision} was restored in memory and matches the cluster's records"
+        ))?)
     }
 }

@@ -59,6 +59,11 @@ pub(crate) struct RestoreArgs {
     #[arg(long, alias = "backup-secrets", value_name = "DIR")]
     secrets: Option<PathBuf>,
 
+    /// Accept unencrypted objects although the secrets include backup.key. Anyone who can write to the backup could have
+    /// forged them
+    #[arg(long, requires = "secrets")]
+    allow_unencrypted: bool,
+
     /// Data directory to create. If it already exists, it must be empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -68,7 +73,8 @@ pub(crate) struct RestoreArgs {
     name: Option<String>,
 
     /// Amount to add to the revision, so that new writes do not reuse revision numbers that clients have already seen.
-    /// Must exceed the number of revisions written since the backup. Use 0 if you only want to inspect old data
+    /// Must exceed the number of revisions written since the backup. For a continuous backup, it is added to the highest
+    /// revision in the location. Use 0 if you only want to inspect old data
     #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
     bump_revision: u64,
 
@@ -87,7 +93,7 @@ impl RestoreArgs {
             false => return Ok(None),
         };
         let options = PlaceOptions { to, secrets: self.secrets.clone(), variables: place::variables() };
-        Ok(Some(Place::new(tasks.clone(), Arc::new(OsDisk), options)))
+        Ok(Some(Place::new(tasks.clone(), Arc::new(OsDisk), options).allow_unencrypted(self.allow_unencrypted)))
     }
 
     /// Restores the backup into a new data directory. Returns the new cluster's details and the time of the last

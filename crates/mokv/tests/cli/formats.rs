@@ -60,6 +60,32 @@ fn a_continuous_backup_of_format_1_is_restored() {
     server.stop();
 }
 
+/// The fixture was written by `15c221b`. It has two clusters, and the second was restored from the first.
+#[test]
+fn a_continuous_backup_of_format_3_is_restored() {
+    let (dir, backup, expected) = stored("backup-3");
+    let from = backup.to_str().expect("UTF-8");
+    let server =
+        Server::start_at(crate::free_ports(3), &dir.path().join("new"), &["--bootstrap", "--restore-from", from], &[]);
+    crate::wait_until("the restore is complete", || server.is_ready());
+    assert_eq!(pairs(&server.ask(&["export", "-"]).out), expected);
+    assert!(server.ask(&["user", "list"]).out.contains("ann"));
+    server.stop();
+    let earlier = dir.path().join("earlier");
+    let made = run(&[
+        "snapshot",
+        "restore",
+        from,
+        "--revision",
+        "1",
+        "--data-dir",
+        earlier.to_str().expect("UTF-8"),
+        "-o",
+        "json",
+    ]);
+    assert_eq!(crate::undo::json(&made)["keys"], 1, "a revision of the first cluster");
+}
+
 /// Opens a data directory that uses the features of level 5: permissions, binary keys, etcd transactions and
 /// compactions. Each feature appears in both the snapshot and the log.
 #[test]

@@ -4,6 +4,7 @@
 
 mod audit;
 mod backup;
+mod backup_repair;
 mod bench;
 mod certs;
 mod cluster;

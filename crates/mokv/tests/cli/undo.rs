@@ -1,6 +1,7 @@
 //! Tests for continuous backups: status, restoring keys, and point-in-time recovery of a cluster.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -8,8 +9,14 @@ use crate::cluster::directory;
 use crate::serve::Server;
 use crate::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
 
-fn json(ended: &Ended) -> Value {
+pub(crate) fn json(ended: &Ended) -> Value {
     serde_json::from_str(&ended.out).unwrap_or_else(|_| panic!("no JSON: {} {}", ended.out, ended.err))
+}
+
+/// Returns the folder of the only cluster that has a backup in `backups`.
+pub(crate) fn cluster_folder(backups: &Path) -> PathBuf {
+    let mut folders = fs::read_dir(backups).expect("a directory").map(|entry| entry.expect("an entry").path());
+    folders.find(|folder| folder.join("base").exists()).expect("a cluster")
 }
 
 #[test]
@@ -19,7 +26,7 @@ fn restores_deleted_prefix_from_continuous_backup() {
     let backups = backups.to_str().expect("UTF-8");
     let keep = ["--bootstrap", "--backup-to", backups, "--backup-interval", "100ms"];
     let server = Server::start_at(free_ports(3), &data_dir, &keep, &[]);
-    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).out.contains("any moment since"));
+    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).code == 0);
     for user in ["ann", "bob", "eve"] {
         assert_eq!(server.ask(&["set", &format!("users/{user}"), user]).code, 0);
     }
@@ -86,7 +93,7 @@ fn damaged_or_empty_backup_is_reported() {
         json(&server.ask(&["backup", "status", "-o", "json"]))["safe"]["revision"].as_u64() == Some(1)
     });
     server.stop();
-    let cluster = fs::read_dir(&backups).expect("directory").next().expect("a cluster").expect("an entry").path();
+    let cluster = cluster_folder(&backups);
     for file in fs::read_dir(cluster.join("base")).expect("directory").flatten() {
         fs::write(file.path(), "not gzip").expect("write");
     }
@@ -99,6 +106,7 @@ fn cluster_restores_from_backup_after_losing_all_disks() {
     let dir = directory();
     let backups = dir.path().join("backups");
     let backups = backups.to_str().expect("UTF-8");
+    assert_eq!(run(&["backup", "init", backups]).code, 0);
     let port = free_ports(9);
     let join = format!("127.0.0.1:{port},127.0.0.1:{},127.0.0.1:{}", port + 3, port + 6);
     let start = |life: u16| {
@@ -151,7 +159,7 @@ fn an_encrypted_backup_stays_encrypted_and_has_the_last_write() {
         Server::start_at(free_ports(3), &data, &keep, &[])
     };
     let server = start(keys);
-    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).out.contains("any moment since"));
+    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).code == 0);
     assert_eq!(server.ask(&["set", "last", "word"]).code, 0);
     server.stop();
 
@@ -171,10 +179,8 @@ fn an_encrypted_backup_stays_encrypted_and_has_the_last_write() {
     let server = start(keys);
     wait_until("it says what is missing", || server.ask(&["backup", "status"]).err.contains("backup.key"));
     server.stop();
-    for folder in fs::read_dir(&backups).expect("clusters").flatten() {
-        for file in fs::read_dir(folder.path().join("log")).expect("objects").flatten() {
-            assert!(fs::read(file.path()).expect("an object").starts_with(b"mokvseal"), "{:?}", file.path());
-        }
+    for file in fs::read_dir(cluster_folder(&backups).join("log")).expect("objects").flatten() {
+        assert!(fs::read(file.path()).expect("an object").starts_with(b"mokvseal"), "{:?}", file.path());
     }
 }
 
@@ -187,14 +193,14 @@ fn restore_from_an_older_snapshot_is_complete_or_fails() {
     let keep = ["--bootstrap", "--backup-to", from, "--backup-interval", "100ms"];
     let port = free_ports(3);
     let server = Server::start_at(port, &dir.path().join("data"), &keep, &[]);
-    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).out.contains("any moment since"));
+    wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).code == 0);
     // Write more than 64 MiB, which triggers a second snapshot.
     let (address, value) = (format!("127.0.0.1:{}", port + 1), vec![b'x'; 1 << 20]);
     for key in 0..KEYS {
         let written = run_with_stdin(&["set", &key.to_string(), "-", "--endpoints", &address], &value);
         assert_eq!(written.code, 0, "{}", written.err);
     }
-    let cluster = fs::read_dir(&backups).expect("directory").next().expect("a cluster").expect("an entry").path();
+    let cluster = cluster_folder(&backups);
     let files = |kind| fs::read_dir(cluster.join(kind)).expect("directory").map(|file| file.expect("a file").path());
     wait_until("the second snapshot is uploaded", || files("base").count() > 1);
     assert_eq!(server.ask(&["set", "last", "x"]).code, 0);

@@ -48,6 +48,13 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the sorted names of the entries in `dir`.
     fn list<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, Vec<String>>;
 
+    /// Like [`Disk::list`], but returns only the first `limit` names that sort after `after`.
+    fn list_after<'a>(&'a self, dir: &'a Path, after: &'a str, limit: usize) -> DiskFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            Ok(self.list(dir).await?.into_iter().filter(|name| name.as_str() > after).take(limit).collect())
+        })
+    }
+
     /// Opens or creates a file. A new file is not durable until [`Disk::sync_dir`] is called.
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Arc<dyn File>>;
 

@@ -6,6 +6,7 @@
 // This module implements the disk abstraction, so it is allowed to access files directly.
 #![allow(clippy::disallowed_methods)]
 
+use std::collections::BinaryHeap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -47,6 +48,22 @@ impl Disk for OsDisk {
             }
             names.sort();
             Ok(names)
+        })
+    }
+
+    fn list_after<'a>(&'a self, dir: &'a Path, after: &'a str, limit: usize) -> DiskFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let mut names = BinaryHeap::new();
+            for entry in fs::read_dir(dir)? {
+                let name = entry?.file_name().to_string_lossy().into_owned();
+                if name.as_str() > after {
+                    names.push(name);
+                }
+                if names.len() > limit {
+                    names.pop();
+                }
+            }
+            Ok(names.into_sorted_vec())
         })
     }
 

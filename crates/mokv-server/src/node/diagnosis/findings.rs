@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mokv_proto::inspect::finding::Severity;
-use mokv_proto::inspect::{Event, Finding, NodeReport};
+use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport};
 
 /// Maximum replication lag of a healthy member, in log entries. A member that is further behind cannot acknowledge new
 /// writes promptly.
@@ -73,6 +73,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(no_leader(view));
     found.extend(no_redundancy(view));
     found.extend(different_states(view));
+    found.extend(backup(view));
     found.extend(versions(view));
     found.extend(elections(view));
     for node in view.nodes {
@@ -132,6 +133,19 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     };
     let found = finding("no_leader", Severity::Critical, summary).because(reasons).on(silent);
     Some(if up < needed { found.helped_by("mokv recover --help    # if those nodes are lost for good") } else { found })
+}
+
+/// Reports the backup's health as the leader sees it. The other nodes only repeat the leader's answer, so they count
+/// only if the leader has none.
+fn backup(view: &View<'_>) -> Option<Finding> {
+    let knows = |node: &&NodeReport| node.backup_health() != BackupHealth::Unspecified;
+    let node = view.leader().filter(knows).or_else(|| view.answering().find(knows))?;
+    let (severity, verdict) = match node.backup_health() {
+        BackupHealth::Unspecified | BackupHealth::Healthy => return None,
+        BackupHealth::Unknown => (Severity::Warning, "The backup's health is unknown"),
+        BackupHealth::Failing => (Severity::Critical, "The backup is failing"),
+    };
+    Some(finding("backup", severity, format!("{verdict}: {}", node.backup_problem)).helped_by("mokv backup status"))
 }
 
 fn no_redundancy(view: &View<'_>) -> Option<Finding> {
@@ -202,6 +216,9 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     }
     if !node.warning.is_empty() {
         add("warning", Severity::Warning, format!("{name}: {}", node.warning));
+    }
+    if !node.backup_warning.is_empty() {
+        add("backup_warning", Severity::Warning, format!("The backup needs attention: {}", node.backup_warning));
     }
     let ahead = node.clock_ahead_ms - median(view.answering().map(|node| node.clock_ahead_ms).collect());
     if ahead.abs() > CLOCK_MS {

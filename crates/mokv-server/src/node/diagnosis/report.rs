@@ -96,7 +96,11 @@ impl Node {
             Readiness::Ready => String::new(),
             Readiness::NotReady(reason) | Readiness::NoLeader(reason) => reason.clone(),
         };
+        let backup = self.backup_state().unwrap_or_default();
         NodeReport {
+            backup_health: backup.health,
+            backup_problem: backup.problem,
+            backup_warning: backup.warning,
             name: status.name,
             node_id: status.node_id,
             rpc_addr: status.rpc_addr,

@@ -2,22 +2,28 @@
 //! data.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use mokv_proto::inspect::{
-    BackupSpan, GetBackupResponse, PastPair, ReadPastRequest, ReadPastResponse, TryBackupResponse, read_past_request,
+    GetBackupResponse, PastPair, ReadPastRequest, ReadPastResponse, TryBackupResponse, read_past_request,
 };
+use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::backup::{Backup, BackupError, Moment, Report};
+use crate::backup::{Backup, BackupError, Moment, Past};
 use crate::node::Node;
 use crate::rpc::call::status;
-use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs};
-use crate::types::units::millis;
+use crate::store::{ChunkLimit, KeyRange, Pair};
 
-/// Approximate total size of the keys and values in each streamed response.
-const MESSAGE_BYTES: usize = 256 << 10;
+/// Limits on the pairs in each streamed response.
+const MESSAGE: ChunkLimit = ChunkLimit { entries_max: 4096, bytes_max: 256 << 10 };
+
+/// A client that takes no response for this long is cut off, because it keeps all others from reading the backup.
+const READER_PATIENCE: Duration = Duration::from_secs(30);
+
+type Responses = mpsc::Sender<Result<ReadPastResponse, Status>>;
 
 fn backup(backup: &Arc<OnceLock<Backup>>) -> Result<&Backup, Status> {
     backup.get().ok_or_else(|| {
@@ -29,37 +35,25 @@ fn backup(backup: &Arc<OnceLock<Backup>>) -> Result<&Backup, Status> {
 
 fn failed(error: &BackupError) -> Status {
     match error {
-        BackupError::TooEarly(_) | BackupError::Gap(_) | BackupError::TooLate { .. } => {
-            Status::out_of_range(error.to_string())
-        }
-        BackupError::Damaged { .. } => Status::data_loss(error.to_string()),
+        BackupError::TooEarly(_)
+        | BackupError::Gap(_)
+        | BackupError::TooLate { .. }
+        | BackupError::TimeOccursTwice { .. } => Status::out_of_range(error.to_string()),
+        BackupError::Damaged { .. } | BackupError::Reported(_) => Status::data_loss(error.to_string()),
         // Use a non-retryable code, because every other node would fail in the same way.
         _ => Status::failed_precondition(error.to_string()),
     }
 }
 
-pub(super) async fn report(node: &Node, of: &Arc<OnceLock<Backup>>) -> Result<GetBackupResponse, Status> {
-    let backup = backup(of)?;
-    let Report { target, spans, proof, problem } = backup.report().await.map_err(|error| failed(&error))?;
-    let spans = spans.into_iter().map(|span| BackupSpan {
-        from_ms: span.from_ms,
-        until_ms: span.until.time_ms,
-        revision: span.until.revision,
-    });
-    Ok(GetBackupResponse {
-        target,
-        spans: spans.collect(),
-        proven_ms: proof.map_or(0, |proof| proof.time_ms),
-        problem: problem.unwrap_or_default(),
-        now_ms: millis(node.options().wall_clock.now()),
-        revision: node.store().stats().revision,
-    })
+pub(super) async fn report(of: &Arc<OnceLock<Backup>>) -> Result<GetBackupResponse, Status> {
+    Ok(backup(of)?.state().await)
 }
 
 pub(super) async fn attempt(of: &Arc<OnceLock<Backup>>) -> Result<TryBackupResponse, Status> {
     let backup = backup(of)?;
-    backup.check_rights().await.map_err(|error| failed(&error))?;
+    // Restore first. If a share is not mounted, that fails before anything is written below its mount point.
     let (proof, revision) = backup.drill().await.map_err(|error| failed(&error))?;
+    backup.check_rights().await.map_err(|error| failed(&error))?;
     Ok(TryBackupResponse { proven_ms: proof.time_ms, revision })
 }
 
@@ -76,24 +70,71 @@ pub(super) async fn read_past(
         Some(read_past_request::Moment::Revision(revision)) => Moment::Revision(revision),
         None => Moment::Newest,
     };
-    let past = backup(of)?.read_past(&range, moment).await.map_err(|error| failed(&error))?;
-    // Check permissions again, because they may have been revoked while the backup was being read.
-    node.let_in(asker, || Needs::read(range)).map_err(|error| status::from_error(&error))?;
-    let mut messages = vec![ReadPastResponse { revision: past.revision, time_ms: past.time_ms, pairs: Vec::new() }];
-    let mut bytes = 0;
-    for pair in past.pairs {
-        if bytes >= MESSAGE_BYTES {
-            messages.push(ReadPastResponse::default());
-            bytes = 0;
-        }
-        bytes += pair.key.len() + pair.record.value.len();
-        let pair = PastPair {
-            ends: pair.record.lease_id != 0 || pair.record.deadline.is_some(),
-            key: pair.key,
-            value: pair.record.value,
-            mod_revision: pair.record.mod_revision,
+    let (responses, mut received) = mpsc::channel(1);
+    let (backup, reader, asker) = (backup(of)?.clone(), node.clone(), asker.clone());
+    node.tasks().spawn(async move {
+        let opened = tokio::select! {
+            biased;
+            () = responses.closed() => return,
+            opened = backup.open_past(moment) => opened,
         };
-        messages.last_mut().expect("the list of messages is never empty").pairs.push(pair);
+        let sent = match opened {
+            Ok(past) => {
+                let sent = send(&reader, &asker, &past, range, &responses).await;
+                past.close().await;
+                sent
+            }
+            Err(error) => Err(failed(&error)),
+        };
+        drop(responses.send(sent.map(|()| ReadPastResponse::default())).await);
+    });
+    let first = received.recv().await.unwrap_or_else(|| Err(stopping()))?;
+    // The task ends with an empty response. Without it, the node is stopping, and the client must not take what it has
+    // received for the whole range.
+    let rest = stream::unfold(Some(received), async |received| {
+        let mut received = received?;
+        match received.recv().await.unwrap_or_else(|| Err(stopping())) {
+            Ok(response) if response.pairs.is_empty() => None,
+            Ok(response) => Some((Ok(response), Some(received))),
+            Err(status) => Some((Err(status), None)),
+        }
+    });
+    Ok(stream::iter([Ok(first)]).chain(rest).boxed())
+}
+
+fn stopping() -> Status {
+    Status::unavailable("the node is stopping")
+}
+
+/// Sends the revision of `past`, and then its pairs in `range`.
+async fn send(
+    node: &Node,
+    asker: &Asker,
+    past: &Past<'_>,
+    range: KeyRange,
+    responses: &Responses,
+) -> Result<(), Status> {
+    // Check permissions again, because they may have been revoked while the backup was being read.
+    node.let_in(asker, || Needs::read(range.clone())).map_err(|error| status::from_error(&error))?;
+    let send = async |response| {
+        let sent = responses.send_timeout(Ok(response), READER_PATIENCE).await;
+        sent.map_err(|_| Status::aborted(format!("the client took no data for {READER_PATIENCE:?}")))
+    };
+    send(ReadPastResponse { revision: past.revision, time_ms: past.time_ms, pairs: Vec::new() }).await?;
+    let to_proto = |Pair { key, record }| PastPair {
+        ends: record.lease_id != 0 || record.deadline.is_some(),
+        key,
+        value: record.value,
+        mod_revision: record.mod_revision,
+    };
+    let mut rest = Some(range);
+    while let Some(range) = rest {
+        let chunk = past.scan(&range, MESSAGE);
+        if !chunk.pairs.is_empty() {
+            send(ReadPastResponse { pairs: chunk.pairs.into_iter().map(to_proto).collect(), ..Default::default() })
+                .await?;
+        }
+        rest = chunk.next.map(|key| range.starting_at(key));
     }
-    Ok(stream::iter(messages).map(Ok).boxed())
+    Ok(())
 }

@@ -64,7 +64,7 @@ impl Inspect for InspectService {
     }
 
     async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {
-        backup::report(&self.node, &self.backup).await.map(Response::new)
+        backup::report(&self.backup).await.map(Response::new)
     }
 
     async fn try_backup(&self, _: Request<TryBackupRequest>) -> Result<Response<TryBackupResponse>, Status> {

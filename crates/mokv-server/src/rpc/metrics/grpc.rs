@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mokv_proto::inspect::BackupHealth;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tokio::time::Instant;
@@ -158,11 +159,13 @@ impl GrpcMetrics {
             page.gauge("mokv_tls_plain_connections", help, tls.plain_connections());
         }
         if let Some(backup) = self.backup.get() {
-            let (behind, proven) = backup.ages();
-            let help = "Age of the oldest write that has not been backed up. Always 0 on followers.";
-            page.gauge("mokv_backup_age_seconds", help, behind.as_secs());
-            let help = "Time since the last test restore of the backup, or since this node started if there was none.";
-            page.gauge("mokv_backup_verified_age_seconds", help, proven.as_secs());
+            let state = backup.known_state();
+            let help = "1 if the backup is healthy, and 0 if it is failing or its health is unknown.";
+            page.gauge("mokv_backup_healthy", help, u64::from(state.health() == BackupHealth::Healthy));
+            let help = "Age of the oldest change that is not known to be in the backup. Always 0 on followers.";
+            page.gauge("mokv_backup_age_seconds", help, state.lag_ms.unwrap_or(0) / 1000);
+            let help = "Time since the last test restore of the backup, or since the backup began if there was none.";
+            page.gauge("mokv_backup_verified_age_seconds", help, backup.unproven_for(&state).as_secs());
         }
         if let Some(places) = self.connections.get() {
             page.gauge("mokv_connections", "Number of open connections to the gRPC port.", places.taken() as u64);

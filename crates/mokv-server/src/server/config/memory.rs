@@ -44,6 +44,12 @@ impl MemoryPlan {
         Self { history, log_cache, quota }
     }
 
+    /// Returns the part of `budget` that is left for the store and one copy of it. Two full stores fit, although a
+    /// store may exceed its quota by the writes that were in flight.
+    pub(in crate::server) fn states(&self, budget: u64) -> u64 {
+        budget.saturating_sub(BASE / 2 + self.history + self.log_cache).max(STATES * CACHE_MIN)
+    }
+
     /// Returns true if installing a snapshot while the store is full could exceed `budget`.
     pub(super) fn is_tight(&self, budget: u64) -> bool {
         let data = self.quota.unwrap_or(u64::MAX).saturating_mul(STATES);

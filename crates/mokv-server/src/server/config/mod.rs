@@ -124,6 +124,8 @@ pub struct Config {
     pub backup_to: Option<String>,
     /// Location of a continuous backup to initialize a new cluster from.
     pub restore_from: Option<String>,
+    /// Whether `restore_from` accepts unencrypted objects although a backup key is set.
+    pub restore_unencrypted: bool,
     /// Directory with the credentials and encryption key for `backup_to` and `restore_from`.
     pub backup_secrets: Option<PathBuf>,
     /// Upload interval and retention period of the continuous backup.
@@ -315,6 +317,7 @@ impl Config {
             log_segment_bytes: settings.size("log-segment-size", LOG_SEGMENT_BYTES_MIN, 4 << 30)?,
             backup_to: settings.optional("backup-to", place::check)?,
             restore_from: settings.optional("restore-from", place::check)?,
+            restore_unencrypted: settings.required("restore-unencrypted", parse_bool)?,
             backup_secrets: settings.optional("backup-secrets", |text| Ok(PathBuf::from(text)))?,
             backup: BackupOptions {
                 interval: settings.duration("backup-interval", BACKUP_INTERVAL_MIN)?,

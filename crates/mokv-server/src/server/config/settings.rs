@@ -307,6 +307,14 @@ pub const SETTINGS: &[Setting] = &[
          same as backup-to. Ignored by an existing cluster. Set this on all nodes",
     ),
     value(
+        "restore-unencrypted",
+        "BOOL",
+        Some("false"),
+        "Let restore-from accept unencrypted objects although backup.key is set. Anyone who can write to the backup \
+         could have forged them",
+    )
+    .switch(),
+    value(
         "backup-secrets",
         "DIR",
         None,

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mokv_proto::internal;
 use mokv_proto::internal::access_rules::Mode;
+use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::key_set::KeySet;
@@ -150,6 +151,12 @@ impl AccessState {
             self.0 = internal::Access { version: self.0.version + 1, enforced, rules, token_key };
         }
         is_met
+    }
+
+    /// Returns whether a backup is being installed.
+    pub(super) fn is_restoring(&self) -> bool {
+        let rules = internal::AccessRules::decode(self.0.rules.clone());
+        rules.is_ok_and(|rules| rules.restore() == internal::access_rules::Restore::UnderWay)
     }
 
     pub(super) fn version(&self) -> u64 {

@@ -72,7 +72,12 @@ impl Needs {
             Some(Op::GrantLease(_) | Op::OpenSession(_) | Op::BeginRevisions(_)) => {}
             // Internal and administrative commands require the root role.
             Some(
-                Op::SetAccess(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) | Op::RaiseLevel(_) | Op::RecordStart(_),
+                Op::SetAccess(_)
+                | Op::ExpireKeys(_)
+                | Op::ExpireLeases(_)
+                | Op::RaiseLevel(_)
+                | Op::RecordStart(_)
+                | Op::Install(_),
             )
             | None => needs.role = Some(ROOT),
         }
@@ -136,6 +141,11 @@ pub fn is_of_client(op: &Op) -> bool {
         | Op::SetAccess(_) => true,
         // Clients trigger lease renewals, but the leader issues the command. The client's permissions were already
         // checked when its keep-alive request arrived, so the renewal counts as internal.
-        Op::RenewLeases(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) | Op::RaiseLevel(_) | Op::RecordStart(_) => false,
+        Op::RenewLeases(_)
+        | Op::ExpireKeys(_)
+        | Op::ExpireLeases(_)
+        | Op::RaiseLevel(_)
+        | Op::RecordStart(_)
+        | Op::Install(_) => false,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{AccessPermission, AccessRole, AccessRules, AccessUser};
+use mokv_proto::internal::{AccessPermission, AccessRole, AccessRules, AccessUser, BackupRecord};
 use prost::Message;
 
 use super::key_set::KeySet;
@@ -87,6 +87,7 @@ pub struct Rules {
     /// `true` if the enforcement mode was set explicitly, `false` if it is still the default.
     is_mode_chosen: bool,
     restore: Restore,
+    backup: Option<BackupRecord>,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
 }
@@ -165,7 +166,14 @@ impl Rules {
             let password = (!password.is_empty()).then_some(password);
             (name, User { roles: roles.into_iter().collect(), password, rights: Rights::default() })
         });
-        let mut rules = Self { mode, is_mode_chosen, restore, users: users.collect(), roles: roles.collect() };
+        let mut rules = Self {
+            mode,
+            is_mode_chosen,
+            restore,
+            backup: decoded.backup,
+            users: users.collect(),
+            roles: roles.collect(),
+        };
         rules.recompute_rights();
         Ok(rules)
     }
@@ -191,6 +199,7 @@ impl Rules {
             roles: roles.collect(),
             mode_is_chosen: self.is_mode_chosen,
             restore: self.restore.into(),
+            backup: self.backup.clone(),
         };
         match rules.encoded_len() {
             ..=BYTES_MAX => Ok(rules.encode_to_vec().into()),
@@ -223,6 +232,16 @@ impl Rules {
     /// Records the progress of restoring this cluster from a backup.
     pub fn set_restore(&mut self, restore: Restore) {
         self.restore = restore;
+    }
+
+    /// Returns what the cluster remembers about its continuous backup, or `None` if it has never written one.
+    pub fn backup(&self) -> Option<&BackupRecord> {
+        self.backup.as_ref()
+    }
+
+    /// Replaces what the cluster remembers about its continuous backup.
+    pub fn set_backup(&mut self, record: BackupRecord) {
+        self.backup = Some(record);
     }
 
     /// Returns all users, keyed by name.

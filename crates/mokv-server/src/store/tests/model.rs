@@ -348,7 +348,7 @@ impl Model {
                 }
                 Ok(OutcomeResult::SetAccess(internal::SetAccessOutcome { unmet }))
             }
-            Op::RecordStart(_) | Op::Compact(_) | Op::BeginRevisions(_) => {
+            Op::RecordStart(_) | Op::Compact(_) | Op::BeginRevisions(_) | Op::Install(_) => {
                 unreachable!("these commands are never generated")
             }
         };
@@ -401,6 +401,7 @@ fn set_revision(result: &mut OutcomeResult, revision: u64) {
         | OutcomeResult::SetAccess(_)
         | OutcomeResult::Compact(_)
         | OutcomeResult::BeginRevisions(_)
+        | OutcomeResult::Install(_)
         | OutcomeResult::RaiseLevel(_)
         | OutcomeResult::Rejected(_) => {}
     }

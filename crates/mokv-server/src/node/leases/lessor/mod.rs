@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mokv_proto::internal::access_rules::Restore;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -56,6 +57,8 @@ struct Inner {
 
 #[derive(Default)]
 struct Kept {
+    /// Progress of the restore when the deadlines were built.
+    restore: Restore,
     lessor: LeaseDeadlines,
     sweep_at: usize,
 }
@@ -208,12 +211,18 @@ impl Lessor {
     }
 
     /// Locks the lease deadlines and returns them with the current cluster time. The deadlines are rebuilt on the first
-    /// call in each term. Returns `None` if [`SharedClusterClock::stamp`] has no timestamp.
+    /// call in each term and after a restore. Returns `None` during a restore, or if [`SharedClusterClock::stamp`] has no timestamp.
     fn begun(&self) -> Option<(MutexGuard<'_, Kept>, Stamp)> {
         let mut kept = self.inner.kept();
         // Read the clock while holding the lock, so that timestamps never decrease from one update to the next.
         let now = self.inner.clock.stamp()?;
-        if kept.lessor.term() != now.term {
+        // Nothing expires while a backup is being installed, because no client can renew anything.
+        let restore = self.inner.store.restore();
+        if restore == Restore::UnderWay {
+            return None;
+        }
+        if kept.lessor.term() != now.term || kept.restore != restore {
+            kept.restore = restore;
             let is_logged = self.inner.store.feature_level() >= LOGGED_RENEWALS;
             let leases = self.inner.store.leases().into_iter();
             let leases =

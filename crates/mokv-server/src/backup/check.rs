@@ -1,0 +1,212 @@
+//! The leader's check that the target really holds a complete chain from a snapshot to the newest change.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mokv_proto::internal::BackupRecord;
+use tokio::time::Instant;
+
+use super::clock::DAY_MS;
+use super::lead::{Ledger, Shipper};
+use super::lineage::hand_on;
+use super::listing::{Outline, logs_after};
+use super::names::{BaseName, LogName, Note, log_path, note_path, part_path};
+use super::object::is_intact;
+use super::source::fetch;
+use super::target::Object;
+use super::{BackupError, Catalog, End, marker};
+use crate::environment::mutants::mutant;
+use crate::store::access::{Asker, Rules};
+use crate::store::features::PERMISSIONS;
+
+/// Timeout for writing the cluster's record of its backup.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Minimum interval between snapshots for damage that only another node sees. That node may just have a wrong key.
+const OBLIGING_INTERVAL: Duration = Duration::from_secs(3600);
+
+impl Shipper<'_> {
+    /// Returns the cluster's record of its backup. A restored cluster takes over the record of its source.
+    fn record(&self) -> BackupRecord {
+        let node = self.backup.node();
+        let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
+        if record.cluster_id != self.cluster_id {
+            if let Some(origin) = node.data_dir().identity().origin {
+                hand_on(&mut record, &origin.source_cluster_id);
+            }
+            hand_on(&mut record, &self.cluster_id);
+        }
+        record
+    }
+
+    /// Checks that a backup directory is not the bare mount point of its share, and keeps the cluster's record current.
+    pub(super) async fn confirm_location(&self) -> Result<(), BackupError> {
+        let (node, target, mut record) = (self.backup.node(), self.backup.target(), self.record());
+        if target.is_directory() {
+            marker::confirm(node.tasks(), &**target, &mut record).await?;
+        }
+        if node.store().access().rules().backup() == Some(&record) || node.store().feature_level() < PERMISSIONS {
+            return Ok(());
+        }
+        let edit = |rules: &mut Rules| {
+            rules.set_backup(record.clone());
+            Ok(())
+        };
+        let recorded = node.change_rules(&Asker::Node, edit, Instant::now() + RECORD_TIMEOUT).await;
+        recorded.map_err(|error| BackupError::Local(format!("failed to record the backup's location: {error}")))
+    }
+
+    /// Lists the backup, and notes in the ledger how far it can be restored and whether it needs a new snapshot.
+    pub(super) async fn check(&mut self) -> Result<(), BackupError> {
+        let (node, target, known) = (self.backup.node(), &**self.backup.target(), self.ledger());
+        let keys = target.key_ids().await?;
+        let mut found = self.list(known.base.map_or(0, |base| base.index)).await?;
+        if found.base.is_none() && known.base.is_some() {
+            found = self.list(0).await?;
+        }
+        let mut defect = found.base.is_none().then(|| "the backup has no usable snapshot".to_owned());
+        if let Some(base) = found.base {
+            let mut newest = None;
+            if self.keyed != Some((base, keys.map(|keys| keys.current))) {
+                // Read the newest log object too, because the previous leader may have had another key.
+                newest = found.logs.last().map(|log| log_path("", log));
+                defect = self.check_key(&found.outline.catalog, base).await?;
+                self.keyed = defect.is_none().then_some((base, keys.map(|keys| keys.current)));
+            }
+            // Under another key every object looks damaged, although the old key may come back.
+            if defect.is_none() {
+                defect = self.read_suspects(base, newest, &mut found).await?;
+            }
+        }
+        self.suspects.clear();
+        self.logs_since_base = found.logs.len();
+        let Found { outline: Outline { catalog, notes }, base, logs } = found;
+        let catalog = catalog.with_logs(logs).without_damaged(&notes);
+        let base = base.filter(|base| catalog.newest_base() == Some(*base));
+        let safe = base.map(|base| catalog.end_of(base)).unwrap_or_default();
+        let has_lost = safe.index < known.safe.index || base < known.base;
+        // The previous leader may have noted damage without repairing it.
+        let has_lost = has_lost || notes.iter().any(|note| note.damaged_index() > Some(safe.index));
+        if (has_lost && !mutant!(BackupTrustsMemory)) || catalog.has_gap_after(safe.index) {
+            defect.get_or_insert_with(|| {
+                format!("objects are missing or damaged: the backup ends at revision {}", safe.revision)
+            });
+        }
+        // A defect remains until there is a new snapshot.
+        let defect = defect.or(known.defect.clone().filter(|_| base <= known.base));
+        if let Some(defect) =
+            defect.as_ref().filter(|_| known.defect.is_none() && (base.is_some() || known.base.is_some()))
+        {
+            tracing::warn!(%defect, "the backup needs repair; uploading a new snapshot");
+        }
+        if self.shipped.is_none() || (defect.is_some() && Some(safe.index) < self.shipped) {
+            (self.shipped, self.last) = (Some(safe.index), None);
+            node.hold_log(base.map(|_| safe.index));
+        }
+        let has_other_keys = std::mem::replace(&mut self.keys, keys) != keys;
+        self.note(base, safe, defect, has_other_keys, &catalog);
+        self.write_origins(&notes).await
+    }
+
+    fn note(&self, base: Option<BaseName>, safe: End, defect: Option<String>, has_other_keys: bool, catalog: &Catalog) {
+        // A test restore that is dated far in the future ran under a wrong clock, and its age is unknown.
+        let latest_ms = self.backup.now_ms().saturating_add(DAY_MS);
+        let proven_ms = catalog.proofs().map(|proof| proof.time_ms).filter(|time_ms| *time_ms <= latest_ms).max();
+        self.backup.inner.ledger.send_modify(|ledger| {
+            if defect.is_some() || ledger.defect.is_some() || has_other_keys {
+                ledger.forget_history();
+            }
+            ledger.content = ledger.content.filter(|_| defect.is_none());
+            (ledger.base, ledger.safe, ledger.defect, ledger.proven_ms) = (base, safe, defect, proven_ms.unwrap_or(0));
+            (ledger.checked, ledger.heard) = (Some(Instant::now()), Some(Instant::now()));
+        });
+    }
+
+    /// Lists the newest usable snapshot from the log index `from` on, and the log objects after it.
+    async fn list(&self, from: u64) -> Result<Found, BackupError> {
+        let target = &**self.backup.target();
+        let Outline { catalog, notes } = Outline::read(target, &self.folder, from).await?;
+        // Ignore objects beyond this node's log. They come from a newer leader, or are not this cluster's at all.
+        let applied = self.backup.node().store().stats().applied.map_or(0, |applied| applied.index);
+        let mut catalog = catalog.without_damaged(&notes);
+        catalog.retain_bases(|base| base.index <= applied);
+        let (base, mut logs) = (catalog.newest_base(), Vec::new());
+        if let Some(base) = base {
+            logs = logs_after(target, &self.folder, base).await?;
+            logs.retain(|log| log.last <= applied);
+        }
+        Ok(Found { outline: Outline { catalog, notes }, base, logs })
+    }
+
+    /// Reads the last part of `base`. Returns the defect unless it is under the current key.
+    ///
+    /// Fails if the part is encrypted and this node has no key, so that an encrypted backup stays encrypted.
+    async fn check_key(&self, catalog: &Catalog, base: BaseName) -> Result<Option<String>, BackupError> {
+        let Some(part) = catalog.parts(base).pop().filter(|_| !mutant!(BackupKeyUnchecked)) else { return Ok(None) };
+        let defect = match self.backup.target().read(&part_path(&self.folder, &part)).await? {
+            Object::Current(_) => return Ok(None),
+            Object::UnderOlderKey(_) | Object::Unencrypted(_) => {
+                "the newest snapshot is not under the current backup.key"
+            }
+            Object::Undecryptable(_) => "the newest snapshot is damaged, or its key is not in backup.key",
+        };
+        Ok(Some(defect.into()))
+    }
+
+    /// Reads the suspect objects and `also`, and leaves a note for each damaged one. Returns the defect if `base` is affected.
+    async fn read_suspects(
+        &mut self,
+        base: BaseName,
+        also: Option<String>,
+        found: &mut Found,
+    ) -> Result<Option<String>, BackupError> {
+        let (target, mut defect) = (&**self.backup.target(), None);
+        for path in self.suspects.iter().filter(|_| !mutant!(BackupDamageIgnored)).chain(&also) {
+            let Some(note) = Note::of_damaged(path) else { continue };
+            let is_in_chain = match &note {
+                Note::DamagedPart(part) => part.base == base,
+                _ => note.damaged_index() > Some(base.index),
+            };
+            if found.outline.notes.contains(&note) {
+                continue;
+            }
+            let fetched = fetch(target, &format!("{}{path}", self.folder)).await?;
+            if !fetched.is_ok_and(|fetched| fetched.is_authentic && is_intact(&fetched.bytes)) {
+                let reason = format!("{path} is damaged");
+                if is_in_chain {
+                    // Show the damage at once, because the target may refuse the note.
+                    self.backup.inner.ledger.send_modify(|ledger| ledger.defect = Some(reason.clone()));
+                    defect = Some(reason);
+                }
+                target.put(&note_path(&self.folder, &note), Bytes::new()).await?;
+                self.backup.inner.ledger.send_modify(Ledger::forget_history);
+                found.outline.notes.push(note);
+            } else if is_in_chain
+                && self.suspects.contains(path)
+                && self.obliged.is_none_or(|at| at.elapsed() > OBLIGING_INTERVAL)
+            {
+                self.obliged = Some(Instant::now());
+                defect = Some(format!("a test restore failed at {path}"));
+            }
+        }
+        Ok(defect)
+    }
+
+    /// Writes a note for each of the cluster's ancestors that `notes` lack.
+    async fn write_origins(&self, notes: &[Note]) -> Result<(), BackupError> {
+        for id in self.record().ancestors {
+            if !notes.iter().any(|note| matches!(note, Note::Origin { ancestor, .. } if *ancestor == id)) {
+                let note = Note::Origin { time_ms: self.backup.now_ms(), ancestor: id };
+                self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The result of listing the newest part of the backup.
+struct Found {
+    outline: Outline,
+    base: Option<BaseName>,
+    logs: Vec<LogName>,
+}

@@ -1,0 +1,254 @@
+//! The leader's backup task. It decides when to check and when to upload, and keeps a ledger of the results.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::names::{BaseName, Note};
+use super::target::KeyIds;
+use super::{Backup, BackupError, End, Span, history, retention};
+use crate::raft::Leadership;
+use crate::raft::types::LogId;
+use crate::store::{Stats, Store};
+
+/// Interval at which the leader checks that the backup's objects still exist.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum backoff between failed attempts.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// After a check, requests for another are ignored for this many times its duration, so that they cannot delay uploads.
+const REST_PER_CHECK: u32 = 4;
+
+/// Polling interval while waiting for the store.
+pub(super) const POLL: Duration = Duration::from_millis(100);
+
+/// Interval at which the leader looks whether the store has changes that the backup lacks.
+const LAG_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A request to check the backup now.
+pub(super) struct Request {
+    /// Whether to upload pending changes too.
+    pub(super) upload: bool,
+    /// Objects that a test restore could not use.
+    pub(super) suspects: Vec<String>,
+    /// Dropped when the request has been served.
+    pub(super) _done: oneshot::Sender<()>,
+}
+
+/// A summary of the store that changes whenever clients change something, but not when leases are renewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Content([u64; 5]);
+
+impl Content {
+    /// Stands for some earlier content, and equals that of no store.
+    pub(super) const OLDER: Self = Self([u64::MAX; 5]);
+
+    /// Returns the store's content, and statistics that are at least as new.
+    pub(super) fn of(store: &Store) -> (Self, Stats) {
+        let rules = store.access().version();
+        let stats = store.stats();
+        (Self([rules, stats.revision, stats.keys, stats.sessions, stats.leases]), stats)
+    }
+}
+
+/// What the leader has learned about the backup in its current term.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Ledger {
+    /// The newest usable snapshot.
+    pub(super) base: Option<BaseName>,
+    /// The latest point that can be restored from `base`.
+    pub(super) safe: End,
+    /// The store's content at `safe`, or `None` if the backup is not known to have it.
+    pub(super) content: Option<Content>,
+    /// When the store was first seen to have changes that the backup lacks.
+    pub(super) behind_since: Option<Instant>,
+    pub(super) checked: Option<Instant>,
+    /// When the target last answered a check or took a part of a snapshot.
+    pub(super) heard: Option<Instant>,
+    pub(super) error: Option<String>,
+    /// Why the backup needs a new snapshot.
+    pub(super) defect: Option<String>,
+    /// The snapshot that is being uploaded.
+    pub(super) uploading: Option<BaseName>,
+    /// Unix time in milliseconds of the last successful test restore, or 0.
+    pub(super) proven_ms: u64,
+    /// The ranges that could be restored when all objects were last listed. The last range has grown to `safe` since.
+    pub(super) history: Option<Vec<Span>>,
+    /// Counts how often `history` has become outdated, so that a listing that began earlier is not used.
+    pub(super) breaks: u64,
+    /// Why expired objects could not be deleted.
+    pub(super) expiry_error: Option<String>,
+}
+
+impl Ledger {
+    pub(super) fn forget_history(&mut self) {
+        (self.history, self.breaks) = (None, self.breaks + 1);
+    }
+}
+
+/// The state of the task that checks the backup (`check.rs`) and uploads to it (`ship.rs`).
+pub(super) struct Shipper<'a> {
+    pub(super) backup: &'a Backup,
+    pub(super) cluster_id: String,
+    pub(super) folder: String,
+    /// Index of the last entry that need not be uploaded. `None` until the first check.
+    pub(super) shipped: Option<u64>,
+    /// ID of that entry, if this leader uploaded it.
+    pub(super) last: Option<LogId>,
+    /// When this leader last uploaded log entries.
+    pub(super) logged: Option<Instant>,
+    /// The last note that the cluster is alive, and when it was written.
+    pub(super) alive: Option<(Note, Instant)>,
+    pub(super) logs_since_base: usize,
+    /// The snapshot that was last found to be under the current key, and that key.
+    pub(super) keyed: Option<(BaseName, Option<u64>)>,
+    /// The keys at the last check.
+    pub(super) keys: Option<KeyIds>,
+    /// Objects to read at the next check, as paths within the cluster's folder.
+    pub(super) suspects: BTreeSet<String>,
+    /// When a snapshot was last uploaded for damage that this node could not see itself.
+    pub(super) obliged: Option<Instant>,
+}
+
+/// Keeps the backup whole and up to date whenever this node is the leader.
+pub(super) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
+    let mut leadership = backup.node().raft().leadership();
+    while let Ok(term) = leadership.wait_for(Leadership::is_leader).await.map(|now| now.term) {
+        tokio::select! {
+            biased;
+            _ = leadership.wait_for(|now| !now.is_leader() || now.term != term) => {}
+            () = lead(&backup, term, &mut requests) => {}
+        }
+        backup.node().hold_log(None);
+        backup.inner.ledger.send_replace(Ledger::default());
+        while requests.try_recv().is_ok() {}
+    }
+}
+
+async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>) {
+    let node = backup.node();
+    // Wait for the entries of earlier terms. Also wait for a restore, so that half of one never becomes a backup.
+    let cluster_id = loop {
+        let is_current = node.store().stats().applied.is_some_and(|applied| applied.term == term);
+        match node.data_dir().identity().cluster_id.filter(|_| is_current && !node.awaits_restore()) {
+            Some(cluster_id) => break cluster_id,
+            None => sleep(POLL).await,
+        }
+    };
+    let folder = format!("{cluster_id}/");
+    let shipper = Shipper {
+        backup,
+        cluster_id: cluster_id.clone(),
+        folder: folder.clone(),
+        shipped: None,
+        last: None,
+        logged: None,
+        alive: None,
+        logs_since_base: 0,
+        keyed: None,
+        keys: None,
+        suspects: BTreeSet::new(),
+        obliged: None,
+    };
+    tokio::join!(biased; shipper.run(requests), watch_lag(backup), history::run(backup, &folder), retention::run(backup, &cluster_id));
+}
+
+/// Notes when the backup falls behind. This runs beside the uploads, because an upload can hang.
+async fn watch_lag(backup: &Backup) {
+    loop {
+        let (content, _) = Content::of(backup.node().store());
+        backup.inner.ledger.send_if_modified(|ledger| {
+            if ledger.content != Some(content) {
+                ledger.behind_since.get_or_insert_with(Instant::now);
+            }
+            false
+        });
+        sleep(LAG_INTERVAL).await;
+    }
+}
+
+impl Shipper<'_> {
+    async fn run(mut self, requests: &mut mpsc::Receiver<Request>) {
+        let interval = self.backup.inner.options.interval;
+        let (mut check_at, mut upload_at, mut rested_at) = (Instant::now(), Instant::now(), Instant::now());
+        let mut backoff = None::<Duration>;
+        loop {
+            let first = tokio::select! {
+                biased;
+                () = sleep_until(check_at.min(upload_at)) => None,
+                request = requests.recv() => request,
+            };
+            let mut asked: Vec<Request> =
+                first.into_iter().chain(std::iter::from_fn(|| requests.try_recv().ok())).collect();
+            let began = Instant::now();
+            self.suspects.extend(asked.iter_mut().flat_map(|request| std::mem::take(&mut request.suspects)));
+            let is_urgent =
+                asked.iter().any(|request| request.upload) || (backoff.is_none() && !self.suspects.is_empty());
+            let checks = began >= check_at || is_urgent || (!asked.is_empty() && began >= rested_at);
+            let uploads = began >= upload_at || is_urgent || (checks && backoff.is_some());
+            if !checks && !uploads {
+                continue;
+            }
+            let error = self.round(checks, uploads).await.err().map(|error| error.to_string());
+            let now = Instant::now();
+            if checks {
+                (check_at, rested_at) = (now + CHECK_INTERVAL, now + REST_PER_CHECK * (now - began));
+            }
+            if uploads {
+                upload_at = now + interval;
+            }
+            backoff = error.is_some().then(|| RETRY_MAX.min(2 * backoff.unwrap_or(interval)));
+            if let Some(pause) = backoff {
+                // Check before the next upload, because the failed attempt may have partly succeeded.
+                (check_at, upload_at) = (now + pause, now + pause);
+                // The target may be full of expired objects.
+                self.backup.inner.expiry_due.notify_one();
+            }
+            self.note_result(error);
+        }
+    }
+
+    fn note_result(&self, error: Option<String>) {
+        self.backup.inner.ledger.send_modify(|ledger| {
+            match &error {
+                Some(problem) if error != ledger.error => tracing::warn!(%problem, "backup upload failed; retrying"),
+                None if ledger.error.is_some() => tracing::info!("backup uploads have resumed"),
+                _ => {}
+            }
+            ledger.content = ledger.content.filter(|_| error.is_none());
+            ledger.error = error;
+        });
+    }
+
+    /// Checks the backup if `checks` is set, repairs any defect, and uploads new entries if `uploads` is set.
+    async fn round(&mut self, checks: bool, uploads: bool) -> Result<(), BackupError> {
+        let checks = checks || self.backup.target().key_ids().await? != self.keys;
+        if !checks && !self.has_news() {
+            return Ok(());
+        }
+        self.confirm_location().await?;
+        if checks {
+            self.check().await?;
+        }
+        let adds_base = self.ledger().defect.is_some() || self.is_base_due();
+        if adds_base {
+            self.add_base().await?;
+            self.check().await?;
+            if self.ledger().defect.is_some() {
+                return Err(BackupError::Local("the snapshot that was just uploaded is not in the backup".into()));
+            }
+            self.backup.inner.expiry_due.notify_one();
+        }
+        if adds_base || (uploads && self.has_news()) {
+            self.add_log().await?;
+        }
+        self.note_alive().await
+    }
+
+    pub(super) fn ledger(&self) -> Ledger {
+        self.backup.inner.ledger.borrow().clone()
+    }
+}

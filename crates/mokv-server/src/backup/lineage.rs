@@ -1,0 +1,265 @@
+//! Decides which cluster's backup to restore from a location.
+//!
+//! A restored cluster gets a new ID and a new folder, so a location can hold a line of clusters that succeeded each
+//! other. It can also hold clusters that have nothing to do with each other. Then only the operator can choose.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mokv_proto::internal::BackupRecord;
+
+use super::listing::{LogPages, Outline};
+use super::names::{Note, is_cluster_id};
+use super::target::{Target, TargetError};
+use super::{BackupError, Moment};
+use crate::types::units::millis;
+
+/// A leader that has uploaded nothing for this long leaves a note that it is still running.
+pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Release `15c221b` recorded no ancestors, but each of its restores raised the revision by at least this much.
+const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
+
+/// Maximum number of ancestors that a cluster remembers.
+const ANCESTORS_MAX: usize = 32;
+
+/// Number of folders that are listed at the same time.
+const CONCURRENT_FOLDERS: usize = 4;
+
+/// Summary of one cluster's backup. Times are Unix times in milliseconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Cluster {
+    /// The cluster's ID, or an empty string if the location itself is the cluster's folder.
+    pub(super) id: String,
+    ancestors: Vec<String>,
+    began_ms: u64,
+    /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
+    oldest: Option<(u64, u64)>,
+    /// The last time at which the cluster is known to have been running.
+    pub(super) last_ms: u64,
+    /// Time and revision of the last write in the backup.
+    newest: (u64, u64),
+    /// Whether the cluster leaves notes while it is idle. If it does not, silence does not mean that it has stopped.
+    notes_life: bool,
+}
+
+impl Cluster {
+    /// Lists the folder of the cluster `id`. Returns `None` if that cluster never completed a backup.
+    pub(super) async fn read(target: &dyn Target, id: String) -> Result<Option<Self>, TargetError> {
+        let mut cluster = Self { id, began_ms: u64::MAX, ..Self::default() };
+        let folder = cluster.folder();
+        let Outline { catalog, notes } = Outline::read(target, &folder, 0).await?;
+        let (oldest, newest) = (catalog.bases().first().copied(), catalog.newest_base());
+        let logs = LogPages::after(target, &folder, newest.map_or(0, |base| base.index)).until(u64::MAX).await?;
+        let (base_ms, base_revision) = newest.map_or((0, 0), |base| (base.time_ms, base.revision));
+        let time_ms = logs.last_key_value().map_or(0, |(log, _)| log.time_ms).max(base_ms);
+        cluster.newest = (time_ms, logs.keys().map(|log| log.revision).fold(base_revision, u64::max));
+        cluster.oldest = oldest.map(|base| (base.time_ms, base.revision));
+        cluster.last_ms = time_ms;
+        for note in notes {
+            match note {
+                Note::Alive { time_ms, .. } => {
+                    (cluster.last_ms, cluster.notes_life) = (cluster.last_ms.max(time_ms), true)
+                }
+                Note::Origin { time_ms, ancestor } => {
+                    cluster.began_ms = cluster.began_ms.min(time_ms);
+                    cluster.ancestors.push(ancestor);
+                }
+                Note::DamagedLog(_) | Note::DamagedPart(_) => {}
+            }
+        }
+        cluster.began_ms = cluster.began_ms.min(oldest.map_or(cluster.last_ms, |base| base.time_ms));
+        Ok((oldest.is_some() || !logs.is_empty() || cluster.notes_life).then_some(cluster))
+    }
+
+    pub(super) fn folder(&self) -> String {
+        if self.id.is_empty() { String::new() } else { format!("{}/", self.id) }
+    }
+
+    fn descends_from(&self, earlier: &Self) -> bool {
+        let was_restored = self.oldest.is_some_and(|(_, revision)| revision >= RESTORED_REVISION_MIN);
+        self.ancestors.contains(&earlier.id)
+            || (was_restored && !earlier.notes_life && earlier.last_ms <= self.began_ms)
+    }
+
+    /// Returns whether this cluster has replaced `earlier`: both have the same data, and `earlier` stopped first.
+    pub(super) fn succeeds(&self, earlier: &Self) -> bool {
+        let is_related = self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id));
+        self.id != earlier.id && is_related && earlier.last_ms <= self.began_ms
+    }
+
+    fn begins_by(&self, moment: Moment) -> bool {
+        self.oldest.is_some_and(|(time_ms, revision)| match moment {
+            Moment::Newest => true,
+            Moment::Time(wanted) => time_ms <= wanted,
+            Moment::Revision(wanted) => revision <= wanted,
+        })
+    }
+
+    /// Fails if the cluster had stopped uploading well before `moment`, so that writes may be missing.
+    pub(super) fn check_reaches(&self, moment: Moment) -> Result<(), BackupError> {
+        match moment {
+            Moment::Time(wanted)
+                if self.notes_life && wanted > self.last_ms.saturating_add(millis(2 * ALIVE_INTERVAL)) =>
+            {
+                Err(BackupError::TooLate { revision: self.newest.1, time_ms: self.last_ms })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The backups in one location.
+#[derive(Debug, Default)]
+pub(super) struct Location {
+    name: String,
+    /// The top-level folders, including markers and those of other programs.
+    pub(super) folders: Vec<String>,
+    pub(super) clusters: Vec<Cluster>,
+}
+
+impl Location {
+    pub(super) async fn read(target: &dyn Target) -> Result<Self, TargetError> {
+        let folders = target.folders().await?;
+        let ids = match folders.iter().any(|folder| folder == "base") {
+            true => vec![String::new()],
+            false => folders.iter().filter(|folder| is_cluster_id(folder)).cloned().collect(),
+        };
+        let clusters = stream::iter(ids).map(|id| Cluster::read(target, id)).buffered(CONCURRENT_FOLDERS);
+        let clusters: Vec<Option<Cluster>> = clusters.try_collect().await?;
+        Ok(Self { name: target.name(), folders, clusters: clusters.into_iter().flatten().collect() })
+    }
+
+    fn path(&self, cluster: &Cluster) -> String {
+        format!("{}/{}", self.name.trim_end_matches('/'), cluster.id)
+    }
+
+    /// Returns the only cluster that no other has replaced.
+    pub(super) fn latest(&self) -> Result<&Cluster, BackupError> {
+        let is_latest = |cluster: &&Cluster| !self.clusters.iter().any(|later| later.succeeds(cluster));
+        let mut latest: Vec<&Cluster> = self.clusters.iter().filter(is_latest).collect();
+        if latest.is_empty() {
+            latest.extend(&self.clusters);
+        }
+        latest.sort_by_key(|cluster| cluster.began_ms);
+        match latest[..] {
+            [] => Err(BackupError::Empty(self.name.clone())),
+            [only] if only.oldest.is_none() => Err(BackupError::NoSnapshot(self.path(only))),
+            [only] => Ok(only),
+            _ => Err(BackupError::SeveralClusters {
+                target: self.name.clone(),
+                clusters: latest.iter().map(|cluster| self.path(cluster)).collect(),
+            }),
+        }
+    }
+
+    /// Returns `cluster` if its backup begins by `moment`. Otherwise returns the predecessor that was running then.
+    pub(super) fn at<'a>(&'a self, cluster: &'a Cluster, moment: Moment) -> Result<&'a Cluster, BackupError> {
+        if cluster.begins_by(moment) {
+            return Ok(cluster);
+        }
+        let earlier = || self.clusters.iter().filter(|other| cluster.descends_from(other) || cluster.succeeds(other));
+        let rank = |other: &&Cluster| match moment {
+            // Another copy of the data may have run at the same time. The cluster's own ancestor comes first.
+            Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
+            Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
+        };
+        let found = earlier().filter(|other| other.begins_by(moment)).max_by_key(rank);
+        let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
+        found.ok_or_else(|| BackupError::TooEarly(begin()))
+    }
+
+    /// Returns the highest revision that any cluster is known to have given out. If `target` is the folder of a single
+    /// cluster, the clusters next to it count too.
+    pub(super) async fn highest_revision(&self, target: &dyn Target) -> u64 {
+        let mut around = Self::default();
+        if let Some(parent) = target.parent() {
+            match Self::read(&*parent).await {
+                Ok(found) => around = found,
+                Err(error) => tracing::warn!(%error, "cannot look for later clusters; their revisions may be reused"),
+            }
+        }
+        self.clusters.iter().chain(&around.clusters).map(|cluster| cluster.newest.1).max().unwrap_or(0)
+    }
+}
+
+/// Returns the backup folder of the cluster that has replaced all others in the location, ignoring the cluster ID
+/// `except`.
+///
+/// # Errors
+///
+/// Returns [`BackupError::Empty`] if there is no backup, [`BackupError::SeveralClusters`] if the choice is not clear,
+/// and [`BackupError::Target`] if listing fails.
+pub async fn find_cluster(target: &dyn Target, except: Option<&str>) -> Result<String, BackupError> {
+    let mut location = Location::read(target).await?;
+    location.clusters.retain(|cluster| Some(cluster.id.as_str()) != except);
+    Ok(location.latest()?.folder())
+}
+
+/// Hands `record` on to the cluster `heir`. The record's previous cluster becomes the nearest ancestor.
+pub(super) fn hand_on(record: &mut BackupRecord, heir: &str) {
+    if record.cluster_id != heir && !record.ancestors.iter().any(|id| id == heir) {
+        let parent = std::mem::replace(&mut record.cluster_id, heir.to_owned());
+        record.ancestors.splice(..0, Some(parent).filter(|id| is_cluster_id(id)));
+        record.ancestors.truncate(ANCESTORS_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a cluster that ran from `began_ms` to `last_ms`. Its revisions count up from `1000 * began_ms`.
+    fn cluster(id: &str, ancestors: &[&str], began_ms: u64, last_ms: u64) -> Cluster {
+        Cluster {
+            id: id.into(),
+            ancestors: ancestors.iter().map(|id| (*id).to_owned()).collect(),
+            began_ms,
+            oldest: Some((began_ms, 1000 * began_ms)),
+            last_ms,
+            newest: (last_ms, 1000 * began_ms + 9),
+            notes_life: true,
+        }
+    }
+
+    fn latest(clusters: Vec<Cluster>) -> Option<String> {
+        Location { clusters, ..Location::default() }.latest().ok().map(|cluster| cluster.id.clone())
+    }
+
+    #[test]
+    fn only_a_successor_replaces_a_cluster() {
+        let prod = || cluster("prod", &[], 10, 20);
+        assert_eq!(latest(vec![prod(), cluster("next", &["prod"], 30, 40)]).as_deref(), Some("next"));
+        assert_eq!(latest(vec![prod(), cluster("staging", &[], 30, 40)]), None, "unrelated, although later");
+        assert_eq!(latest(vec![prod(), cluster("copy", &["prod"], 15, 40)]), None, "prod went on after the copy began");
+        let twice = vec![prod(), cluster("wrong", &["prod"], 30, 40), cluster("right", &["prod"], 50, 60)];
+        assert_eq!(latest(twice).as_deref(), Some("right"));
+        let lost = Cluster { oldest: None, ..cluster("next", &["prod"], 30, 40) };
+        assert_eq!(latest(vec![prod(), lost]), None, "prod lacks the writes of its successor");
+    }
+
+    #[test]
+    fn a_restore_by_the_previous_release_is_recognized_by_its_revision() {
+        let old = || Cluster { notes_life: false, ..cluster("old", &[], 10, 20) };
+        let restored = Cluster { oldest: Some((30, RESTORED_REVISION_MIN + 5)), ..cluster("next", &[], 30, 40) };
+        assert_eq!(latest(vec![old(), restored]).as_deref(), Some("next"));
+        assert_eq!(latest(vec![old(), cluster("staging", &[], 30, 40)]), None);
+    }
+
+    #[test]
+    fn an_earlier_moment_is_found_in_the_cluster_that_ran_then() {
+        let clusters = vec![
+            cluster("a", &[], 10, 29),
+            cluster("copy", &["a"], 20, 25),
+            cluster("b", &["a"], 30, 40),
+            cluster("c", &["a"], 50, 60),
+            cluster("other", &[], 1, 99),
+        ];
+        let location = Location { clusters, ..Location::default() };
+        let at = |moment| location.at(&location.clusters[3], moment).ok().map(|cluster| cluster.id.as_str());
+        assert_eq!([5, 22, 35, 55].map(|time| at(Moment::Time(time))), [None, Some("a"), Some("b"), Some("c")]);
+        assert_eq!(at(Moment::Revision(30_004)), Some("b"));
+        assert!(location.clusters[2].check_reaches(Moment::Time(40 + millis(ALIVE_INTERVAL))).is_ok());
+        assert!(location.clusters[2].check_reaches(Moment::Time(millis(3 * ALIVE_INTERVAL))).is_err());
+    }
+}

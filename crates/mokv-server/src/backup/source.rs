@@ -1,0 +1,162 @@
+//! Reads the objects of one cluster's backup, and turns a time into a position in its log.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use openraft::EntryPayload;
+
+use super::BackupError;
+use super::clock::{self, Reading, Stamp};
+use super::listing::{LogPages, Outline};
+use super::names::{BaseName, LogName, log_path};
+use super::object::decode_log;
+use super::target::{Object, Target, TargetError};
+
+/// Number of unreadable objects at which the search for a time gives up.
+const UNREADABLE_MAX: usize = 16;
+
+/// The decrypted contents of an object.
+pub(super) struct Fetched {
+    pub(super) bytes: Bytes,
+    /// `false` if a key is set and the object was not encrypted.
+    pub(super) is_authentic: bool,
+}
+
+/// Downloads an object. The inner error says why this object is unusable. The outer one means that the target failed.
+pub(super) async fn fetch(target: &dyn Target, path: &str) -> Result<Result<Fetched, String>, TargetError> {
+    Ok(match target.read(path).await {
+        Ok(Object::Current(bytes) | Object::UnderOlderKey(bytes)) => Ok(Fetched { bytes, is_authentic: true }),
+        Ok(Object::Unencrypted(bytes)) => Ok(Fetched { bytes, is_authentic: false }),
+        Ok(Object::Undecryptable(problem)) => Err(problem.to_owned()),
+        Err(error) if error.is_missing => Err("the object has vanished".to_owned()),
+        Err(error) => return Err(error),
+    })
+}
+
+/// One cluster's backup.
+pub(super) struct Source<'a> {
+    pub(super) target: &'a dyn Target,
+    pub(super) folder: &'a str,
+    pub(super) outline: Outline,
+}
+
+/// The position in the log at which to end a restore.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Position {
+    /// After the entry with this index.
+    After(u64),
+    /// After the entry with this index, or later: the next entry is missing or unreadable.
+    BeforeGap(u64),
+    /// At the end of the backup.
+    End,
+    /// After one of these two entries, because the leader's clock showed the time twice.
+    Either(u64, u64),
+}
+
+impl<'a> Source<'a> {
+    pub(super) async fn open(target: &'a dyn Target, folder: &'a str) -> Result<Self, BackupError> {
+        let outline = Outline::read(target, folder, 0).await?;
+        match outline.catalog.newest_base() {
+            Some(_) => Ok(Self { target, folder, outline }),
+            None => Err(BackupError::Empty(target.name())),
+        }
+    }
+
+    /// Finds the last entry that was written at or before `time_ms`.
+    pub(super) async fn locate(&self, time_ms: u64) -> Result<Position, BackupError> {
+        let bases = self.outline.catalog.bases();
+        let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
+            return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));
+        };
+        // The time of a snapshot may be wrong too. So look at the log from the snapshot before, and continue past the
+        // next snapshot whose time no later one contradicts.
+        let first = bases[..last].iter().rposition(|base| base.time_ms <= time_ms).unwrap_or(last);
+        let is_plausible = |at: &usize| bases[*at..].iter().all(|later| later.time_ms >= bases[*at].time_ms);
+        let until = (last + 1..bases.len()).find(is_plausible).unwrap_or(bases.len() - 1);
+        let pages = (first..=until).map(|at| {
+            let end = bases.get(at + 1).map_or(u64::MAX, |next| next.index);
+            LogPages::after(self.target, self.folder, bases[at].index).until(end)
+        });
+        let listed = try_join_all(pages).await?.into_iter().flatten();
+        let mut logs: Vec<LogName> = listed.map(|(log, _)| log).collect();
+        let start = bases[first];
+        let mut opened = BTreeMap::new();
+        for _ in 0..UNREADABLE_MAX {
+            let path = self.outline.catalog.clone().with_logs(logs.iter().copied()).across_gaps(start.index);
+            match self.open_all(clock::worth_opening(&path, time_ms), &mut opened).await? {
+                Some(unreadable) => logs.retain(|log| *log != unreadable),
+                None => return Ok(position(start, &bases[..=last], &path, &opened, time_ms)),
+            }
+        }
+        // Let the replay run into the first unreadable object and report it.
+        Ok(Position::BeforeGap(bases[last].index))
+    }
+
+    /// Adds the timestamps in `logs` to `opened`. Stops at the first unreadable object and returns it.
+    async fn open_all(
+        &self,
+        logs: Vec<LogName>,
+        opened: &mut BTreeMap<LogName, Vec<Stamp>>,
+    ) -> Result<Option<LogName>, TargetError> {
+        for log in logs {
+            if opened.contains_key(&log) {
+                continue;
+            }
+            let fetched = fetch(self.target, &log_path(self.folder, &log)).await?;
+            let Ok(object) = fetched.and_then(|fetched| decode_log(&fetched.bytes)) else { return Ok(Some(log)) };
+            let stamps = object.entries.iter().filter_map(|entry| match &entry.payload {
+                EntryPayload::Normal(batch) if batch.wall_time_ms() > 0 => Some(Stamp {
+                    index: entry.log_id.index,
+                    wall_ms: batch.wall_time_ms(),
+                    cluster_ms: batch.cluster_time().as_millis(),
+                }),
+                _ => None,
+            });
+            opened.insert(log, stamps.collect());
+        }
+        Ok(None)
+    }
+}
+
+/// Decides where `time_ms` lies in `path`, the log objects after the snapshot `start`.
+fn position(
+    start: BaseName,
+    bases: &[BaseName],
+    path: &[LogName],
+    opened: &BTreeMap<LogName, Vec<Stamp>>,
+    time_ms: u64,
+) -> Position {
+    let of_base = |base: &BaseName| Stamp { index: base.index, wall_ms: base.time_ms, cluster_ms: 0 };
+    // A snapshot stands in for the entries that a gap before it has lost.
+    let in_gap = |end: u64, next: u64| {
+        bases.iter().filter(move |base| base.index > end && base.index < next && base.time_ms <= time_ms).map(of_base)
+    };
+    let (mut stamps, mut end) = (Vec::new(), start.index);
+    for log in path {
+        stamps.extend(in_gap(end, log.first));
+        match opened.get(log) {
+            Some(entries) => stamps.extend(entries.iter().filter(|stamp| stamp.index > end)),
+            None => stamps.push(Stamp { index: log.first.max(end + 1), wall_ms: log.time_ms, cluster_ms: 0 }),
+        }
+        end = log.last;
+    }
+    stamps.extend(in_gap(end, u64::MAX));
+    let Reading { next, rival } = clock::read(of_base(&start), stamps.iter().copied(), time_ms);
+    let last_before =
+        |next: u64| stamps.iter().rfind(|stamp| stamp.index < next).map_or(start.index, |stamp| stamp.index);
+    let before = last_before(next.unwrap_or(u64::MAX));
+    // The replay from `before` must reach `next`, or entries of unknown time are missing in between.
+    let mut reached = before;
+    for log in path {
+        if log.first <= reached + 1 {
+            reached = reached.max(log.last);
+        }
+    }
+    match (next, rival) {
+        (next, Some(rival)) => Position::Either(last_before(rival), next.map_or(reached, |next| reached.min(next - 1))),
+        (Some(next), None) if reached >= next => Position::After(next - 1),
+        (None, None) if reached >= end => Position::End,
+        (_, None) => Position::BeforeGap(reached),
+    }
+}

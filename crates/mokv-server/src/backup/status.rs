@@ -1,0 +1,227 @@
+//! Reports the state of the backup on any node. The leader reads it from its ledger, and the others ask the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use mokv_proto::inspect::{BackupHealth, BackupSpan, GetBackupResponse};
+use mokv_proto::internal::{BackupRequest, BackupResponse};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tonic::Code;
+
+use super::health::{Facts, judge};
+use super::lead::{Content, Ledger, Request};
+use super::listing::read_newest;
+use super::{Backup, BackupError, Inner};
+use crate::node::backup_link::BackupSource;
+use crate::peer;
+use crate::raft::Leader;
+use crate::types::units::millis;
+
+/// Time that a status request waits for a fresh check. After that, it gets the result of the previous check.
+const CHECK_WITHIN: Duration = Duration::from_secs(1);
+
+/// Time allowed for the leader's answer to arrive, in addition to the time for its check.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// Intervals at which a follower asks the leader while the backup is healthy, and while it is not.
+const POLL_HEALTHY: Duration = Duration::from_secs(15);
+const POLL_UNHEALTHY: Duration = Duration::from_secs(2);
+
+/// Keeps a follower's copy of the backup's state fresh, for its metrics.
+pub(super) async fn follow(backup: Backup) {
+    let mut leadership = backup.node().raft().leadership();
+    loop {
+        leadership.borrow_and_update();
+        let state = backup.ask_leader(BackupRequest::default()).await.state.unwrap_or_default();
+        let pause = if state.health() == BackupHealth::Healthy { POLL_HEALTHY } else { POLL_UNHEALTHY };
+        backup.inner.heard.send_replace(state);
+        if let Ok(Err(_)) = timeout(pause, leadership.changed()).await {
+            return;
+        }
+    }
+}
+
+impl BackupSource for Inner {
+    fn known_state(self: Arc<Self>) -> GetBackupResponse {
+        Backup { inner: self }.known_state()
+    }
+
+    fn answer(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse> {
+        Box::pin(async move { Backup { inner: self }.answer(request).await })
+    }
+}
+
+impl Backup {
+    /// Returns the state of the backup, after a fresh check by the leader if that takes no more than a second.
+    pub async fn state(&self) -> GetBackupResponse {
+        let request = BackupRequest { check_within_ms: millis(CHECK_WITHIN), ..BackupRequest::default() };
+        let mut state = self.ask_leader(request).await.state.unwrap_or_default();
+        // Without an answer from the leader, at least show what could be restored.
+        if state.checked_ago_ms.is_none()
+            && let Ok(Ok(ledger)) = timeout(CHECK_WITHIN, self.own_ledger()).await
+        {
+            let GetBackupResponse { spans, proven_ms, .. } = self.describe(&ledger);
+            state = GetBackupResponse { spans, proven_ms, history_unknown: true, ..state };
+        }
+        self.with_own_warning(state)
+    }
+
+    /// Returns the state of the backup as this node last saw it. Does no I/O.
+    pub fn known_state(&self) -> GetBackupResponse {
+        self.with_own_warning(match self.node().raft().is_leader() {
+            true => self.describe(&self.inner.ledger.borrow()),
+            // The lag metric is the leader's alone.
+            false => GetBackupResponse { lag_ms: None, now_ms: self.now_ms(), ..self.inner.heard.borrow().clone() },
+        })
+    }
+
+    fn with_own_warning(&self, state: GetBackupResponse) -> GetBackupResponse {
+        match self.inner.drill_error.borrow().as_ref() {
+            Some(error) => GetBackupResponse {
+                warning: format!("the last test restore on {} failed: {error}", self.node().options().name),
+                ..state
+            },
+            None => state,
+        }
+    }
+
+    /// Returns the time since the last successful test restore. If there was none, counts from the start of the backup
+    /// or, if that is unknown too, from the start of this node.
+    pub fn unproven_for(&self, state: &GetBackupResponse) -> Duration {
+        let since_ms =
+            Some(state.proven_ms).filter(|time_ms| *time_ms > 0).or(state.spans.first().map(|span| span.from_ms));
+        since_ms.map_or(self.inner.started.elapsed(), |since_ms| {
+            Duration::from_millis(self.now_ms().saturating_sub(since_ms))
+        })
+    }
+
+    /// Uploads all pending changes immediately. Does nothing unless this node is the leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the local data cannot be read or the upload fails.
+    pub async fn flush(&self) -> Result<(), BackupError> {
+        if self.node().raft().is_leader()
+            && self.inner.ledger.borrow().content != Some(Content::of(self.node().store()).0)
+        {
+            self.request(true, Vec::new()).await;
+        }
+        self.inner.ledger.borrow().error.clone().map_or(Ok(()), |error| Err(BackupError::Unhealthy(error)))
+    }
+
+    /// Asks the leader's task for a check, and waits until it is done or this node is no longer the leader.
+    async fn request(&self, upload: bool, suspects: Vec<String>) {
+        let (_done, is_done) = oneshot::channel();
+        if self.inner.requests.send(Request { upload, suspects, _done }).await.is_ok() {
+            drop(is_done.await);
+        }
+    }
+
+    /// Sends `request` to the leader, which may be this node. If the leader does not answer, the health is unknown.
+    pub(super) async fn ask_leader(&self, request: BackupRequest) -> BackupResponse {
+        let (node_id, leader) = match self.node().raft().leader() {
+            Leader::ThisNode => return self.answer(request).await,
+            Leader::Other(node_id, leader) => (node_id, leader),
+            Leader::Unknown => return self.unknown("the cluster has no leader".into()),
+        };
+        let peer = self.node().peer(&peer::Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
+        let limit = Duration::from_millis(request.check_within_ms) + ANSWER_WITHIN;
+        match timeout(limit, peer.backup(request)).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(status)) if status.code() == Code::Unimplemented => self.judge_older_leader().await,
+            Ok(Err(status)) => self.unknown(format!("the leader {} cannot tell: {}", leader.name, status.message())),
+            Err(_) => self.unknown(format!("the leader {} does not answer", leader.name)),
+        }
+    }
+
+    async fn answer(&self, request: BackupRequest) -> BackupResponse {
+        let BackupRequest { check_within_ms, upload, damaged } = request;
+        if let Some(folder) = self.folder().filter(|_| check_within_ms > 0 && self.node().raft().is_leader()) {
+            let checked = async {
+                self.request(upload, damaged).await;
+                if !upload {
+                    self.refresh_history(&folder).await;
+                }
+            };
+            drop(timeout(Duration::from_millis(check_within_ms), checked).await);
+        }
+        if !self.node().raft().is_leader() {
+            return self.unknown("the leader is changing".into());
+        }
+        let ledger = self.inner.ledger.borrow();
+        BackupResponse { state: Some(self.describe(&ledger)), index: ledger.safe.index }
+    }
+
+    /// Returns a state whose health is unknown for the given reason.
+    pub(super) fn unknown(&self, problem: String) -> BackupResponse {
+        let state =
+            GetBackupResponse { health: BackupHealth::Unknown.into(), problem, ..self.describe(&Ledger::default()) };
+        BackupResponse { state: Some(GetBackupResponse { lag_ms: None, ..state }), index: 0 }
+    }
+
+    /// Judges the backup from this node's own listing, because a leader of release `15c221b` cannot be asked.
+    async fn judge_older_leader(&self) -> BackupResponse {
+        let ledger = self
+            .own_ledger()
+            .await
+            .unwrap_or_else(|error| Ledger { error: Some(error.to_string()), ..Ledger::default() });
+        BackupResponse { state: Some(self.describe(&ledger)), index: ledger.safe.index }
+    }
+
+    /// Builds a ledger from a listing of the newest snapshot and the log after it.
+    pub(super) async fn own_ledger(&self) -> Result<Ledger, BackupError> {
+        let folder = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
+        let (content, stats) = Content::of(self.node().store());
+        let catalog = read_newest(&**self.target(), &folder).await?;
+        let base = catalog.newest_base().ok_or_else(|| BackupError::Empty(self.target().name()))?;
+        let (safe, now) = (catalog.end_of(base), Instant::now());
+        // The oldest change that is missing is younger than the newest one that is stored.
+        let age = Duration::from_millis(self.now_ms().saturating_sub(safe.time_ms));
+        Ok(Ledger {
+            base: Some(base),
+            safe,
+            content: Some(if safe.revision >= stats.revision { content } else { Content::OLDER }),
+            behind_since: (safe.revision < stats.revision).then(|| now.checked_sub(age).unwrap_or(now)),
+            checked: Some(now),
+            heard: Some(now),
+            error: catalog.has_gap_after(safe.index).then(|| BackupError::Gap(safe.revision).to_string()),
+            proven_ms: catalog.proof().map_or(0, |proof| proof.time_ms),
+            ..Ledger::default()
+        })
+    }
+
+    fn describe(&self, ledger: &Ledger) -> GetBackupResponse {
+        let (content, stats) = Content::of(self.node().store());
+        let lag = (ledger.content != Some(content))
+            .then(|| ledger.behind_since.map_or(Duration::ZERO, |since| since.elapsed()));
+        let spans = ledger.spans().into_iter().map(|span| BackupSpan {
+            from_ms: span.from_ms,
+            until_ms: span.until.time_ms,
+            revision: span.until.revision,
+        });
+        let state = GetBackupResponse {
+            target: self.target().name(),
+            spans: spans.collect(),
+            proven_ms: ledger.proven_ms,
+            now_ms: self.now_ms(),
+            revision: stats.revision,
+            lag_ms: lag.map(millis),
+            checked_ago_ms: ledger.checked.map(|at| millis(at.elapsed())),
+            history_unknown: ledger.history.is_none(),
+            warning: ledger.expiry_error.clone().unwrap_or_default(),
+            ..GetBackupResponse::default()
+        };
+        let (health, problem) = judge(Facts {
+            error: ledger.error.as_deref(),
+            defect: ledger.defect.as_deref(),
+            heard_ago: ledger.heard.map(|at| at.elapsed()),
+            has_uploaded: ledger.content.is_some(),
+            lag,
+            unproven_for: self.unproven_for(&state),
+            upload_interval: self.inner.options.interval,
+        });
+        GetBackupResponse { health: health.into(), problem, ..state }
+    }
+}

@@ -1,0 +1,66 @@
+//! Connects a node to its continuous backup, which is a higher layer.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use futures_util::future::BoxFuture;
+use mokv_proto::inspect::GetBackupResponse;
+use mokv_proto::internal::{BackupRequest, BackupResponse};
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::Node;
+
+/// What a node needs from its continuous backup.
+pub(crate) trait BackupSource: Send + Sync {
+    /// Returns the state of the backup as this node last saw it. Does no I/O.
+    fn known_state(self: Arc<Self>) -> GetBackupResponse;
+
+    /// Answers another node, which takes this node for the leader.
+    fn answer(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
+}
+
+/// A node's link to its continuous backup and to the restore of a new cluster. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct BackupLink {
+    /// The reference is weak, because the backup holds the node.
+    source: Arc<OnceLock<Weak<dyn BackupSource>>>,
+    restore_reason: watch::Sender<Option<String>>,
+}
+
+impl BackupLink {
+    /// Returns why a cluster that awaits its restore rejects clients.
+    pub(super) fn restore_reason(&self) -> String {
+        self.restore_reason.borrow().clone().unwrap_or_else(|| {
+            "this new cluster has not finished restoring its backup, and this node has no restore-from setting".into()
+        })
+    }
+
+    fn source(&self) -> Option<Arc<dyn BackupSource>> {
+        self.source.get()?.upgrade()
+    }
+}
+
+impl Node {
+    /// Registers the node's continuous backup. Only the first call has an effect.
+    pub(crate) fn link_backup(&self, source: Weak<dyn BackupSource>) {
+        self.inner.backup.source.get_or_init(|| source);
+    }
+
+    /// Sets the reason that clients and `/readyz` are given while the cluster awaits its restore.
+    pub(crate) fn explain_restore(&self, reason: String) {
+        self.inner.backup.restore_reason.send_replace(Some(reason));
+    }
+
+    /// Returns the last known state of the backup, or `None` if this node keeps no backup.
+    pub(super) fn backup_state(&self) -> Option<GetBackupResponse> {
+        Some(self.inner.backup.source()?.known_state())
+    }
+
+    /// Answers another node's question about the backup.
+    pub(super) async fn answer_about_backup(&self, request: BackupRequest) -> Result<BackupResponse, Status> {
+        match self.inner.backup.source() {
+            Some(source) => Ok(source.answer(request).await),
+            None => Err(Status::failed_precondition("it has no backup-to setting: set backup-to on all nodes")),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Tests how the continuous backup and its restores deal with a damaged, missing or shared location.
+
+use std::fs;
+use std::path::PathBuf;
+
+use tempfile::TempDir;
+
+use crate::cluster::directory;
+use crate::from_etcd::post;
+use crate::serve::Server;
+use crate::undo::{cluster_folder, json};
+use crate::{Ended, free_ports, run, wait_until};
+
+/// A backup directory, and the data directories of the clusters that use it.
+struct Site {
+    dir: TempDir,
+    backups: String,
+}
+
+impl Site {
+    fn new() -> Self {
+        let dir = directory();
+        let backups = dir.path().join("backups").to_str().expect("UTF-8").to_owned();
+        Self { dir, backups }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Starts a node that backs up to the site. Does not wait until it is ready.
+    fn start(&self, name: &str, more: &[&str]) -> Server {
+        let keep = ["--bootstrap", "--backup-to", &self.backups, "--backup-interval", "100ms"];
+        Server::start_named(Some(name), free_ports(3), &self.path(name), &[&keep, more].concat(), &[])
+    }
+
+    fn restore(&self, name: &str, more: &[&str]) -> Ended {
+        let to = self.path(name).display().to_string();
+        run(&[&["snapshot", "restore", &self.backups, "--data-dir", &to, "--name", name, "-o", "json"], more].concat())
+    }
+}
+
+fn await_safe(server: &Server) {
+    wait_until("everything is safe", || server.ask(&["backup", "status"]).out.contains("everything is safe"));
+}
+
+/// Writes `key`, waits until the backup has it, and returns the revision.
+fn store(server: &Server, key: &str) -> u64 {
+    await_safe(server);
+    let revision = json(&server.ask(&["set", key, "v", "-o", "json"]))["revision"].as_u64().expect("a revision");
+    await_safe(server);
+    revision
+}
+
+fn await_refusal(server: &Server, reason: &str) {
+    wait_until(reason, || server.ask(&["get", "k", "--timeout", "300ms"]).err.contains(reason));
+}
+
+#[test]
+fn verify_reports_damage_once_and_the_leader_repairs_it() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    let revision = ["1", "2", "3"].map(|key| store(&server, key))[2];
+    let log = fs::read_dir(cluster_folder(&site.path("backups")).join("log")).expect("a log");
+    fs::write(log.map(|entry| entry.expect("an entry").path()).max().expect("an object"), "not gzip").expect("write");
+    let found = server.ask(&["backup", "verify"]);
+    assert!(found.code == 1 && found.err.contains("is damaged"), "{}", found.err);
+    assert_eq!(server.ask(&["backup", "verify"]).code, 0);
+    server.stop();
+    assert_eq!(json(&site.restore("b", &["--bump-revision", "0"]))["revision"], revision);
+}
+
+#[test]
+fn a_directory_that_lost_everything_is_unhealthy_until_it_is_confirmed() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    fs::rename(&site.backups, site.path("share")).expect("rename");
+    let command = format!("mokv backup init {}", site.backups);
+    wait_until("status fails", || server.ask(&["backup", "status"]).err.contains(&command));
+    assert!(server.ask(&["doctor"]).out.contains("The backup is failing"));
+    assert_eq!(server.ask(&["backup", "verify"]).code, 1);
+    assert!(!site.path("backups").exists(), "nothing is written below the mount point");
+    assert_eq!(run(&["backup", "init", &site.backups]).code, 0);
+    await_safe(&server);
+    server.stop();
+    assert_eq!(json(&site.restore("b", &[]))["keys"], 1);
+}
+
+#[test]
+fn restore_from_waits_until_its_source_is_clear() {
+    let site = Site::new();
+    let restoring = ["--restore-from", &site.backups];
+    let first = site.start("first", &restoring);
+    await_refusal(&first, "mokv backup init");
+    assert_eq!(run(&["backup", "init", &site.backups]).code, 0);
+    store(&first, "k");
+    first.stop();
+    let staging = site.start("staging", &[]);
+    store(&staging, "k");
+    staging.stop();
+    await_refusal(&site.start("next", &restoring), "several independent clusters");
+}
+
+#[test]
+fn a_restored_cluster_keeps_revisions_reaches_earlier_moments_and_reuses_none() {
+    let site = Site::new();
+    let first = site.start("first", &[]);
+    let gone = store(&first, "users/gone");
+    // The key is `users/` followed by the byte 0xff.
+    post(first.endpoint(), "/v3/kv/put", r#"{"key":"dXNlcnMv/w==","value":"dg=="}"#);
+    let kept = store(&first, "kept");
+    assert_eq!(first.ask(&["delete", "--prefix", "users/"]).code, 0);
+    await_safe(&first);
+    first.stop();
+
+    let second = site.start("second", &["--restore-from", &site.backups]);
+    let newest = store(&second, "new");
+    assert_eq!(json(&second.ask(&["get", "kept", "-o", "json"]))["create_revision"], kept);
+    let undone = second.ask(&["restore", "--prefix", "users/", "--revision", &kept.to_string(), "--yes"]);
+    assert!(undone.out.ends_with("2 keys are as before\n"), "{}{}", undone.out, undone.err);
+    assert_eq!(second.ask(&["count", "users/"]).out, "2\n");
+    second.stop();
+
+    let third = json(&site.restore("third", &["--revision", &gone.to_string()]));
+    assert!(third["keys"] == 1 && third["revision"].as_u64() > Some(newest + 1_000_000), "{third}");
+}
+
+#[test]
+fn unencrypted_objects_need_an_encrypted_successor_or_a_flag() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    let plain = store(&server, "k").to_string();
+    server.stop();
+    let secrets = site.path("secrets");
+    fs::create_dir(&secrets).expect("a directory");
+    fs::write(secrets.join("backup.key"), "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U=\n").expect("a key");
+    let secrets = secrets.to_str().expect("UTF-8");
+    let refused = site.restore("b", &["--secrets", secrets]);
+    assert!(refused.code == 1 && refused.err.contains("--allow-unencrypted"), "{}", refused.err);
+    assert_eq!(json(&site.restore("c", &["--secrets", secrets, "--allow-unencrypted"]))["keys"], 1);
+
+    let server = site.start("a", &["--backup-secrets", secrets]);
+    store(&server, "later");
+    server.stop();
+    for base in fs::read_dir(cluster_folder(&site.path("backups")).join("base")).expect("snapshots").flatten() {
+        if fs::read(base.path()).expect("a part").starts_with(b"mokvseal") {
+            fs::remove_file(base.path()).expect("remove");
+        }
+    }
+    assert_eq!(json(&site.restore("d", &["--secrets", secrets, "--revision", &plain]))["keys"], 1);
+}
