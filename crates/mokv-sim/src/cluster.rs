@@ -382,7 +382,7 @@ impl Cluster {
             backup.start(host, &node);
         }
         if let Some(disk) = self.begins_with() {
-            node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk)))));
+            node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk))), None));
         }
         let service = Service::new(rpc::Server::new(node.clone()).into_service());
         let mut watchers = vec![

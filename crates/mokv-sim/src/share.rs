@@ -1,4 +1,4 @@
-//! A disk whose backup directory is a share that can be unmounted. Paths then lead to the local disk below it.
+//! Simulates a backup directory on a network share. While the share is unmounted, its paths lead to a local directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

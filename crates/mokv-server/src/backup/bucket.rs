@@ -148,9 +148,13 @@ impl Bucket {
     }
 
     fn failed(&self, name: &str, error: &object_store::Error) -> TargetError {
+        let mut problem = in_full(error);
+        if problem.contains("status code: 30") {
+            problem.push_str(". Redirects are not followed: check the bucket's region and endpoint");
+        }
         TargetError {
             target: format!("{}/{name}", self.url.trim_end_matches('/')),
-            problem: in_full(error),
+            problem,
             is_missing: matches!(error, object_store::Error::NotFound { .. }),
         }
     }
@@ -316,11 +320,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_redirect_that_repeats_the_upload_is_followed() {
-        let (stored, requests) = upload("s3://b/f", "AWS_ENDPOINT", &["307 Moved\nLocation: /there\r\n\r\n", OK]).await;
-        assert!(stored.is_ok() && requests[1].starts_with("PUT /there "), "{stored:?} {requests:?}");
-        let (stored, _) = upload("s3://b/f", "AWS_ENDPOINT", &["303 See Other\nLocation: /login\r\n\r\n", OK]).await;
-        assert!(stored.as_ref().is_err_and(|problem| problem.contains("redirects to")), "{stored:?}");
+    async fn a_redirected_upload_fails_with_advice() {
+        for redirect in ["303 See Other\nLocation: /login\r\n\r\n", "307 Moved\nLocation: /there\r\n\r\n"] {
+            let (stored, _) = upload("s3://b/f", "AWS_ENDPOINT", &[redirect, OK]).await;
+            assert!(stored.as_ref().is_err_and(|problem| problem.contains("check the bucket's region")), "{stored:?}");
+        }
     }
 
     #[test]

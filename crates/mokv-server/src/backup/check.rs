@@ -143,12 +143,14 @@ impl Shipper<'_> {
     /// Fails if the part is encrypted and this node has no key, so that an encrypted backup stays encrypted.
     async fn check_key(&self, catalog: &Catalog, base: BaseName) -> Result<Option<String>, BackupError> {
         let Some(part) = catalog.parts(base).pop().filter(|_| !mutant!(BackupKeyUnchecked)) else { return Ok(None) };
-        let defect = match self.backup.target().read(&part_path(&self.folder, &part)).await? {
-            Object::Current(_) => return Ok(None),
-            Object::UnderOlderKey(_) | Object::Unencrypted(_) => {
+        let defect = match self.backup.target().read(&part_path(&self.folder, &part)).await {
+            Ok(Object::Current(_)) => return Ok(None),
+            Ok(Object::UnderOlderKey(_) | Object::Unencrypted(_)) => {
                 "the newest snapshot is not under the current backup.key"
             }
-            Object::Undecryptable(_) => "the newest snapshot is damaged, or its key is not in backup.key",
+            Ok(Object::Undecryptable(_)) => "the newest snapshot is damaged, or its key is not in backup.key",
+            Err(error) if error.is_missing => "the newest snapshot is listed, but cannot be downloaded",
+            Err(error) => return Err(error.into()),
         };
         Ok(Some(defect.into()))
     }

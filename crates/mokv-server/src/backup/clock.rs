@@ -54,7 +54,8 @@ pub(super) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_m
     reading
 }
 
-/// Returns the objects in `path` whose entries [`read`] needs one by one. For the others, the time in the name suffices.
+/// Returns the log objects that must be downloaded to find `time_ms`: those near that time or near a jump of the clock.
+/// The names of all other objects already show whether they come before or after it.
 pub(super) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
     let is_later = |log: &LogName| log.time_ms > time_ms;
     // The clock passes the time, or is set back, between these two objects or within the second one.

@@ -1,6 +1,7 @@
 //! Finds out which earlier periods can be restored. This lists every object and can take a minute, so the leader does it
 //! in the background and keeps the result.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -8,7 +9,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::lead::Ledger;
 use super::listing::{LogPages, Outline};
 use super::names::{BaseName, LogName, Note, part_path};
-use super::target::{KeyIds, Object, TargetError};
+use super::source::fetch;
+use super::target::{KeyIds, TargetError};
 use super::{Backup, Catalog, Span};
 
 /// Interval at which all objects are listed again.
@@ -20,12 +22,16 @@ const RETRY: Duration = Duration::from_secs(10);
 /// A listing that takes less time than this is repeated whenever someone asks for the backup's status.
 const CHEAP: Duration = Duration::from_millis(300);
 
+/// Maximum number of recent snapshots that are downloaded to see whether the keys can decrypt them.
+const TRIED_MAX: usize = 64;
+
 /// What earlier listings have shown. It is locked during a listing.
 #[derive(Debug, Default)]
 pub(super) struct Memo {
     took: Option<Duration>,
-    /// The keys, the oldest snapshot, and the oldest snapshot that those keys can decrypt.
-    decryptable: Option<(KeyIds, BaseName, BaseName)>,
+    keys: Option<KeyIds>,
+    /// Whether `keys` can decrypt each snapshot that has been tried.
+    opens: BTreeMap<BaseName, bool>,
 }
 
 /// Keeps the history in the leader's ledger up to date.
@@ -48,7 +54,7 @@ impl Backup {
     pub(super) async fn refresh_history(&self, folder: &str) {
         let mut memo = self.inner.memo.lock().await;
         if memo.took.is_some_and(|took| took < CHEAP) {
-            // The leader's check reports a target that fails.
+            // Ignore an error here. If the target fails, the leader's regular check reports that.
             drop(self.list_history(folder, &mut memo).await);
         }
         drop(memo);
@@ -62,14 +68,14 @@ impl Backup {
         memo.took = None;
         let Outline { catalog, notes } = Outline::read(target, folder, 0).await?;
         let mut catalog = catalog.without_damaged(&notes);
-        if let Some(first) = self.oldest_decryptable(folder, &catalog, memo).await? {
-            catalog.retain_bases(|base| *base >= first);
-        }
+        let lost = self.under_lost_keys(folder, &catalog, memo).await?;
+        let is_lost = |index: u64| lost.range(..=index).next_back().is_some_and(|(_, is_lost)| *is_lost);
+        catalog.retain_bases(|base| !is_lost(base.index));
         let mut pages = LogPages::after(target, folder, catalog.bases().first().map_or(0, |base| base.index));
         let mut runs = Vec::new();
         while let Some(page) = pages.next().await? {
             page.into_keys()
-                .filter(|log| !notes.contains(&Note::DamagedLog(*log)))
+                .filter(|log| !notes.contains(&Note::DamagedLog(*log)) && !is_lost(log.last - 1))
                 .for_each(|log| extend(&mut runs, log));
         }
         memo.took = Some(began.elapsed());
@@ -82,35 +88,33 @@ impl Backup {
         Ok(())
     }
 
-    /// Finds the oldest snapshot that the keys can decrypt. All before it are lost if their key was replaced.
-    async fn oldest_decryptable(
+    /// Returns the log index of each tried snapshot, and whether its key is gone. The same holds for the objects that
+    /// follow it, because the leader uploads a snapshot whenever the key changes.
+    async fn under_lost_keys(
         &self,
         folder: &str,
         catalog: &Catalog,
         memo: &mut Memo,
-    ) -> Result<Option<BaseName>, TargetError> {
-        let bases = catalog.bases();
-        let (Some(keys), Some(&oldest)) = (self.target().key_ids().await?, bases.first()) else { return Ok(None) };
-        if let Some((.., first)) = memo.decryptable.filter(|known| (known.0, known.1) == (keys, oldest)) {
-            return Ok(Some(first));
+    ) -> Result<BTreeMap<u64, bool>, TargetError> {
+        let (bases, keys) = (catalog.bases(), self.target().key_ids().await?);
+        if std::mem::replace(&mut memo.keys, keys) != keys {
+            memo.opens.clear();
         }
-        // Try the oldest snapshot, which usually works, and then bisect.
-        let (mut low, mut high, mut next) = (0, bases.len() - 1, 0);
-        while low < high {
-            let Some(part) = catalog.parts(bases[next]).pop() else { break };
-            match self.target().read(&part_path(folder, &part)).await? {
-                Object::Undecryptable(_) => low = next + 1,
-                _ => high = next,
-            }
-            next = low.midpoint(high);
+        let mut tried: Vec<&BaseName> =
+            bases.iter().rev().take(TRIED_MAX).chain(bases.first()).filter(|_| keys.is_some()).collect();
+        memo.opens.retain(|base, _| tried.contains(&base));
+        tried.retain(|base| !memo.opens.contains_key(base));
+        tried.dedup();
+        for base in tried {
+            let Some(part) = catalog.parts(*base).pop() else { continue };
+            memo.opens.insert(*base, fetch(&**self.target(), &part_path(folder, &part)).await?.is_ok());
         }
-        memo.decryptable = Some((keys, oldest, bases[low]));
-        Ok(Some(bases[low]))
+        Ok(memo.opens.iter().map(|(base, opens)| (base.index, !opens)).collect())
     }
 }
 
-/// Adds `log` to `runs`, in which each unbroken run of objects looks like one large object. `log` must not end before
-/// any of the runs.
+/// Adds `log` to `runs`, merging it with the runs that it touches. A run stands for consecutive log objects. Objects must
+/// be added in the order of their last entries.
 fn extend(runs: &mut Vec<LogName>, mut log: LogName) {
     while let Some(run) = runs.pop_if(|run| run.last + 1 >= log.first) {
         (log.first, log.revision) = (log.first.min(run.first), log.revision.max(run.revision));

@@ -5,15 +5,13 @@ use std::error::Error;
 
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{ClientConfigKey, ClientOptions};
-use reqwest::redirect::{Action, Attempt, Policy};
-use reqwest::{Client, NoProxy, Proxy, StatusCode};
+use reqwest::redirect::Policy;
+use reqwest::{Client, NoProxy, Proxy};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY"];
-
-const REDIRECTS_MAX: usize = 5;
 
 /// Returns whether `name` is one of the usual variables that configure a proxy.
 pub(super) fn is_proxy_variable(name: &str) -> bool {
@@ -48,8 +46,9 @@ impl Connector {
             let parsed = options.get_config_value(&key).map(|text| humantime::parse_duration(&text)).transpose();
             parsed.map_err(|error| format!("invalid {}: {error}", key.as_ref()))
         };
-        let mut client =
-            Client::builder().tls_backend_preconfigured(self.tls.clone()).redirect(Policy::custom(redirect));
+        // Follow no redirect. A request is signed for one host, and a redirect could turn an upload into a download that
+        // looks like a success.
+        let mut client = Client::builder().tls_backend_preconfigured(self.tls.clone()).redirect(Policy::none());
         if let Some(limit) = duration(ClientConfigKey::Timeout)? {
             client = client.timeout(limit);
         }
@@ -82,18 +81,6 @@ impl HttpConnector for Connector {
             .map(HttpClient::new)
             .map_err(|source| object_store::Error::Generic { store: "HTTP", source })
     }
-}
-
-/// Follows only redirects that repeat the request unchanged and keep it encrypted. Any other redirect could turn an
-/// upload into a download that looks like a success.
-fn redirect(attempt: Attempt<'_>) -> Action {
-    let repeats = matches!(attempt.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT);
-    let drops_tls = attempt.url().scheme() != "https" && attempt.previous().iter().any(|url| url.scheme() == "https");
-    if repeats && !drops_tls && attempt.previous().len() <= REDIRECTS_MAX {
-        return attempt.follow();
-    }
-    let to = attempt.url().origin().ascii_serialization();
-    attempt.error(format!("the server redirects to {to}: check the bucket's region and endpoint"))
 }
 
 /// Builds a TLS configuration that trusts the system's root certificates and the certificates in `ca`.

@@ -61,7 +61,7 @@ pub(super) struct Ledger {
     pub(super) base: Option<BaseName>,
     /// The latest point that can be restored from `base`.
     pub(super) safe: End,
-    /// The store's content at `safe`, or `None` if the backup is not known to have it.
+    /// What the store contained at the last upload. `None` before the first upload, and after an error or a defect.
     pub(super) content: Option<Content>,
     /// When the store was first seen to have changes that the backup lacks.
     pub(super) behind_since: Option<Instant>,
@@ -75,7 +75,7 @@ pub(super) struct Ledger {
     pub(super) uploading: Option<BaseName>,
     /// Unix time in milliseconds of the last successful test restore, or 0.
     pub(super) proven_ms: u64,
-    /// The ranges that could be restored when all objects were last listed. The last range has grown to `safe` since.
+    /// The restorable time ranges, as of the last full listing. The end of the last range is outdated: use `safe`.
     pub(super) history: Option<Vec<Span>>,
     /// Counts how often `history` has become outdated, so that a listing that began earlier is not used.
     pub(super) breaks: u64,
@@ -96,7 +96,7 @@ pub(super) struct Shipper<'a> {
     pub(super) folder: String,
     /// Index of the last entry that need not be uploaded. `None` until the first check.
     pub(super) shipped: Option<u64>,
-    /// ID of that entry, if this leader uploaded it.
+    /// ID of the entry at `shipped`, if this leader uploaded it.
     pub(super) last: Option<LogId>,
     /// When this leader last uploaded log entries.
     pub(super) logged: Option<Instant>,

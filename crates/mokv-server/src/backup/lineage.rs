@@ -11,11 +11,14 @@ use mokv_proto::internal::BackupRecord;
 use super::listing::{LogPages, Outline};
 use super::names::{Note, is_cluster_id};
 use super::target::{Target, TargetError};
-use super::{BackupError, Moment};
+use super::{BackupError, Moment, written};
 use crate::types::units::millis;
 
 /// A leader that has uploaded nothing for this long leaves a note that it is still running.
-pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(300);
+pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
+
+/// A cluster that has shown no sign of life for this long had stopped, or could not upload.
+const SILENCE_MAX: Duration = Duration::from_secs(180);
 
 /// Release `15c221b` recorded no ancestors, but each of its restores raised the revision by at least this much.
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
@@ -55,7 +58,7 @@ impl Cluster {
         let time_ms = logs.last_key_value().map_or(0, |(log, _)| log.time_ms).max(base_ms);
         cluster.newest = (time_ms, logs.keys().map(|log| log.revision).fold(base_revision, u64::max));
         cluster.oldest = oldest.map(|base| (base.time_ms, base.revision));
-        cluster.last_ms = time_ms;
+        cluster.last_ms = time_ms.max(catalog.proof().map_or(0, |proof| proof.time_ms));
         for note in notes {
             match note {
                 Note::Alive { time_ms, .. } => {
@@ -96,12 +99,15 @@ impl Cluster {
         })
     }
 
+    /// Returns whether the cluster had begun by `moment`, even if the snapshots of that time are gone.
+    fn existed_at(&self, moment: Moment) -> bool {
+        self.begins_by(moment) || matches!(moment, Moment::Time(time_ms) if self.began_ms <= time_ms)
+    }
+
     /// Fails if the cluster had stopped uploading well before `moment`, so that writes may be missing.
     pub(super) fn check_reaches(&self, moment: Moment) -> Result<(), BackupError> {
         match moment {
-            Moment::Time(wanted)
-                if self.notes_life && wanted > self.last_ms.saturating_add(millis(2 * ALIVE_INTERVAL)) =>
-            {
+            Moment::Time(wanted) if self.notes_life && wanted > self.last_ms.saturating_add(millis(SILENCE_MAX)) => {
                 Err(BackupError::TooLate { revision: self.newest.1, time_ms: self.last_ms })
             }
             _ => Ok(()),
@@ -121,7 +127,7 @@ pub(super) struct Location {
 impl Location {
     pub(super) async fn read(target: &dyn Target) -> Result<Self, TargetError> {
         let folders = target.folders().await?;
-        let ids = match folders.iter().any(|folder| folder == "base") {
+        let ids = match folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
             true => vec![String::new()],
             false => folders.iter().filter(|folder| is_cluster_id(folder)).cloned().collect(),
         };
@@ -153,33 +159,49 @@ impl Location {
         }
     }
 
-    /// Returns `cluster` if its backup begins by `moment`. Otherwise returns the predecessor that was running then.
+    /// Returns `cluster` if it had begun by `moment`. Otherwise returns the predecessor that was running then.
     pub(super) fn at<'a>(&'a self, cluster: &'a Cluster, moment: Moment) -> Result<&'a Cluster, BackupError> {
-        if cluster.begins_by(moment) {
+        if cluster.existed_at(moment) {
             return Ok(cluster);
         }
         let earlier = || self.clusters.iter().filter(|other| cluster.descends_from(other) || cluster.succeeds(other));
         let rank = |other: &&Cluster| match moment {
-            // Another copy of the data may have run at the same time. The cluster's own ancestor comes first.
+            // If several clusters were running at that time, prefer the one that `cluster` was restored from.
             Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
             Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
         };
-        let found = earlier().filter(|other| other.begins_by(moment)).max_by_key(rank);
+        let found = earlier().filter(|other| other.existed_at(moment)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         found.ok_or_else(|| BackupError::TooEarly(begin()))
     }
 
-    /// Returns the highest revision that any cluster is known to have given out. If `target` is the folder of a single
-    /// cluster, the clusters next to it count too.
-    pub(super) async fn highest_revision(&self, target: &dyn Target) -> u64 {
-        let mut around = Self::default();
-        if let Some(parent) = target.parent() {
-            match Self::read(&*parent).await {
-                Ok(found) => around = found,
-                Err(error) => tracing::warn!(%error, "cannot look for later clusters; their revisions may be reused"),
-            }
-        }
-        self.clusters.iter().chain(&around.clusters).map(|cluster| cluster.newest.1).max().unwrap_or(0)
+    /// Lists the location that holds `target`, if `target` is the folder of a single cluster.
+    pub(super) async fn around(target: &dyn Target) -> Self {
+        let Some(parent) = target.parent() else { return Self::default() };
+        Self::read(&*parent).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot look for later clusters; their revisions may be reused");
+            Self::default()
+        })
+    }
+
+    /// Returns the highest revision that any cluster here is known to have given out.
+    pub(super) fn highest_revision(&self) -> u64 {
+        self.clusters.iter().map(|cluster| cluster.newest.1).max().unwrap_or(0)
+    }
+
+    /// Returns the path of a cluster here that has replaced `source`, whose ID is `id`.
+    pub(super) fn successor_of(&self, source: &Cluster, id: &str) -> Option<String> {
+        let source = Cluster { id: id.to_owned(), ..source.clone() };
+        let is_heir = |later: &&Cluster| !later.id.is_empty() && later.succeeds(&source);
+        self.clusters.iter().filter(is_heir).max_by_key(|later| later.began_ms).map(|later| self.path(later))
+    }
+
+    /// Describes each cluster, to help an operator choose.
+    pub(super) fn describe(&self) -> String {
+        let describe = |Cluster { id, began_ms, last_ms, newest: (_, revision), .. }: &Cluster| {
+            format!("{id} ran from {} until {}, up to revision {revision}", written(*began_ms), written(*last_ms))
+        };
+        self.clusters.iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 }
 
@@ -194,6 +216,17 @@ pub async fn find_cluster(target: &dyn Target, except: Option<&str>) -> Result<S
     let mut location = Location::read(target).await?;
     location.clusters.retain(|cluster| Some(cluster.id.as_str()) != except);
     Ok(location.latest()?.folder())
+}
+
+/// Returns the last time at which the backup of the cluster that ran at `time_ms` is known to have had every write.
+/// Times are Unix times in milliseconds.
+///
+/// # Errors
+///
+/// See [`find_cluster`].
+pub async fn known_until(target: &dyn Target, time_ms: u64) -> Result<u64, BackupError> {
+    let location = Location::read(target).await?;
+    Ok(location.at(location.latest()?, Moment::Time(time_ms))?.last_ms)
 }
 
 /// Hands `record` on to the cluster `heir`. The record's previous cluster becomes the nearest ancestor.
@@ -259,7 +292,11 @@ mod tests {
         let at = |moment| location.at(&location.clusters[3], moment).ok().map(|cluster| cluster.id.as_str());
         assert_eq!([5, 22, 35, 55].map(|time| at(Moment::Time(time))), [None, Some("a"), Some("b"), Some("c")]);
         assert_eq!(at(Moment::Revision(30_004)), Some("b"));
+        let repaired = Cluster { oldest: Some((58, 58_000)), ..location.clusters[3].clone() };
+        let found = location.at(&repaired, Moment::Time(55)).expect("a cluster");
+        assert_eq!(found.id, "c", "c was running, so its predecessor must not stand in for its lost snapshot");
+        assert_eq!(location.successor_of(&location.clusters[0], "a").as_deref(), Some("/c"));
         assert!(location.clusters[2].check_reaches(Moment::Time(40 + millis(ALIVE_INTERVAL))).is_ok());
-        assert!(location.clusters[2].check_reaches(Moment::Time(millis(3 * ALIVE_INTERVAL))).is_err());
+        assert!(location.clusters[2].check_reaches(Moment::Time(millis(2 * SILENCE_MAX))).is_err());
     }
 }

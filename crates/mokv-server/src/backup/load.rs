@@ -6,7 +6,6 @@ use std::io;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use openraft::EntryPayload;
-use tokio::task::yield_now;
 
 use super::listing::{LogPages, Logs};
 use super::names::{BaseName, LogName, log_path, part_path};
@@ -30,14 +29,14 @@ const GROUP_BYTES_MAX: u64 = 2 << 20;
 /// Number of groups that are downloaded ahead of the replay.
 const GROUPS_AHEAD: usize = 2;
 
-/// Number of snapshot bytes to decode before yielding to other tasks.
+/// Number of snapshot bytes to decompress at a time.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// Memory in bytes that the store needs for a key, beyond the key's size in a snapshot.
 const KEY_OVERHEAD_BYTES: u64 = 48;
 
 /// A store restored from a backup, with its metadata.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Restored {
     /// The restored data.
     pub store: Store,
@@ -52,16 +51,22 @@ pub struct Restored {
 #[derive(Clone, Copy)]
 pub(super) struct Room<'a> {
     pub(super) bytes_max: u64,
-    /// Frees discarded stores, so that a node's other tasks keep running.
+    /// A node's tasks, or `None` if nothing else runs in this process.
     pub(super) tasks: Option<&'a Tasks>,
 }
 
 impl Room<'_> {
+    /// Runs `job` on a thread of its own, so that a node keeps serving. The allocator also releases that thread's memory
+    /// as soon as the store is dropped. On a thread that lives on, it would hold the memory while the next restore runs.
+    async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, BackupError> {
+        let Some(tasks) = self.tasks else { return Ok(job()) };
+        let done = tasks.compute("backup-load", job).await;
+        done.map_err(|error| BackupError::Local(format!("failed to load the backup: {error}")))
+    }
+
     /// Drops `store`, and waits until its memory is free.
     pub(super) async fn free(self, store: Store) {
-        if let Some(tasks) = self.tasks {
-            drop(tasks.compute("free", move || drop(store)).await);
-        }
+        drop(self.run(move || drop(store)).await);
     }
 }
 
@@ -82,12 +87,13 @@ enum Stop {
 }
 
 /// The progress of a log replay.
+#[derive(Clone)]
 struct Replay {
     base: BaseName,
     restored: Restored,
     /// Index of the last applied entry.
     index: u64,
-    /// The first unencrypted object that no encrypted object has confirmed yet.
+    /// Path of an unencrypted object that was replayed. It is cleared once a later encrypted object's state hash matches.
     unconfirmed: Option<String>,
 }
 
@@ -327,22 +333,23 @@ impl<'a> Restoring<'a> {
             && let Some((log, fetched)) = objects.next().await
         {
             let (path, revision) = (log_path(folder, &log), replay.revision());
-            let decoded = fetched?.and_then(|Fetched { bytes, is_authentic }| {
+            let (fetched, mut next, name) = (fetched?, replay.clone(), path.clone());
+            let apply = move || {
+                let Fetched { bytes, is_authentic } = fetched?;
                 let object = decode_log(&bytes)?;
-                let range =
-                    [object.entries.first(), object.entries.last()].map(|end| end.map(|entry| entry.log_id.index));
-                let fits = range == [Some(log.first), Some(log.last)];
-                if fits { Ok((object, is_authentic)) } else { Err("its entries do not match its name".to_owned()) }
-            });
-            let (object, is_authentic) = match decoded {
-                Ok(decoded) => decoded,
+                let range = [object.entries.first(), object.entries.last()].map(|end| Some(end?.log_id.index));
+                if range != [Some(log.first), Some(log.last)] {
+                    return Err("its entries do not match its name".to_owned());
+                }
+                Ok(next.apply(&name, &object, is_authentic, stop).map(|()| next))
+            };
+            *replay = match self.room.run(apply).await? {
+                Ok(Ok(next)) => next,
+                // Part of the object was applied, so no other object can take its place.
+                Ok(Err(problem)) => return Err(self.damaged(path, problem, revision)),
                 Err(problem) => return Ok(Some((log, self.damaged(path, problem, revision)))),
             };
-            if let Err(problem) = replay.apply(&path, &object, is_authentic, stop) {
-                return Err(self.damaged(path, problem, revision));
-            }
             self.check_room(replay.restored.store.stats().memory_bytes)?;
-            yield_now().await;
         }
         Ok(None)
     }
@@ -356,14 +363,13 @@ impl<'a> Restoring<'a> {
             if !is_authentic {
                 unconfirmed.get_or_insert_with(|| path.clone());
             }
-            for piece in unpack(&bytes, PIECE_BYTES) {
-                let pushed = piece.map_err(|error| error.to_string()).and_then(|piece| loading.push(&piece));
-                pushed.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
-                self.check_room(loading.memory_bytes)?;
-                yield_now().await;
-            }
+            let bytes_max = self.room.bytes_max;
+            let pushed = self.room.run(move || loading.push(&bytes, bytes_max).map(|()| loading)).await?;
+            loading = pushed.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
+            self.check_room(loading.memory_bytes)?;
         }
-        let restored = loading.finish(base).map_err(|problem| self.damaged(path, problem, 0))?;
+        let restored = self.room.run(move || loading.finish(base)).await?;
+        let restored = restored.map_err(|problem| self.damaged(path, problem, 0))?;
         Ok(Replay { base, restored, index: base.index, unconfirmed })
     }
 }
@@ -414,7 +420,18 @@ struct Loading {
 }
 
 impl Loading {
-    fn push(&mut self, piece: &[u8]) -> Result<(), String> {
+    /// Decodes the next compressed part. Stops early if the store would need more than `bytes_max`.
+    fn push(&mut self, part: &[u8], bytes_max: u64) -> Result<(), String> {
+        for piece in unpack(part, PIECE_BYTES) {
+            self.push_piece(&piece.map_err(|error| error.to_string())?)?;
+            if self.memory_bytes > bytes_max {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn push_piece(&mut self, piece: &[u8]) -> Result<(), String> {
         self.decoder.push(piece);
         self.memory_bytes += piece.len() as u64;
         while let Some(block) = self.decoder.next_block().map_err(|error| error.to_string())? {

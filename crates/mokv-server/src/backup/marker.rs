@@ -3,6 +3,8 @@
 //! A marker is a top-level folder with a random name. A cluster marks a directory when it first uses it, and remembers
 //! the marker in its replicated state. From then on, only `mokv backup init` makes it accept a directory without one.
 
+use std::path::{Path, PathBuf};
+
 use bytes::Bytes;
 use mokv_proto::internal::BackupRecord;
 use rand::Rng;
@@ -55,7 +57,8 @@ pub(super) fn is_first_installation(folders: &[String], is_directory: bool) -> b
 
 /// Checks that the directory `target` is the one in `record`, or one that the cluster may switch to. Updates `record`.
 pub(super) async fn confirm(tasks: &Tasks, target: &dyn Target, record: &mut BackupRecord) -> Result<(), BackupError> {
-    let path = target.name();
+    // Ignore differences in spelling, such as a trailing slash.
+    let path = Path::new(&target.name()).components().collect::<PathBuf>().display().to_string();
     if adopt(record, &path, target.folders().await?) {
         return Ok(());
     }

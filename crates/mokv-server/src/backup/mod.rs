@@ -59,7 +59,7 @@ use tokio::time::Instant;
 
 pub use self::catalog::{Catalog, End, Moment, Span};
 use self::lineage::Location;
-pub use self::lineage::find_cluster;
+pub use self::lineage::{find_cluster, known_until};
 pub use self::listing::read_catalog;
 use self::load::{Restored, Room};
 pub use self::marker::init;
@@ -256,7 +256,8 @@ pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> R
     let location = Location::read(target).await?;
     let cluster = location.at(location.latest()?, moment)?;
     cluster.check_reaches(moment)?;
-    Ok((load::load(target, &cluster.folder(), moment).await?, location.highest_revision(target).await))
+    let highest = location.highest_revision().max(Location::around(target).await.highest_revision());
+    Ok((load::load(target, &cluster.folder(), moment).await?, highest))
 }
 
 /// Returns how far to advance the `restored` revision, so that it ends up `bump` beyond the `highest` one given out.

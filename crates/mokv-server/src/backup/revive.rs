@@ -65,13 +65,20 @@ enum ReviveError {
          away and start again"
     )]
     Vanished(String),
+    #[error("{0}. {1}")]
+    Unclear(BackupError, String),
+    #[error(
+        "the cluster in restore-from was restored before, and {0} has the writes since then. Set restore-from to that \
+         folder, or move the folder away to discard those writes"
+    )]
+    Replaced(String),
     #[error("{0}")]
     Interrupted(&'static str),
 }
 
 /// Restores the backup in `target` if this node becomes the leader of a new cluster. Returns once the cluster no longer
-/// needs a restore.
-pub async fn run(node: Node, target: Arc<dyn Target>) {
+/// needs a restore. `backup_to` is where the new cluster will keep its own backup.
+pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn Target>>) {
     let (mut leadership, mut last_error) = (node.raft().leadership(), String::new());
     node.explain_restore(RESTORING.into());
     loop {
@@ -80,6 +87,12 @@ pub async fn run(node: Node, target: Arc<dyn Target>) {
             continue;
         }
         if !node.awaits_restore() {
+            if node.store().restore() == Restore::None {
+                tracing::warn!(
+                    "restore-from is ignored, because this cluster began without it. If the cluster should have been \
+                     restored, set restore-from on all nodes and start them with empty data directories"
+                );
+            }
             return;
         }
         if !node.raft().is_leader() {
@@ -97,7 +110,7 @@ pub async fn run(node: Node, target: Arc<dyn Target>) {
         let revived = tokio::select! {
             biased;
             _ = leadership.wait_for(|now| !now.is_leader() || now.term != term) => continue,
-            revived = revive(&node, &*target, term) => revived,
+            revived = revive(&node, &*target, backup_to.as_deref(), term) => revived,
         };
         match revived {
             Ok(Some(revision)) => {
@@ -129,9 +142,19 @@ async fn repeat_leader(node: &Node) {
 
 /// Installs the backup's latest state in the cluster. Returns the backup's revision, or `None` if this is a first
 /// installation.
-async fn revive(node: &Node, target: &dyn Target, term: u64) -> Result<Option<u64>, ReviveError> {
+async fn revive(
+    node: &Node,
+    target: &dyn Target,
+    backup_to: Option<&dyn Target>,
+    term: u64,
+) -> Result<Option<u64>, ReviveError> {
     let location = Location::read(target).await.map_err(BackupError::from)?;
-    let folder = match location.latest() {
+    // An earlier restore from the same source may have backed up next to it, or to `backup_to`.
+    let mut nearby = vec![Location::around(target).await];
+    if let Some(other) = backup_to.filter(|other| other.name() != target.name()) {
+        nearby.push(Location::read(other).await.map_err(BackupError::from)?);
+    }
+    let source = match location.latest() {
         Err(BackupError::Empty(name)) if node.store().restore() == Restore::UnderWay => {
             return Err(ReviveError::Vanished(name));
         }
@@ -140,12 +163,25 @@ async fn revive(node: &Node, target: &dyn Target, term: u64) -> Result<Option<u6
             return Ok(None);
         }
         Err(BackupError::Empty(name)) => return Err(ReviveError::Missing(name)),
-        latest => latest?.folder(),
+        Err(error @ BackupError::SeveralClusters { .. }) => {
+            return Err(ReviveError::Unclear(error, location.describe()));
+        }
+        latest => latest?,
     };
+    let (folder, path) = (source.folder(), target.name());
+    let id = if source.id.is_empty() {
+        path.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
+    } else {
+        &source.id
+    };
+    if let Some(later) = nearby.iter().find_map(|other| other.successor_of(source, id)) {
+        return Err(ReviveError::Replaced(later));
+    }
+    let highest = nearby.iter().chain([&location]).map(Location::highest_revision).max().unwrap_or(0);
     let room = Room { bytes_max: node.options().states_bytes_max, tasks: Some(node.tasks()) };
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
     let revision = store.revision();
-    let skipped = revisions_to_skip(revision, location.highest_revision(target).await, REVISIONS_SKIPPED);
+    let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);
     let installed = match store.skip(skipped, IDS_SKIPPED) {
         true => Installing { node, term }.install(&store, &cluster_id).await,
         false => Err(ReviveError::Interrupted("the backup's revision is too high to continue from")),

@@ -32,7 +32,7 @@ const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 /// snapshot if that is larger.
 const BASE_LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// A snapshot that is dated this many milliseconds in the future was taken under a wrong clock, and is replaced.
+/// If the newest snapshot's time is this many milliseconds in the future, the clock was wrong. A new one is uploaded.
 const FUTURE_MS: u64 = 300_000;
 
 fn not_copied(what: &str, error: impl std::fmt::Display) -> BackupError {

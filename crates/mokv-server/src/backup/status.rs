@@ -121,6 +121,9 @@ impl Backup {
 
     /// Sends `request` to the leader, which may be this node. If the leader does not answer, the health is unknown.
     pub(super) async fn ask_leader(&self, request: BackupRequest) -> BackupResponse {
+        if self.node().awaits_restore() {
+            return self.unknown("this new cluster has no backup of its own until it has been restored".into());
+        }
         let (node_id, leader) = match self.node().raft().leader() {
             Leader::ThisNode => return self.answer(request).await,
             Leader::Other(node_id, leader) => (node_id, leader),
@@ -186,7 +189,9 @@ impl Backup {
             behind_since: (safe.revision < stats.revision).then(|| now.checked_sub(age).unwrap_or(now)),
             checked: Some(now),
             heard: Some(now),
-            error: catalog.has_gap_after(safe.index).then(|| BackupError::Gap(safe.revision).to_string()),
+            error: catalog
+                .has_gap_after(safe.index)
+                .then(|| format!("the backup has a gap after revision {}", safe.revision)),
             proven_ms: catalog.proof().map_or(0, |proof| proof.time_ms),
             ..Ledger::default()
         })

@@ -110,7 +110,7 @@ pub trait Target: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Returns the location that holds this one, if this one is the folder of a single cluster.
+    /// If this target is a single cluster's folder, returns the backup location that contains it.
     fn parent(&self) -> Option<Arc<dyn Target>> {
         None
     }

@@ -189,7 +189,7 @@ mod active {
         RestoreStopsSilently,
         /// A cluster serves clients while its backup is being installed.
         HalfRestoreServed,
-        /// A step of an earlier leader's restore takes effect.
+        /// A command from a deposed leader's restore is applied instead of refused.
         InstallOfAnotherTerm,
     }
 

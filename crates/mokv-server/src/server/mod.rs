@@ -474,7 +474,7 @@ impl Server {
         let (stop, stopping) = watch::channel(Stop::No);
         let backup = self.backup.map(|setup| Backup::start(node.clone(), setup.target, setup.options));
         if let Some(target) = self.restore_from {
-            tasks.spawn(revive::run(node.clone(), target));
+            tasks.spawn(revive::run(node.clone(), target, backup.as_ref().map(|backup| backup.target().clone())));
         }
         let grpc = rpc::Server::new(node.clone())
             .with_backup(backup.clone())

@@ -142,7 +142,7 @@ fn report(found: &GetBackupResponse) -> String {
         lines.push((label, format!("from {} until {until} (revision {})", moment(range.from_ms), range.revision)));
     }
     match (spans.is_empty(), found.history_unknown) {
-        (true, _) => lines.push(("can restore", "no usable snapshot was found".into())),
+        (true, _) => lines.push(("can restore", "not known".into())),
         (false, true) => lines.push(("older data", "not checked yet".into())),
         (false, false) => {}
     }

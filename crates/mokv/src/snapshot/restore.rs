@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, sync::Arc};
 
 use clap::Args;
-use mokv_server::backup::Moment;
 use mokv_server::backup::place::{self, Place, PlaceOptions};
+use mokv_server::backup::{Moment, known_until};
 use mokv_server::environment::disk::OsDisk;
 use mokv_server::environment::runtime::Tasks;
 use mokv_server::offline::{Founded, InitialMember, REVISIONS_SKIPPED, restore, restore_moment};
@@ -107,7 +107,19 @@ impl RestoreArgs {
                 (None, None) => Moment::Newest,
             };
             let made = restore_moment(tasks, Arc::new(OsDisk), &target, moment, data_dir, initial_member);
-            return tasks.scope(made).await.map_err(Failure::error);
+            let made = tasks.scope(made).await.map_err(Failure::error)?;
+            if let Some(time_ms) = self.at
+                && let Ok(until_ms) = tasks.scope(known_until(&target, time_ms)).await
+                && until_ms < time_ms
+            {
+                output::note(format_args!(
+                    "warning: the backup has no sign of the cluster after {}. If clients wrote between then and {}, \
+                     those writes are missing",
+                    crate::moment::moment(until_ms),
+                    crate::moment::moment(time_ms)
+                ));
+            }
+            return Ok(made);
         }
         if self.at.is_some() || self.revision.is_some() {
             return Err(Failure::usage(

@@ -79,7 +79,7 @@ fn a_directory_that_lost_everything_is_unhealthy_until_it_is_confirmed() {
     let command = format!("mokv backup init {}", site.backups);
     wait_until("status fails", || server.ask(&["backup", "status"]).err.contains(&command));
     assert!(server.ask(&["doctor"]).out.contains("The backup is failing"));
-    assert_eq!(server.ask(&["backup", "verify"]).code, 1);
+    assert!(server.ask(&["backup", "verify"]).err.contains(&command));
     assert!(!site.path("backups").exists(), "nothing is written below the mount point");
     assert_eq!(run(&["backup", "init", &site.backups]).code, 0);
     await_safe(&server);
@@ -121,6 +121,14 @@ fn a_restored_cluster_keeps_revisions_reaches_earlier_moments_and_reuses_none() 
     assert!(undone.out.ends_with("2 keys are as before\n"), "{}{}", undone.out, undone.err);
     assert_eq!(second.ask(&["count", "users/"]).out, "2\n");
     second.stop();
+
+    let mut folders = fs::read_dir(&site.backups).expect("clusters").map(|entry| entry.expect("an entry").path());
+    let has_origin =
+        |notes: fs::ReadDir| notes.flatten().any(|note| note.file_name().to_string_lossy().starts_with("origin"));
+    let oldest = folders.find(|folder| fs::read_dir(folder.join("notes")).is_ok_and(|notes| !has_origin(notes)));
+    let stale = site.start("stale", &["--restore-from", oldest.expect("the first cluster").to_str().expect("UTF-8")]);
+    await_refusal(&stale, "was restored before");
+    stale.stop();
 
     let third = json(&site.restore("third", &["--revision", &gone.to_string()]));
     assert!(third["keys"] == 1 && third["revision"].as_u64() > Some(newest + 1_000_000), "{third}");

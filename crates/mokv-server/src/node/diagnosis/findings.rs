@@ -119,6 +119,15 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     if view.leader().is_some() || view.nodes.is_empty() {
         return None;
     }
+    let is_restoring =
+        |node: &&NodeReport| node.state == "leader" && node.not_ready_reason.starts_with("this new cluster");
+    if let Some(leader) = view.answering().find(is_restoring) {
+        return Some(finding(
+            "restore",
+            Severity::Critical,
+            format!("No client is served: {}", leader.not_ready_reason),
+        ));
+    }
     let (voters, needed) = (view.voters().count(), majority(view.voters().count()));
     let silent: Vec<&NodeReport> = view.voters().filter(|node| !node.answers).collect();
     let up = voters - silent.len();
