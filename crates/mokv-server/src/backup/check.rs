@@ -7,7 +7,8 @@ use mokv_proto::internal::BackupRecord;
 use tokio::time::Instant;
 
 use super::clock::DAY_MS;
-use super::lead::{Ledger, Shipper};
+use super::lead::Shipper;
+use super::ledger::Ledger;
 use super::lineage::hand_on;
 use super::listing::{Outline, logs_after};
 use super::names::{BaseName, LogName, Note, log_path, note_path, part_path};

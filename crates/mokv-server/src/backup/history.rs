@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::lead::Ledger;
+use super::ledger::Ledger;
 use super::listing::{LogPages, Outline};
 use super::names::{BaseName, LogName, Note, part_path};
 use super::source::fetch;
 use super::target::{KeyIds, TargetError};
-use super::{Backup, Catalog, Span};
+use super::{Backup, Catalog};
 
 /// Interval at which all objects are listed again.
 const INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -120,17 +120,6 @@ fn extend(runs: &mut Vec<LogName>, mut log: LogName) {
         (log.first, log.revision) = (log.first.min(run.first), log.revision.max(run.revision));
     }
     runs.push(log);
-}
-
-impl Ledger {
-    /// Returns the ranges that can be restored, oldest first. Without a history, that is only the newest range.
-    pub(super) fn spans(&self) -> Vec<Span> {
-        let Some(base) = self.base else { return Vec::new() };
-        let mut spans = self.history.clone().unwrap_or_default();
-        let from_ms = spans.pop().map_or(base.time_ms, |last| last.from_ms);
-        spans.push(Span { from_ms, until: self.safe });
-        spans
-    }
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::ledger::{Content, Ledger};
 use super::names::{BaseName, Note};
 use super::target::KeyIds;
-use super::{Backup, BackupError, End, Span, history, retention};
+use super::{Backup, BackupError, history, retention};
 use crate::raft::Leadership;
 use crate::raft::types::LogId;
-use crate::store::{Stats, Store};
 
 /// Interval at which the leader checks that the backup's objects still exist.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,57 +36,6 @@ pub(super) struct Request {
     pub(super) suspects: Vec<String>,
     /// Dropped when the request has been served.
     pub(super) _done: oneshot::Sender<()>,
-}
-
-/// A summary of the store that changes whenever clients change something, but not when leases are renewed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Content([u64; 5]);
-
-impl Content {
-    /// Stands for some earlier content, and equals that of no store.
-    pub(super) const OLDER: Self = Self([u64::MAX; 5]);
-
-    /// Returns the store's content, and statistics that are at least as new.
-    pub(super) fn of(store: &Store) -> (Self, Stats) {
-        let rules = store.access().version();
-        let stats = store.stats();
-        (Self([rules, stats.revision, stats.keys, stats.sessions, stats.leases]), stats)
-    }
-}
-
-/// What the leader has learned about the backup in its current term.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Ledger {
-    /// The newest usable snapshot.
-    pub(super) base: Option<BaseName>,
-    /// The latest point that can be restored from `base`.
-    pub(super) safe: End,
-    /// What the store contained at the last upload. `None` before the first upload, and after an error or a defect.
-    pub(super) content: Option<Content>,
-    /// When the store was first seen to have changes that the backup lacks.
-    pub(super) behind_since: Option<Instant>,
-    pub(super) checked: Option<Instant>,
-    /// When the target last answered a check or took a part of a snapshot.
-    pub(super) heard: Option<Instant>,
-    pub(super) error: Option<String>,
-    /// Why the backup needs a new snapshot.
-    pub(super) defect: Option<String>,
-    /// The snapshot that is being uploaded.
-    pub(super) uploading: Option<BaseName>,
-    /// Unix time in milliseconds of the last successful test restore, or 0.
-    pub(super) proven_ms: u64,
-    /// The restorable time ranges, as of the last full listing. The end of the last range is outdated: use `safe`.
-    pub(super) history: Option<Vec<Span>>,
-    /// Counts how often `history` has become outdated, so that a listing that began earlier is not used.
-    pub(super) breaks: u64,
-    /// Why expired objects could not be deleted.
-    pub(super) expiry_error: Option<String>,
-}
-
-impl Ledger {
-    pub(super) fn forget_history(&mut self) {
-        (self.history, self.breaks) = (None, self.breaks + 1);
-    }
 }
 
 /// The state of the task that checks the backup (`check.rs`) and uploads to it (`ship.rs`).

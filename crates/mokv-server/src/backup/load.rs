@@ -57,7 +57,7 @@ pub(super) struct Room<'a> {
 
 impl Room<'_> {
     /// Runs `job` on a thread of its own, so that a node keeps serving. The allocator also releases that thread's memory
-    /// as soon as the store is dropped. On a thread that lives on, it would hold the memory while the next restore runs.
+    /// once the store is dropped, where a long-lived thread would hold on to it while the next restore runs.
     async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, BackupError> {
         let Some(tasks) = self.tasks else { return Ok(job()) };
         let done = tasks.compute("backup-load", job).await;
@@ -328,7 +328,9 @@ impl<'a> Restoring<'a> {
         let Source { target, folder, .. } = self.source;
         let download = |log: LogName| async move { (log, fetch(target, &log_path(folder, &log)).await) };
         let groups = stream::iter(groups).map(|group| join_all(group.into_iter().map(download)));
-        let mut objects = std::pin::pin!(groups.buffered(GROUPS_AHEAD).flat_map(stream::iter));
+        // Read ahead only from a bucket. A directory answers quickly, so that would just take memory.
+        let ahead = if target.is_directory() { 1 } else { GROUPS_AHEAD };
+        let mut objects = std::pin::pin!(groups.buffered(ahead).flat_map(stream::iter));
         while !replay.is_at(stop)
             && let Some((log, fetched)) = objects.next().await
         {

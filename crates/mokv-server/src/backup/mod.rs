@@ -12,7 +12,7 @@
 //! | `names`, `object`, `listing` | object names, their encoding, and paged listings |
 //! | [`catalog`], `clock`, `lineage` | which objects, which log entry and which cluster a restore uses |
 //! | [`target`], [`place`], `bucket`, `http`, `sealed`, `marker` | storage backends and encryption |
-//! | `lead`, `check`, `ship` | the leader's checks, repairs and uploads |
+//! | `lead`, `check`, `ship`, `ledger` | the leader's checks, repairs and uploads |
 //! | `history`, `retention` | the leader's listing of old objects, and their expiry |
 //! | `health`, `status` | the one verdict on the backup's health, and how each node gets it |
 //! | `source`, `load` | point-in-time restore |
@@ -29,6 +29,7 @@ mod health;
 mod history;
 mod http;
 mod lead;
+mod ledger;
 mod lineage;
 mod listing;
 #[doc(hidden)]
@@ -180,7 +181,7 @@ struct Inner {
     options: BackupOptions,
     started: Instant,
     /// What this node knows as the leader. It is empty on a follower.
-    ledger: watch::Sender<lead::Ledger>,
+    ledger: watch::Sender<ledger::Ledger>,
     /// What this node last heard from the leader.
     heard: watch::Sender<GetBackupResponse>,
     requests: mpsc::Sender<lead::Request>,

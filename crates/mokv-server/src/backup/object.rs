@@ -21,7 +21,10 @@ use crate::store::command::{Batch, Group, Op};
 const VERSION: u32 = 1;
 
 /// Target size of a snapshot part after compression.
-const PART_BYTES: usize = 8 << 20;
+const PART_BYTES: usize = 4 << 20;
+
+/// Maximum number of bytes to reserve for a log object before its checksum has been verified.
+const RESERVED_BYTES_MAX: usize = 16 << 20;
 
 /// The decoded contents of a log object in the backup.
 pub(super) struct LogObject {
@@ -57,7 +60,9 @@ pub(super) fn encode_log(
 }
 
 pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
-    let mut plain = Vec::new();
+    // A gzip file ends with its uncompressed size. Reserving that avoids the garbage that a growing buffer leaves.
+    let size = bytes.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
+    let mut plain = Vec::with_capacity(size.min(RESERVED_BYTES_MAX));
     GzDecoder::new(bytes).read_to_end(&mut plain).map_err(|error| error.to_string())?;
     let mut rest = Bytes::from(plain);
     let head = BackupHead::decode_length_delimited(&mut rest).map_err(|error| error.to_string())?;

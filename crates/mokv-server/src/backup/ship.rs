@@ -10,7 +10,8 @@ use rand::Rng;
 use tokio::time::{Instant, sleep};
 
 use super::clock::DAY_MS;
-use super::lead::{Content, Ledger, POLL, Shipper};
+use super::lead::{POLL, Shipper};
+use super::ledger::{Content, Ledger};
 use super::lineage::ALIVE_INTERVAL;
 use super::listing::LOGS_PER_BASE_MAX;
 use super::names::{BaseName, LogName, Note, PartName, log_path, note_path, part_path};

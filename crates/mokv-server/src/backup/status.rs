@@ -11,7 +11,8 @@ use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::health::{Facts, judge};
-use super::lead::{Content, Ledger, Request};
+use super::lead::Request;
+use super::ledger::{Content, Ledger};
 use super::listing::read_newest;
 use super::{Backup, BackupError, Inner};
 use crate::node::backup_link::BackupSource;

@@ -1,0 +1,67 @@
+//! What the leader knows about the backup. Its checks and uploads write this down, and status requests read it.
+
+use tokio::time::Instant;
+
+use super::names::BaseName;
+use super::{End, Span};
+use crate::store::{Stats, Store};
+
+/// A summary of the store that changes whenever clients change something, but not when leases are renewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Content([u64; 5]);
+
+impl Content {
+    /// Stands for some earlier content, and equals that of no store.
+    pub(super) const OLDER: Self = Self([u64::MAX; 5]);
+
+    /// Returns the store's content, and statistics that are at least as new.
+    pub(super) fn of(store: &Store) -> (Self, Stats) {
+        let rules = store.access().version();
+        let stats = store.stats();
+        (Self([rules, stats.revision, stats.keys, stats.sessions, stats.leases]), stats)
+    }
+}
+
+/// What the leader has learned about the backup in its current term.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Ledger {
+    /// The newest usable snapshot.
+    pub(super) base: Option<BaseName>,
+    /// The latest point that can be restored from `base`.
+    pub(super) safe: End,
+    /// What the store contained at the last upload. `None` before the first upload, and after an error or a defect.
+    pub(super) content: Option<Content>,
+    /// When the store was first seen to have changes that the backup lacks.
+    pub(super) behind_since: Option<Instant>,
+    pub(super) checked: Option<Instant>,
+    /// When the target last answered a check or took a part of a snapshot.
+    pub(super) heard: Option<Instant>,
+    pub(super) error: Option<String>,
+    /// Why the backup needs a new snapshot.
+    pub(super) defect: Option<String>,
+    /// The snapshot that is being uploaded.
+    pub(super) uploading: Option<BaseName>,
+    /// Unix time in milliseconds of the last successful test restore, or 0.
+    pub(super) proven_ms: u64,
+    /// The restorable time ranges, as of the last full listing. The end of the last range is outdated: use `safe`.
+    pub(super) history: Option<Vec<Span>>,
+    /// Counts how often `history` has become outdated, so that a listing that began earlier is not used.
+    pub(super) breaks: u64,
+    /// Why expired objects could not be deleted.
+    pub(super) expiry_error: Option<String>,
+}
+
+impl Ledger {
+    pub(super) fn forget_history(&mut self) {
+        (self.history, self.breaks) = (None, self.breaks + 1);
+    }
+
+    /// Returns the ranges that can be restored, oldest first. Without a history, that is only the newest range.
+    pub(super) fn spans(&self) -> Vec<Span> {
+        let Some(base) = self.base else { return Vec::new() };
+        let mut spans = self.history.clone().unwrap_or_default();
+        let from_ms = spans.pop().map_or(base.time_ms, |last| last.from_ms);
+        spans.push(Span { from_ms, until: self.safe });
+        spans
+    }
+}
