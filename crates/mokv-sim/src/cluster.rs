@@ -338,8 +338,9 @@ impl Cluster {
         if options.mode == Mode::Alone && !slot.bootstrap {
             options.mode = Mode::Join;
         }
-        options.wall_clock =
-            WallClock::Since(self.inner.epoch - backup::clock_offset(self.inner.plan.seed, host, start));
+        // Only the backup reads the wall clock.
+        let offset = self.inner.plan.backup.then(|| backup::clock_offset(self.inner.plan.seed, host, start));
+        options.wall_clock = WallClock::Since(self.inner.epoch - offset.unwrap_or_default());
         options.begins_with_backup = self.begins_with().is_some();
         let gossip = self.inner.plan.gossip_options(host, count, slot.addr.clone());
         let (feed, surroundings) = gossip::feed();
