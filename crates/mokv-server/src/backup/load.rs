@@ -2,10 +2,12 @@
 //! that a running node uses. Every kind of restore goes through here, and gets the requested state or an error.
 
 use std::io;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use openraft::EntryPayload;
+use tokio::time::sleep;
 
 use super::listing::{LogPages, Logs};
 use super::names::{BaseName, LogName, log_path, part_path};
@@ -14,6 +16,7 @@ use super::source::{self, Fetched, Source, fetch};
 use super::target::Target;
 use super::{BackupError, Catalog, Moment};
 use crate::environment::mutants::mutant;
+use crate::environment::process::ProcessStats;
 use crate::environment::runtime::Tasks;
 use crate::raft::snapshot::codec::{Block, Decoder};
 use crate::raft::snapshot::push_block;
@@ -35,6 +38,12 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// Memory in bytes that the store needs for a key, beyond the key's size in a snapshot.
 const KEY_OVERHEAD_BYTES: u64 = 48;
 
+/// The process's memory is measured each time the restored data has grown by this fraction of the node's memory.
+const MEASUREMENTS: u64 = 48;
+
+/// The allocator returns freed memory to the operating system within this time.
+const RELEASED_WITHIN: Duration = Duration::from_millis(1100);
+
 /// A store restored from a backup, with its metadata.
 #[derive(Debug, Clone)]
 pub struct Restored {
@@ -51,6 +60,8 @@ pub struct Restored {
 #[derive(Clone, Copy)]
 pub(super) struct Room<'a> {
     pub(super) bytes_max: u64,
+    /// While the whole process uses more memory than this, the restore slows down.
+    pub(super) crowded_from: u64,
     /// A node's tasks, or `None` if nothing else runs in this process.
     pub(super) tasks: Option<&'a Tasks>,
 }
@@ -161,20 +172,25 @@ impl Replay {
 ///
 /// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
 pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<Restored, BackupError> {
-    Restoring::open(target, folder, Room { bytes_max: u64::MAX, tasks: None }).await?.load(moment).await
+    Restoring::open(target, folder, Room { bytes_max: u64::MAX, crowded_from: u64::MAX, tasks: None })
+        .await?
+        .load(moment)
+        .await
 }
 
 /// A restore from one cluster's backup.
 pub(super) struct Restoring<'a> {
     source: Source<'a>,
     room: Room<'a>,
+    /// Size of the restored data when the process's memory was last measured.
+    measured_at: u64,
     /// The unusable objects met so far, as paths within the cluster's folder. The restore may succeed without them.
     pub(super) damaged: Vec<String>,
 }
 
 impl<'a> Restoring<'a> {
     pub(super) async fn open(target: &'a dyn Target, folder: &'a str, room: Room<'a>) -> Result<Self, BackupError> {
-        Ok(Self { source: Source::open(target, folder).await?, room, damaged: Vec::new() })
+        Ok(Self { source: Source::open(target, folder).await?, room, measured_at: 0, damaged: Vec::new() })
     }
 
     /// Restores the state at `moment`.
@@ -251,8 +267,20 @@ impl<'a> Restoring<'a> {
         BackupError::Damaged { object, problem, revision }
     }
 
-    fn check_room(&self, bytes: u64) -> Result<(), BackupError> {
-        if bytes > self.room.bytes_max { Err(BackupError::TooLarge(self.room.bytes_max)) } else { Ok(()) }
+    /// Fails if `bytes` of restored data do not fit. If memory is tight, waits for the allocator to release the buffers
+    /// that the restore has used so far.
+    async fn check_room(&mut self, bytes: u64) -> Result<(), BackupError> {
+        let Room { bytes_max, crowded_from, .. } = self.room;
+        if bytes > bytes_max {
+            return Err(BackupError::TooLarge(bytes_max));
+        }
+        if bytes.abs_diff(self.measured_at) > crowded_from / MEASUREMENTS {
+            self.measured_at = bytes;
+            if ProcessStats::read().resident_bytes > Some(crowded_from) {
+                sleep(RELEASED_WITHIN).await;
+            }
+        }
+        Ok(())
     }
 
     /// Loads the newest usable snapshot that ends at or before the entry `index`, and replays the log up to `stop`.
@@ -351,7 +379,7 @@ impl<'a> Restoring<'a> {
                 Ok(Err(problem)) => return Err(self.damaged(path, problem, revision)),
                 Err(problem) => return Ok(Some((log, self.damaged(path, problem, revision)))),
             };
-            self.check_room(replay.restored.store.stats().memory_bytes)?;
+            self.check_room(replay.restored.store.stats().memory_bytes).await?;
         }
         Ok(None)
     }
@@ -368,7 +396,7 @@ impl<'a> Restoring<'a> {
             let bytes_max = self.room.bytes_max;
             let pushed = self.room.run(move || loading.push(&bytes, bytes_max).map(|()| loading)).await?;
             loading = pushed.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
-            self.check_room(loading.memory_bytes)?;
+            self.check_room(loading.memory_bytes).await?;
         }
         let restored = self.room.run(move || loading.finish(base)).await?;
         let restored = restored.map_err(|problem| self.damaged(path, problem, 0))?;

@@ -178,7 +178,7 @@ async fn revive(
         return Err(ReviveError::Replaced(later));
     }
     let highest = nearby.iter().chain([&location]).map(Location::highest_revision).max().unwrap_or(0);
-    let room = Room { bytes_max: node.options().states_bytes_max, tasks: Some(node.tasks()) };
+    let room = Room { bytes_max: node.options().states_bytes_max, crowded_from: u64::MAX, tasks: Some(node.tasks()) };
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
     let revision = store.revision();
     let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);
