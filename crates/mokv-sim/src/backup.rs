@@ -69,8 +69,9 @@ pub(crate) struct BackupDisk {
 /// What has been done to the backup.
 #[derive(Default)]
 struct Harm {
-    /// Whether an object was corrupted after the last successful test restore began.
+    /// Whether a restore may need a corrupted object that the last successful test restore did not read.
     is_corrupt: bool,
+    was_ever_corrupt: bool,
     /// All keys there have been, newest first.
     keys: Vec<String>,
 }
@@ -177,6 +178,8 @@ impl BackupDisk {
         let fault = match (rng.random_range(0..11), object) {
             (0 | 1, Some(object)) => {
                 drop(self.disk.remove(object).await);
+                // Without this snapshot, a restore needs older objects, which no test restore may have read.
+                harm.is_corrupt |= harm.was_ever_corrupt && object.parent().is_some_and(|dir| dir.ends_with("base"));
                 "an object vanishes"
             }
             (kind @ (2 | 3), Some(object)) => {
@@ -184,7 +187,7 @@ impl BackupDisk {
                     (2, middle) if !bytes.is_empty() => bytes[middle] = bytes[middle].wrapping_add(1),
                     (_, middle) => bytes.truncate(middle),
                 });
-                harm.is_corrupt = true;
+                (harm.is_corrupt, harm.was_ever_corrupt) = (true, true);
                 "an object is corrupted or cut"
             }
             (4, _) => {
