@@ -503,6 +503,11 @@ impl Raft {
         vote.committed.then_some(vote.leader_id.voted_for)
     }
 
+    /// Waits until this node is no longer the leader of `term`.
+    pub(crate) async fn until_deposed(&self, term: u64) {
+        drop(self.leadership().wait_for(|now| !now.is_leader() || now.term != term).await);
+    }
+
     /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()

@@ -53,6 +53,19 @@ impl Expired {
 pub(crate) fn start(node: &Node, expired: Expired) {
     let expiry = Expiry { node: node.clone(), progress: node.store().progress(), expired };
     node.tasks().spawn(expiry.run());
+    node.tasks().spawn(watch_for_stalls(node.clone()));
+}
+
+/// Protects the leases while the log holds entries that full disks keep from being committed. Renewals wait behind those
+/// entries, so without this every lease would expire as soon as the disks have room again.
+async fn watch_for_stalls(node: Node) {
+    let mut shortage = node.inner.shortage.clone();
+    while shortage.wait_for(|shortage| shortage.of_disk).await.is_ok() {
+        if node.log().last().map(|last| last.index) > node.store().stats().applied.map(|applied| applied.index) {
+            node.lessor().note_stall();
+        }
+        sleep(REFUSED_PAUSE).await;
+    }
 }
 
 struct Expiry {
@@ -92,12 +105,10 @@ impl Expiry {
     /// outcome of its proposals for a long time.
     async fn expire_in_term(&self, due: Due) -> Option<Instant> {
         let term = due.now.term;
-        let mut leadership = self.node.raft().leadership();
-        let deposed = leadership.wait_for(|now| !now.is_leader() || now.term != term);
         tokio::select! {
             biased;
             next = self.expire(due) => next,
-            _ = deposed => None,
+            () = self.node.raft().until_deposed(term) => None,
         }
     }
 

@@ -30,6 +30,8 @@ pub struct LeaseDeadlines {
     /// Deadlines and IDs of the leases that are not being revoked, earliest first.
     deadlines: BTreeSet<(ClusterTime, u64)>,
     doomed: BTreeSet<u64>,
+    /// The last time at which full disks kept renewals from taking effect.
+    stalled: Option<ClusterTime>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -94,6 +96,11 @@ impl LeaseDeadlines {
         Renewal::Renewed
     }
 
+    /// Records that no lease could be renewed at `now`. No lease expires until one TTL after that.
+    pub fn note_stall(&mut self, now: ClusterTime) {
+        self.stalled = Some(now);
+    }
+
     /// Returns the earliest time at which `lease` can expire.
     pub fn deadline(&self, lease: &Lease) -> ClusterTime {
         self.leases.get(&lease.id).filter(|kept| kept.is_of(lease)).map_or(lease.deadline, |kept| kept.deadline)
@@ -124,10 +131,13 @@ impl LeaseDeadlines {
                 Some(lease) if !self.leases.get(&id).is_some_and(|kept| kept.is_of(&lease)) => {
                     self.keep(&lease, lease.deadline);
                 }
-                Some(_) => {
-                    self.deadlines.pop_first();
-                    self.doomed.insert(id);
-                }
+                Some(lease) => match self.stalled.map(|stalled| stalled + lease.ttl) {
+                    Some(later) if later > now => self.keep(&lease, later),
+                    _ => {
+                        self.deadlines.pop_first();
+                        self.doomed.insert(id);
+                    }
+                },
             }
         }
         self.doomed.iter().take(limit).copied().collect()

@@ -200,6 +200,13 @@ impl Lessor {
         }
     }
 
+    /// Records that no lease can be renewed right now, so that each owner gets a full TTL to try again.
+    pub fn note_stall(&self) {
+        if let Some((mut kept, now)) = self.begun() {
+            kept.lessor.note_stall(now.cluster_time);
+        }
+    }
+
     /// Increments the keep-alive counter.
     pub fn count_keep_alive(&self) {
         self.inner.keep_alives.fetch_add(1, Ordering::Relaxed);
