@@ -71,7 +71,6 @@ pub(crate) struct BackupDisk {
 struct Harm {
     /// Whether a restore may need a corrupted object that the last successful test restore did not read.
     is_corrupt: bool,
-    was_ever_corrupt: bool,
     /// All keys there have been, newest first.
     keys: Vec<String>,
 }
@@ -127,10 +126,10 @@ impl BackupDisk {
         paths
     }
 
-    /// Deletes the log object before the newest one, as a lifecycle rule or a slip of the hand might. Returns `None` if
-    /// there is no such object.
-    pub(crate) async fn lose_log_object(&self) -> Option<()> {
-        self.disk.remove(self.objects("log").iter().nth_back(1)?).await.ok()
+    /// Deletes the log object that has `newer` objects after it, as a lifecycle rule or a slip of the hand might. Returns
+    /// `None` if there is no such object.
+    pub(crate) async fn lose_log_object(&self, newer: usize) -> Option<()> {
+        self.disk.remove(self.objects("log").iter().nth_back(newer)?).await.ok()
     }
 
     /// Starts the continuous backup on `node`, using this disk as the target.
@@ -178,8 +177,6 @@ impl BackupDisk {
         let fault = match (rng.random_range(0..11), object) {
             (0 | 1, Some(object)) => {
                 drop(self.disk.remove(object).await);
-                // Without this snapshot, a restore needs older objects, which no test restore may have read.
-                harm.is_corrupt |= harm.was_ever_corrupt && object.parent().is_some_and(|dir| dir.ends_with("base"));
                 "an object vanishes"
             }
             (kind @ (2 | 3), Some(object)) => {
@@ -187,7 +184,7 @@ impl BackupDisk {
                     (2, middle) if !bytes.is_empty() => bytes[middle] = bytes[middle].wrapping_add(1),
                     (_, middle) => bytes.truncate(middle),
                 });
-                (harm.is_corrupt, harm.was_ever_corrupt) = (true, true);
+                harm.is_corrupt = true;
                 "an object is corrupted or cut"
             }
             (4, _) => {

@@ -243,9 +243,13 @@ impl Cluster {
         self.inner.backup.as_ref().map(BackupDisk::copy)
     }
 
-    /// Deletes a log object from the middle of the backup. Returns `None` if there is no such object.
-    pub async fn lose_backup_object(&self) -> Option<()> {
-        self.backup()?.lose_log_object().await
+    /// Deletes the log object that has `newer` objects after it, and checks that the backup mends. Returns `None` if there
+    /// is no such object.
+    pub async fn lose_backup_object(&self, newer: usize) -> Option<()> {
+        let backup = self.backup()?;
+        backup.lose_log_object(newer).await?;
+        backup.check(self).await;
+        Some(())
     }
 
     /// Returns the shared backup disk, or `None` if backups are disabled.
@@ -338,9 +342,8 @@ impl Cluster {
         if options.mode == Mode::Alone && !slot.bootstrap {
             options.mode = Mode::Join;
         }
-        // Only the backup reads the wall clock.
-        let offset = self.inner.plan.backup.then(|| backup::clock_offset(self.inner.plan.seed, host, start));
-        options.wall_clock = WallClock::Since(self.inner.epoch - offset.unwrap_or_default());
+        options.wall_clock =
+            WallClock::Since(self.inner.epoch - backup::clock_offset(self.inner.plan.seed, host, start));
         options.begins_with_backup = self.begins_with().is_some();
         let gossip = self.inner.plan.gossip_options(host, count, slot.addr.clone());
         let (feed, surroundings) = gossip::feed();

@@ -177,7 +177,7 @@ impl From<Error> for Failure {
             | Error::PermissionDenied(_) => Self::refused(error),
             // Strip the API field name `ttl_ms`, which means nothing to CLI users.
             Error::Invalid(reason) => Self::error(reason.trim_start_matches("ttl_ms: ")),
-            // A damaged backup is no fault of the server.
+            // Do not report a damaged backup as a bug in the server.
             Error::Unexpected { code: tonic::Code::DataLoss, message } => Self::error(message),
             _ => Self::error(error),
         }

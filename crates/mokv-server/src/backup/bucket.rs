@@ -123,7 +123,7 @@ impl Bucket {
             }
         };
         let encoded_folder = Path::from(folder);
-        // Take the name literally, as `aws s3` does, unless it is no valid object name.
+        // Take the name literally, as `aws s3` does, unless it is not a valid object name.
         let folder = Path::parse(folder).unwrap_or_else(|_| encoded_folder.clone());
         let needs_checksum = AtomicBool::new(false);
         Ok(Self { url: url.to_owned(), store, with_checksum, needs_checksum, is_sorted, folder, encoded_folder })
@@ -268,19 +268,25 @@ mod tests {
 
     use super::*;
 
+    /// Opens `url` with credentials, a loopback endpoint and `more` variables.
+    fn open(url: &str, more: &[(&str, &str)]) -> Result<Bucket, String> {
+        let usual =
+            [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret"), ("AWS_ENDPOINT", "http://127.0.0.2:9")];
+        let variables = usual.iter().chain(more).map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Bucket::open(url, &variables.collect(), None)
+    }
+
+    async fn listen() -> (TcpListener, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = format!("http://{}", listener.local_addr().expect("an address"));
+        (listener, address)
+    }
+
     /// Uploads an empty object to `url`. A server on loopback, whose address the variable `via` holds, gives the
     /// `answers` in turn. Returns the result and the requests.
     async fn upload(url: &str, via: &str, answers: &[&str]) -> (Result<(), String>, Vec<String>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = format!("http://{}", listener.local_addr().expect("an address"));
-        let variables = [
-            ("AWS_ACCESS_KEY_ID", "id"),
-            ("AWS_SECRET_ACCESS_KEY", "secret"),
-            ("AWS_ENDPOINT", "http://127.0.0.2:9"),
-            (via, &address),
-        ];
-        let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let bucket = Bucket::open(url, &variables, None).expect("a bucket");
+        let (listener, address) = listen().await;
+        let bucket = open(url, &[(via, &address)]).expect("a bucket");
         let mut requests = Vec::new();
         let serve = async {
             for answer in answers {
@@ -296,19 +302,45 @@ mod tests {
             std::future::pending().await
         };
         let stored = tokio::select! {
-            stored = bucket.put("x", Bytes::new()) => stored,
+            stored = async { bucket.find_folder().await?.put("x", Bytes::new()).await } => stored,
             never = serve => never,
         };
         (stored.map_err(|error| error.problem), requests)
     }
 
     const OK: &str = "200 OK\n\r\n";
+    const NOTHING_LISTED: &str = "200 OK\n\r\n<ListBucketResult></ListBucketResult>";
 
     #[tokio::test]
     async fn an_upload_goes_through_the_proxy_to_the_folder_as_it_was_typed() {
-        let (stored, requests) = upload("s3://b/m\u{f6}kv 100%", "http_proxy", &[OK]).await;
+        let (stored, requests) = upload("s3://b/m\u{f6}kv 100%", "http_proxy", &[NOTHING_LISTED, OK]).await;
         assert_eq!(stored, Ok(()));
-        assert!(requests[0].starts_with("PUT http://127.0.0.2:9/b/m%C3%B6kv%20100%25/x "), "{requests:?}");
+        assert!(requests[1].starts_with("PUT http://127.0.0.2:9/b/m%C3%B6kv%20100%25/x "), "{requests:?}");
+    }
+
+    #[tokio::test]
+    async fn a_backup_under_the_encoded_name_of_the_previous_release_is_continued() {
+        let listed = "200 OK\n\r\n<ListBucketResult><Contents><Key>m%C3%B6kv/a</Key><Size>1</Size>\
+                      <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>";
+        let (stored, requests) = upload("s3://b/m\u{f6}kv", "AWS_ENDPOINT", &[listed, OK]).await;
+        assert_eq!(stored, Ok(()));
+        assert!(requests[1].starts_with("PUT /b/m%25C3%25B6kv/x "), "{requests:?}");
+    }
+
+    #[tokio::test]
+    async fn the_timeout_variables_count() {
+        let (_silent, address) = listen().await;
+        let gives_up = async |name| {
+            let bucket = open("s3://b/f", &[("AWS_ENDPOINT", &address), (name, "20ms")]).expect("a bucket");
+            let stored = tokio::time::timeout(REQUEST_MAX / 2, bucket.put("x", Bytes::new())).await;
+            assert!(
+                stored.is_ok_and(|stored| stored.is_err_and(|error| error.problem.contains("timed out"))),
+                "{name}"
+            );
+        };
+        tokio::join!(gives_up("AWS_TIMEOUT"), gives_up("AWS_READ_TIMEOUT"));
+        let refused = open("s3://b/f", &[("AWS_CONNECT_TIMEOUT", "soon")]).expect_err("not a duration");
+        assert!(refused.contains("invalid connect_timeout"), "{refused}");
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use super::listing::{Outline, logs_after};
 use super::names::{BaseName, LogName, Note, log_path, note_path, part_path};
 use super::object::is_intact;
 use super::source::fetch;
-use super::target::Object;
+use super::target::{KeyIds, Object};
 use super::{BackupError, Catalog, End, marker};
 use crate::environment::mutants::mutant;
 use crate::store::access::{Asker, Rules};
@@ -59,54 +59,73 @@ impl Shipper<'_> {
 
     /// Lists the backup, and notes in the ledger how far it can be restored and whether it needs a new snapshot.
     pub(super) async fn check(&mut self) -> Result<(), BackupError> {
-        let (node, target, known) = (self.backup.node(), &**self.backup.target(), self.ledger());
-        let keys = target.key_ids().await?;
+        let known = self.ledger().clone();
+        let keys = self.backup.target().key_ids().await?;
         let mut found = self.list(known.base.map_or(0, |base| base.index)).await?;
         if found.base.is_none() && known.base.is_some() {
             found = self.list(0).await?;
         }
-        let mut defect = found.base.is_none().then(|| "the backup has no usable snapshot".to_owned());
-        if let Some(base) = found.base {
-            let mut newest = None;
-            if self.keyed != Some((base, keys.map(|keys| keys.current))) {
-                // Read the newest log object too, because the previous leader may have had another key.
-                newest = found.logs.last().map(|log| log_path("", log));
-                defect = self.check_key(&found.outline.catalog, base).await?;
-                self.keyed = defect.is_none().then_some((base, keys.map(|keys| keys.current)));
-            }
-            // Under another key every object looks damaged, although the old key may come back.
-            if defect.is_none() {
-                defect = self.read_suspects(base, newest, &mut found).await?;
-            }
-        }
+        let unreadable = self.read_objects(&mut found, keys).await?;
         self.suspects.clear();
         self.logs_since_base = found.logs.len();
+
         let Found { outline: Outline { catalog, notes }, base, logs } = found;
         let catalog = catalog.with_logs(logs).without_damaged(&notes);
         let base = base.filter(|base| catalog.newest_base() == Some(*base));
         let safe = base.map(|base| catalog.end_of(base)).unwrap_or_default();
-        let has_lost = safe.index < known.safe.index || base < known.base;
-        // The previous leader may have noted damage without repairing it.
-        let has_lost = has_lost || notes.iter().any(|note| note.damaged_index() > Some(safe.index));
-        if (has_lost && !mutant!(BackupTrustsMemory)) || catalog.has_gap_after(safe.index) {
-            defect.get_or_insert_with(|| {
-                format!("objects are missing or damaged: the backup ends at revision {}", safe.revision)
-            });
-        }
+        let is_cut = catalog.has_gap_after(safe.index) || self.has_lost(&known, &notes, base, safe);
+        let missing =
+            is_cut.then(|| format!("objects are missing or damaged: the backup ends at revision {}", safe.revision));
         // A defect remains until there is a new snapshot.
-        let defect = defect.or(known.defect.clone().filter(|_| base <= known.base));
-        if let Some(defect) =
-            defect.as_ref().filter(|_| known.defect.is_none() && (base.is_some() || known.base.is_some()))
-        {
+        let defect = unreadable.or(missing).or(known.defect.clone().filter(|_| base <= known.base));
+
+        let is_first_backup = base.is_none() && known.base.is_none();
+        if let Some(defect) = defect.as_ref().filter(|_| known.defect.is_none() && !is_first_backup) {
             tracing::warn!(%defect, "the backup needs repair; uploading a new snapshot");
         }
         if self.shipped.is_none() || (defect.is_some() && Some(safe.index) < self.shipped) {
+            // Continue the uploads from where the backup really ends.
             (self.shipped, self.last) = (Some(safe.index), None);
-            node.hold_log(base.map(|_| safe.index));
+            self.backup.node().hold_log(base.map(|_| safe.index));
         }
         let has_other_keys = std::mem::replace(&mut self.keys, keys) != keys;
         self.note(base, safe, defect, has_other_keys, &catalog);
         self.write_origins(&notes).await
+    }
+
+    /// Returns whether the backup once had more than the snapshot `base` and the log up to `safe`. This leader knows that
+    /// from its ledger, and earlier leaders have left notes.
+    fn has_lost(&self, known: &Ledger, notes: &[Note], base: Option<BaseName>, safe: End) -> bool {
+        let shows_loss = |note: &Note| match note {
+            Note::Alive { index, base: noted, .. } => {
+                *index <= self.applied() && (*index > safe.index || Some(*noted) > base.map(|base| base.index))
+            }
+            other => other.damaged_index() > Some(safe.index),
+        };
+        !mutant!(BackupTrustsMemory)
+            && (safe.index < known.safe.index || base < known.base || notes.iter().any(shows_loss))
+    }
+
+    fn applied(&self) -> u64 {
+        self.backup.node().store().stats().applied.map_or(0, |applied| applied.index)
+    }
+
+    /// Downloads the few objects that may be damaged or under another key. Returns the defect if there is one.
+    async fn read_objects(&mut self, found: &mut Found, keys: Option<KeyIds>) -> Result<Option<String>, BackupError> {
+        let Some(base) = found.base else { return Ok(Some("the backup has no usable snapshot".into())) };
+        let (keyed, mut newest) = (Some((base, keys.map(|keys| keys.current))), None);
+        if self.keyed != keyed {
+            self.keyed = None;
+            // Stop here if the key is wrong. Every object would look damaged, although the old key may come back.
+            if let Some(defect) = self.check_key(&found.outline.catalog, base).await? {
+                return Ok(Some(defect));
+            }
+            // Read the newest log object too, because the previous leader may have had another key.
+            newest = found.logs.last().map(|log| log_path("", log));
+        }
+        let defect = self.read_suspects(base, newest, found).await?;
+        self.keyed = keyed;
+        Ok(defect)
     }
 
     fn note(&self, base: Option<BaseName>, safe: End, defect: Option<String>, has_other_keys: bool, catalog: &Catalog) {
@@ -114,6 +133,10 @@ impl Shipper<'_> {
         let latest_ms = self.backup.now_ms().saturating_add(DAY_MS);
         let proven_ms = catalog.proofs().map(|proof| proof.time_ms).filter(|time_ms| *time_ms <= latest_ms).max();
         self.backup.inner.ledger.send_modify(|ledger| {
+            if proven_ms > Some(ledger.proven_ms) {
+                // A test restore allows older objects to expire.
+                self.backup.inner.expiry_due.notify_one();
+            }
             if defect.is_some() || ledger.defect.is_some() || has_other_keys {
                 ledger.forget_history();
             }
@@ -128,7 +151,7 @@ impl Shipper<'_> {
         let target = &**self.backup.target();
         let Outline { catalog, notes } = Outline::read(target, &self.folder, from).await?;
         // Ignore objects beyond this node's log. They come from a newer leader, or are not this cluster's at all.
-        let applied = self.backup.node().store().stats().applied.map_or(0, |applied| applied.index);
+        let applied = self.applied();
         let mut catalog = catalog.without_damaged(&notes);
         catalog.retain_bases(|base| base.index <= applied);
         let (base, mut logs) = (catalog.newest_base(), Vec::new());

@@ -68,7 +68,8 @@ impl Connector {
         let proxies = [own.map(Proxy::all), https.map(Proxy::https), http.map(Proxy::http), all.map(Proxy::all)];
         client = client.no_proxy();
         for proxy in proxies.into_iter().flatten() {
-            let proxy = proxy.map_err(|_| "the proxy's address is no valid URL: check HTTPS_PROXY and HTTP_PROXY")?;
+            let proxy =
+                proxy.map_err(|_| "the proxy's address is not a valid URL: check HTTPS_PROXY and HTTP_PROXY")?;
             client = client.proxy(proxy.no_proxy(NoProxy::from_string(&excluded)));
         }
         Ok(client.build()?)

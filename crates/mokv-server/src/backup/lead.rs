@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ledger::{Content, Ledger};
@@ -68,7 +68,7 @@ pub(super) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
     while let Ok(term) = leadership.wait_for(Leadership::is_leader).await.map(|now| now.term) {
         tokio::select! {
             biased;
-            _ = leadership.wait_for(|now| !now.is_leader() || now.term != term) => {}
+            () = backup.node().raft().until_deposed(term) => {}
             () = lead(&backup, term, &mut requests) => {}
         }
         backup.node().hold_log(None);
@@ -134,9 +134,10 @@ impl Shipper<'_> {
                 first.into_iter().chain(std::iter::from_fn(|| requests.try_recv().ok())).collect();
             let began = Instant::now();
             self.suspects.extend(asked.iter_mut().flat_map(|request| std::mem::take(&mut request.suspects)));
-            let is_urgent =
-                asked.iter().any(|request| request.upload) || (backoff.is_none() && !self.suspects.is_empty());
+            let wants_upload = asked.iter().any(|request| request.upload);
+            let is_urgent = wants_upload || (backoff.is_none() && !self.suspects.is_empty());
             let checks = began >= check_at || is_urgent || (!asked.is_empty() && began >= rested_at);
+            // After a failure, only a successful upload shows that the backup works again.
             let uploads = began >= upload_at || is_urgent || (checks && backoff.is_some());
             if !checks && !uploads {
                 continue;
@@ -197,7 +198,7 @@ impl Shipper<'_> {
         self.note_alive().await
     }
 
-    pub(super) fn ledger(&self) -> Ledger {
-        self.backup.inner.ledger.borrow().clone()
+    pub(super) fn ledger(&self) -> watch::Ref<'_, Ledger> {
+        self.backup.inner.ledger.borrow()
     }
 }

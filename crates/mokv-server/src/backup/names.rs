@@ -70,6 +70,8 @@ pub enum Note {
         time_ms: u64,
         /// Index of the last log entry in the backup.
         index: u64,
+        /// Log index of the newest snapshot. From this, a new leader can tell that the snapshot has vanished.
+        base: u64,
     },
     /// The cluster was restored from another cluster, directly or through further restores.
     Origin {
@@ -90,7 +92,10 @@ impl Note {
         let (kind, rest) = name.split_once('-')?;
         let (first, rest) = rest.split_once('-')?;
         match (kind, first) {
-            ("alive", _) => numbers([first, rest]).map(|[time_ms, index]| Self::Alive { time_ms, index }),
+            ("alive", _) => {
+                let (index, base) = rest.split_once('-').unwrap_or((rest, "0"));
+                numbers([first, index, base]).map(|[time_ms, index, base]| Self::Alive { time_ms, index, base })
+            }
             ("origin", _) if is_cluster_id(rest) => {
                 Some(Self::Origin { time_ms: first.parse().ok()?, ancestor: rest.to_owned() })
             }
@@ -121,7 +126,7 @@ impl Note {
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Alive { time_ms, index } => write!(f, "alive-{time_ms}-{index}"),
+            Self::Alive { time_ms, index, base } => write!(f, "alive-{time_ms}-{index}-{base}"),
             Self::Origin { time_ms, ancestor } => write!(f, "origin-{time_ms}-{ancestor}"),
             Self::DamagedLog(log) => write!(f, "damaged-log-{log}"),
             Self::DamagedPart(part) => write!(f, "damaged-base-{part}"),
@@ -239,7 +244,9 @@ mod tests {
         assert_eq!(ProofName::parse(&proof.to_string()), Some(proof));
         let part = PartName { base, number: 0, is_last: true };
         let origin = Note::Origin { time_ms: 5, ancestor: "a".repeat(32) };
-        for note in [Note::Alive { time_ms: 5, index: 7 }, origin, Note::DamagedLog(log), Note::DamagedPart(part)] {
+        for note in
+            [Note::Alive { time_ms: 5, index: 7, base: 3 }, origin, Note::DamagedLog(log), Note::DamagedPart(part)]
+        {
             assert_eq!(Note::parse(&format!("{note}.tmp")), None);
             assert_eq!(Note::parse(&note.to_string()), Some(note));
         }

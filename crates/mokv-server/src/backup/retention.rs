@@ -14,7 +14,7 @@ use super::target::{Target, TargetError};
 use super::{Backup, Catalog};
 use crate::types::units::millis;
 
-/// Maximum and minimum time between two rounds. A round also follows each new snapshot and each failed upload.
+/// Maximum and minimum time between two rounds. A round also follows each new snapshot, test restore and failed upload.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
@@ -107,8 +107,9 @@ impl Retention<'_> {
             }),
         };
         let mut paths: Vec<String> = names.iter().filter(is_scrap).map(|name| format!("{folder}base/{name}")).collect();
-        let alive =
-            |note: &Note| if let Note::Alive { time_ms, index } = note { Some((*index, *time_ms)) } else { None };
+        let alive = |note: &Note| {
+            if let Note::Alive { time_ms, index, base } = note { Some((*index, *base, *time_ms)) } else { None }
+        };
         let latest = notes.iter().filter_map(alive).max();
         paths.extend(
             notes

@@ -37,6 +37,10 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Interval for checking whether this node has become the leader of a cluster that needs to be restored.
 const POLL: Duration = Duration::from_millis(100);
 
+/// Time between two checks that a restore would find its source, and the shorter time at first and after a failure.
+const REHEARSE_INTERVAL: Duration = Duration::from_secs(3600);
+const REHEARSE_SOON: Duration = Duration::from_secs(30);
+
 /// Timeout for a request to another node.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
 
@@ -76,10 +80,31 @@ enum ReviveError {
     Interrupted(&'static str),
 }
 
-/// Restores the backup in `target` if this node becomes the leader of a new cluster. Returns once the cluster no longer
-/// needs a restore. `backup_to` is where the new cluster will keep its own backup.
+/// Restores the backup in `target` if this node becomes the leader of a new cluster. `backup_to` is where the cluster
+/// keeps its own backup. If there is one, this task never ends, and warns whenever another restore would not work.
 pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn Target>>) {
-    let (mut leadership, mut last_error) = (node.raft().leadership(), String::new());
+    restore_if_new(&node, &*target, backup_to.as_deref()).await;
+    if let Some(backup_to) = backup_to {
+        rehearse(&node, &*target, &*backup_to).await;
+    }
+}
+
+/// Regularly chooses the source as a restore would, so that the operator learns of an obstacle before the disks are lost.
+async fn rehearse(node: &Node, target: &dyn Target, backup_to: &dyn Target) {
+    let mut pause = REHEARSE_SOON;
+    loop {
+        sleep(pause).await;
+        let error = choose(target, Some(backup_to)).await.err();
+        pause = if error.is_some() { REHEARSE_SOON } else { REHEARSE_INTERVAL };
+        node.warn_of_restore(
+            error.map(|error| format!("if all disks were lost, restore-from would not restore: {error}")),
+        );
+    }
+}
+
+/// Returns once the cluster no longer needs a restore.
+async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn Target>) {
+    let (leadership, mut last_error) = (node.raft().leadership(), String::new());
     node.explain_restore(RESTORING.into());
     loop {
         sleep(POLL).await;
@@ -96,7 +121,7 @@ pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn 
             return;
         }
         if !node.raft().is_leader() {
-            repeat_leader(&node).await;
+            repeat_leader(node).await;
             continue;
         }
         if node.store().feature_level() < INSTALL {
@@ -109,8 +134,8 @@ pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn 
         let (term, began) = (leadership.borrow().term, Instant::now());
         let revived = tokio::select! {
             biased;
-            _ = leadership.wait_for(|now| !now.is_leader() || now.term != term) => continue,
-            revived = revive(&node, &*target, backup_to.as_deref(), term) => revived,
+            () = node.raft().until_deposed(term) => continue,
+            revived = revive(node, target, backup_to, term) => revived,
         };
         match revived {
             Ok(Some(revision)) => {
@@ -140,14 +165,15 @@ async fn repeat_leader(node: &Node) {
     sleep(RETRY).await;
 }
 
-/// Installs the backup's latest state in the cluster. Returns the backup's revision, or `None` if this is a first
-/// installation.
-async fn revive(
-    node: &Node,
-    target: &dyn Target,
-    backup_to: Option<&dyn Target>,
-    term: u64,
-) -> Result<Option<u64>, ReviveError> {
+/// The backup that a restore starts from.
+struct Choice {
+    folder: String,
+    /// The highest revision that any cluster in or next to the location has given out.
+    highest: u64,
+}
+
+/// Chooses the backup to restore from `target`. Returns `None` if this is a first installation.
+async fn choose(target: &dyn Target, backup_to: Option<&dyn Target>) -> Result<Option<Choice>, ReviveError> {
     let location = Location::read(target).await.map_err(BackupError::from)?;
     // An earlier restore from the same source may have backed up next to it, or to `backup_to`.
     let mut nearby = vec![Location::around(target).await];
@@ -155,11 +181,7 @@ async fn revive(
         nearby.push(Location::read(other).await.map_err(BackupError::from)?);
     }
     let source = match location.latest() {
-        Err(BackupError::Empty(name)) if node.store().restore() == Restore::UnderWay => {
-            return Err(ReviveError::Vanished(name));
-        }
         Err(BackupError::Empty(_)) if is_first_installation(&location.folders, target.is_directory()) => {
-            advance(node, Restore::Done).await?;
             return Ok(None);
         }
         Err(BackupError::Empty(name)) => return Err(ReviveError::Missing(name)),
@@ -168,7 +190,7 @@ async fn revive(
         }
         latest => latest?,
     };
-    let (folder, path) = (source.folder(), target.name());
+    let path = target.name();
     let id = if source.id.is_empty() {
         path.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
     } else {
@@ -178,6 +200,28 @@ async fn revive(
         return Err(ReviveError::Replaced(later));
     }
     let highest = nearby.iter().chain([&location]).map(Location::highest_revision).max().unwrap_or(0);
+    Ok(Some(Choice { folder: source.folder(), highest }))
+}
+
+/// Installs the backup's latest state in the cluster. Returns the backup's revision, or `None` if this is a first
+/// installation.
+async fn revive(
+    node: &Node,
+    target: &dyn Target,
+    backup_to: Option<&dyn Target>,
+    term: u64,
+) -> Result<Option<u64>, ReviveError> {
+    let Choice { folder, highest } = match choose(target, backup_to).await {
+        Ok(Some(choice)) => choice,
+        Ok(None) | Err(ReviveError::Missing(_)) if node.store().restore() == Restore::UnderWay => {
+            return Err(ReviveError::Vanished(target.name()));
+        }
+        Ok(None) => {
+            advance(node, Restore::Done).await?;
+            return Ok(None);
+        }
+        Err(error) => return Err(error),
+    };
     let room = Room { bytes_max: node.options().states_bytes_max, crowded_from: u64::MAX, tasks: Some(node.tasks()) };
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
     let revision = store.revision();

@@ -218,16 +218,20 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Leaves a note that the cluster is alive, at the start of a term and whenever it has been idle for a while. A
-    /// restore can then tell an idle cluster from one that has stopped.
+    /// Leaves a note that the cluster is alive, at the start of a term, after a new snapshot, and whenever it has been
+    /// idle for a while. A restore can then tell an idle cluster from one that has stopped.
     pub(super) async fn note_alive(&mut self) -> Result<(), BackupError> {
         let is_recent = |at: Instant| at.elapsed() < ALIVE_INTERVAL;
-        let is_known = self.alive.as_ref().is_some_and(|(_, at)| is_recent(*at) || self.logged.is_some_and(is_recent));
-        if is_known || (self.alive.is_some() && self.has_news()) {
+        let Ledger { base, safe, .. } = *self.ledger();
+        let base = base.map_or(0, |base| base.index);
+        if let Some((Note::Alive { base: noted, .. }, at)) = self.alive
+            && noted == base
+            && (is_recent(at) || self.logged.is_some_and(is_recent) || self.has_news())
+        {
             return Ok(());
         }
         let (target, note) =
-            (self.backup.target(), Note::Alive { time_ms: self.backup.now_ms(), index: self.ledger().safe.index });
+            (self.backup.target(), Note::Alive { time_ms: self.backup.now_ms(), index: safe.index, base });
         target.put(&note_path(&self.folder, &note), Bytes::new()).await?;
         if let Some((previous, _)) = self.alive.replace((note, Instant::now())) {
             // If the note remains, it is deleted along with expired objects.

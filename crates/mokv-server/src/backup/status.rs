@@ -79,11 +79,15 @@ impl Backup {
     }
 
     fn with_own_warning(&self, state: GetBackupResponse) -> GetBackupResponse {
-        match self.inner.drill_error.borrow().as_ref() {
-            Some(error) => GetBackupResponse {
-                warning: format!("the last test restore on {} failed: {error}", self.node().options().name),
-                ..state
-            },
+        let name = &self.node().options().name;
+        let drill = self
+            .inner
+            .drill_error
+            .borrow()
+            .as_ref()
+            .map(|error| format!("the last test restore on {name} failed: {error}"));
+        match drill.or_else(|| self.node().restore_warning()) {
+            Some(warning) => GetBackupResponse { warning, ..state },
             None => state,
         }
     }

@@ -52,6 +52,7 @@ mod active {
                             | Self::UserOpensNewCluster
                             | Self::BackupForgetsEarly
                             | Self::BackupKeepsSecret
+                            | Self::BackupTrustsMemory
                             | Self::HalfRestoreServed
                             | Self::InstallOfAnotherTerm
                     )

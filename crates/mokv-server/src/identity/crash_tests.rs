@@ -28,7 +28,7 @@ struct Promise {
 
 /// Simulates a peer that requests this node's promise to join the proposed cluster `cluster_id`.
 async fn ask_for_promise(dir: &DataDir, cluster_id: &str) -> Result<(), IdentityError> {
-    let me = LocalNode { name: "first".into(), rpc_addr: "first:1".into(), mode: Mode::Expect(2) };
+    let me = LocalNode { name: "first".into(), rpc_addr: "first:1".into(), mode: Mode::Expect(2), restores: false };
     let Identity { node_id, pledge, .. } = dir.identity();
     let node = NodeAddress { id: node_id, name: me.name.clone(), rpc_addr: me.rpc_addr.clone() };
     let ours = InitialMember { node, turn: pledge.turn };

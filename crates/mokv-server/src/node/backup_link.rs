@@ -25,6 +25,7 @@ pub(super) struct BackupLink {
     /// The reference is weak, because the backup holds the node.
     source: Arc<OnceLock<Weak<dyn BackupSource>>>,
     restore_reason: watch::Sender<Option<String>>,
+    restore_warning: watch::Sender<Option<String>>,
 }
 
 impl BackupLink {
@@ -49,6 +50,18 @@ impl Node {
     /// Sets the reason that clients and `/readyz` are given while the cluster awaits its restore.
     pub(crate) fn explain_restore(&self, reason: String) {
         self.inner.backup.restore_reason.send_replace(Some(reason));
+    }
+
+    /// Sets or clears the warning that `restore-from` would not work if it were needed now.
+    pub(crate) fn warn_of_restore(&self, warning: Option<String>) {
+        let before = self.inner.backup.restore_warning.send_replace(warning.clone());
+        if let Some(warning) = warning.filter(|_| before.is_none()) {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    pub(crate) fn restore_warning(&self) -> Option<String> {
+        self.inner.backup.restore_warning.borrow().clone()
     }
 
     /// Returns the last known state of the backup, or `None` if this node keeps no backup.

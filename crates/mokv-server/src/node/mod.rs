@@ -343,7 +343,12 @@ impl Node {
             peers: peers.clone(),
         };
         let bootstrap = Bootstrap::start(
-            LocalNode { name: options.name.clone(), rpc_addr: options.rpc_addr.clone(), mode: options.mode },
+            LocalNode {
+                name: options.name.clone(),
+                rpc_addr: options.rpc_addr.clone(),
+                mode: options.mode,
+                restores: options.begins_with_backup,
+            },
             parts.clone(),
             surroundings,
         );

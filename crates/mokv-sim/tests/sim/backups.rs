@@ -103,9 +103,27 @@ fn planted_half_restore_served() {
     s70_restore_from_backup_survives_leader_crashes();
 }
 
-/// Each run ends by checking that the backup catches up and restores the cluster's state.
 #[test]
 fn s71_the_leader_fills_a_gap_in_the_backup() {
+    lose_a_log_object(1);
+}
+
+/// No later upload reveals this loss, because the cluster is idle.
+#[test]
+fn s72_the_leader_notices_that_the_newest_object_has_vanished() {
+    lose_a_log_object(0);
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "the backup is not whole")]
+fn planted_backup_trusts_memory() {
+    use mokv_server::environment::mutants::{Mutant, activate};
+    activate(Some(Mutant::BackupTrustsMemory));
+    s72_the_leader_notices_that_the_newest_object_has_vanished();
+}
+
+fn lose_a_log_object(newer: usize) {
     let with_backup = |seed| Plan { backup: true, ..three(seed) };
     each_seed(0..3, with_backup, |world| async move {
         let mut client = client_at(&world, 0, 900);
@@ -113,6 +131,6 @@ fn s71_the_leader_fills_a_gap_in_the_backup() {
             set(&mut client, &format!("kept-{number}")).await?;
             sleep(STORED_WITHIN).await;
         }
-        world.cluster.lose_backup_object().await.ok_or_else(|| "the backup has no log".into())
+        world.cluster.lose_backup_object(newer).await.ok_or_else(|| "the backup has no log".into())
     });
 }

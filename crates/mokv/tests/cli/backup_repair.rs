@@ -1,7 +1,7 @@
 //! Tests how the continuous backup and its restores deal with a damaged, missing or shared location.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
@@ -42,6 +42,10 @@ impl Site {
 
 fn await_safe(server: &Server) {
     wait_until("everything is safe", || server.ask(&["backup", "status"]).out.contains("everything is safe"));
+}
+
+fn await_verified(server: &Server) {
+    wait_until("a test restore passes", || server.ask(&["backup", "verify"]).code == 0);
 }
 
 /// Writes `key`, waits until the backup has it, and returns the revision.
@@ -157,4 +161,52 @@ fn unencrypted_objects_need_an_encrypted_successor_or_a_flag() {
         }
     }
     assert_eq!(json(&site.restore("d", &["--secrets", secrets, "--revision", &plain]))["keys"], 1);
+}
+
+/// Moves the times in the names of all objects below `dir` back by `days`.
+fn age(dir: &Path, days: u64) {
+    for entry in fs::read_dir(dir).expect("a folder").flatten() {
+        if entry.path().is_dir() {
+            age(&entry.path(), days);
+            continue;
+        }
+        let earlier = |field: &str| match field.parse::<u64>() {
+            Ok(time_ms) if field.len() == 13 && time_ms > 1_700_000_000_000 => {
+                (time_ms - days * 86_400_000).to_string()
+            }
+            _ => field.to_owned(),
+        };
+        let name: Vec<String> = entry.file_name().to_string_lossy().split('-').map(earlier).collect();
+        fs::rename(entry.path(), dir.join(name.join("-"))).expect("rename");
+    }
+}
+
+#[test]
+fn expiry_covers_ancestors_and_spares_other_clusters() {
+    let site = Site::new();
+    let first = site.start("first", &[]);
+    store(&first, "k");
+    first.stop();
+    let ancestor = cluster_folder(&site.path("backups"));
+    let second = site.start("second", &["--restore-from", &site.backups]);
+    store(&second, "new");
+    second.stop();
+    let staging = site.start("staging", &[]);
+    store(&staging, "k");
+    staging.stop();
+    // A directory has no clock of its own, so each jump of the time counts as one day at most.
+    age(&site.path("backups"), 5);
+    let second = site.start("second", &[]);
+    await_verified(&second);
+    second.stop();
+    age(&site.path("backups"), 5);
+    let has_snapshot = |folder: &Path| fs::read_dir(folder.join("base")).is_ok_and(|mut base| base.next().is_some());
+    let kept =
+        || fs::read_dir(&site.backups).expect("clusters").flatten().filter(|entry| has_snapshot(&entry.path())).count();
+
+    let second = site.start("second", &["--backup-keep", "12h"]);
+    await_verified(&second);
+    wait_until("the ancestor has expired", || !has_snapshot(&ancestor));
+    assert_eq!(kept(), 2);
+    second.stop();
 }

@@ -74,6 +74,8 @@ pub struct BootstrapState {
     pub promised: Option<String>,
     /// Number of nodes that this node needs to form a cluster. See [`Mode::expects`].
     pub expects: usize,
+    /// Whether the node has the setting `restore-from`.
+    pub restores: bool,
     /// Number of members in the node's cluster.
     pub members: usize,
     /// Whether a client has ever written to the node's cluster.
@@ -113,6 +115,8 @@ pub struct LocalNode {
     pub rpc_addr: String,
     /// Whether this node should form a new cluster or join an existing one.
     pub mode: Mode,
+    /// Whether this node has the setting `restore-from`.
+    pub restores: bool,
 }
 
 impl LocalNode {
@@ -125,6 +129,7 @@ impl LocalNode {
             turn: identity.pledge.turn,
             promised: promise.map(|promise| promise.cluster_id.clone()),
             expects: self.mode.expects(),
+            restores: self.restores,
             origin: identity.origin.clone(),
             ..BootstrapState::default()
         }
@@ -327,6 +332,14 @@ impl View<'_> {
             let others: Vec<&str> = candidates.keys().copied().collect();
             return Step::Wait(format!("{} of {nodes} nodes are here: {}", candidates.len(), others.join(", ")));
         }
+        // A leader without restore-from would let clients write to the empty store, which cancels the restore.
+        let one_that = |restores: bool| candidates.values().find(|candidate| candidate.restores == restores);
+        if let (Some(with), Some(without)) = (one_that(true), one_that(false)) {
+            return Step::Wait(format!(
+                "{} has the setting restore-from, but {} lacks it or runs an older release. Set it on all nodes or on none",
+                with.node.name, without.node.name
+            ));
+        }
         let first = candidates.keys().next().copied().unwrap_or_default();
         if first != self.me.name {
             return Step::Wait(format!("{first} is about to propose a cluster"));
@@ -401,7 +414,7 @@ mod tests {
     }
 
     fn me(mode: Mode) -> LocalNode {
-        LocalNode { name: name(1), rpc_addr: format!("{}:1", name(1)), mode }
+        LocalNode { name: name(1), rpc_addr: format!("{}:1", name(1)), mode, restores: false }
     }
 
     fn node(id: NodeId, name: String) -> NodeAddress {
@@ -510,6 +523,13 @@ mod tests {
         assert!(waits(&step(&[discovered_node(4, Some("c"))], &[standing(2), standing(3)])));
         let gone = DiscoveredNode { is_alive: false, ..discovered_node(4, Some("c")) };
         assert!(waits(&step(&[gone], &[standing(2), standing(3)])), "an offline cluster also prevents a proposal");
+    }
+
+    #[test]
+    fn nodes_that_disagree_about_restore_from_form_no_cluster() {
+        let answers = [standing(2), BootstrapState { restores: true, ..standing(3) }];
+        let Step::Wait(why) = decide(Mode::Expect(3), &empty(), &[], &answers) else { panic!("expected Step::Wait") };
+        assert!(why.starts_with("node-3 has the setting restore-from, but node-1 lacks it"), "{why}");
     }
 
     #[test]

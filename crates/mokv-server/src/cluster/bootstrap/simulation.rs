@@ -164,7 +164,7 @@ impl World {
             let (name, rpc_addr) = (format!("node-{index}"), format!("host-{index}:8400"));
             let disk = world.new_disk();
             world.nodes.push(Node {
-                me: LocalNode { name, rpc_addr, mode: Mode::Expect(world.plan.expect) },
+                me: LocalNode { name, rpc_addr, mode: Mode::Expect(world.plan.expect), restores: false },
                 decided_for: disk.clone(),
                 disk,
                 life: 0,
