@@ -112,9 +112,9 @@ impl Failure {
 
     /// Creates a failure for a command that was interrupted by a signal. The exit code is 128 plus the signal number,
     /// as in a shell.
-    pub(crate) fn interrupted(signal: Signal) -> Self {
+    pub(crate) fn interrupted(signal: Signal, message: &str) -> Self {
         let code = u8::try_from(SIGNAL_CODES + signal.as_raw()).unwrap_or(1);
-        Self { code, message: "interrupted: no file was written".into(), hint: None }
+        Self { code, message: message.into(), hint: None }
     }
 
     /// Prefixes the error message with context, such as a file name.

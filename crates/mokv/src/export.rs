@@ -158,7 +158,7 @@ async fn write_file(list: List, path: &Path, is_plain: bool) -> Result<Count, Fa
         let count = write_pairs(list, BufWriter::new(&mut file), is_plain).await;
         Ok((file, count.map_err(|failure| failure.of(path.display()))?))
     };
-    let (file, count) = until_interrupted(write).await?;
+    let (file, count) = until_interrupted("interrupted: no file was written", write).await?;
     file.replace().map_err(failed)?;
     Ok(count)
 }

@@ -47,14 +47,17 @@ impl Signals {
 }
 
 /// Runs `work` until it completes or a termination signal arrives. On a signal, `work` is dropped so that its
-/// destructors can remove temporary files.
-pub(crate) async fn until_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+/// destructors can remove temporary files, and the command fails with `message`.
+pub(crate) async fn until_interrupted<T>(
+    message: &str,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let ending: Vec<_> = ENDING.into_iter().filter(|signal| !is_ignored(*signal)).collect();
     let mut signals = Signals::of(&ending)?;
     tokio::select! {
         biased;
         done = work => done,
-        signal = signals.next() => Err(Failure::interrupted(signal)),
+        signal = signals.next() => Err(Failure::interrupted(signal, message)),
     }
 }
 

@@ -14,6 +14,7 @@ use crate::exit::Failure;
 use crate::moment::{moment, parse_moment};
 use crate::output::{self, note};
 use crate::pair::line_key_of_bytes;
+use crate::signals::until_interrupted;
 
 /// Maximum number of concurrent writes during a restore.
 const CONCURRENT_WRITES_MAX: usize = 64;
@@ -86,14 +87,16 @@ struct Differences {
     expiring: Vec<Write>,
 }
 
-/// The result of applying the changes.
+/// The progress of applying the changes.
 #[derive(Default)]
 struct Applied {
+    /// Number of writes that were sent.
+    begun: usize,
     written: usize,
     /// Keys that another client modified after they were listed.
     skipped: Vec<Bytes>,
-    /// Number of writes that failed, and the first of their errors.
-    failed: Option<(usize, mokv_client::Error)>,
+    /// The error of the first write that failed.
+    failed: Option<mokv_client::Error>,
 }
 
 impl UndoArgs {
@@ -147,11 +150,14 @@ impl UndoArgs {
             return Err(Failure::error("restore cancelled: nothing was changed"));
         }
         let total = wanted.len();
-        let Applied { written, skipped, failed } = restore(&client, wanted).await;
+        let applied = RefCell::new(Applied::default());
+        let ended = until_interrupted("interrupted", restore(&client, wanted, &applied)).await;
+        let Applied { begun, written, skipped, .. } = applied.take();
         name_skipped(&skipped, "that changed during the restore", NAMED_MAX);
-        if let Some((count, error)) = failed {
-            return Err(Failure::from(error).and(format_args!(
-                "{written} of {total} keys were written, and {count} more may have been. Run the command again to \
+        if let Err(failure) = ended {
+            let unknown = begun - written - skipped.len();
+            return Err(failure.and(format_args!(
+                "{written} of {total} keys were written, and {unknown} more may have been. Run the command again to \
                  restore the rest"
             )));
         }
@@ -224,20 +230,20 @@ fn count(changes: &[Write]) -> (usize, usize, usize) {
 
 /// Applies the changes, skipping keys that were modified after they were listed. After a failure, it starts no new
 /// write, but waits for those in flight so that the count is right.
-async fn restore(client: &Client, changes: Vec<Write>) -> Applied {
-    let applied = RefCell::new(Applied::default());
+async fn restore(client: &Client, changes: Vec<Write>, applied: &RefCell<Applied>) -> Result<(), Failure> {
     let changes = stream::iter(changes).take_while(|_| future::ready(applied.borrow().failed.is_none()));
     let apply = async |(key, change): Write| {
+        applied.borrow_mut().begun += 1;
         let written = write(client, &key, change).await;
         let mut applied = applied.borrow_mut();
         match written {
             Ok(true) => applied.written += 1,
             Ok(false) => applied.skipped.push(key),
-            Err(error) => applied.failed.get_or_insert((0, error)).0 += 1,
+            Err(error) => applied.failed = applied.failed.take().or(Some(error)),
         }
     };
     changes.for_each_concurrent(CONCURRENT_WRITES_MAX, apply).await;
-    applied.take()
+    applied.borrow_mut().failed.take().map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Applies one change. Returns `false` if the key was modified after it was listed.

@@ -64,7 +64,7 @@ impl SaveArgs {
             let facts = receive(&mut snapshot, |bytes: &[u8]| file.write_all(bytes).map_err(failed)).await?;
             Ok((file, facts))
         };
-        let (file, facts) = until_interrupted(save).await?;
+        let (file, facts) = until_interrupted("interrupted: no file was written", save).await?;
         if self.force { file.replace() } else { file.create_new() }.map_err(failed)?;
         Ok(facts.fact("file", self.file.display()).print(self.output.format)?)
     }
