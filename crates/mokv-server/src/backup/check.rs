@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::clock::DAY_MS;
 use super::lead::Shipper;
 use super::ledger::Ledger;
-use super::lineage::hand_on;
+use super::lineage::{Cluster, hand_on};
 use super::listing::{Outline, logs_after};
 use super::names::{BaseName, LogName, Note, log_path, note_path, part_path};
 use super::object::is_intact;
@@ -222,7 +222,10 @@ impl Shipper<'_> {
     async fn write_origins(&self, notes: &[Note]) -> Result<(), BackupError> {
         for id in self.record().ancestors {
             if !notes.iter().any(|note| matches!(note, Note::Origin { ancestor, .. } if *ancestor == id)) {
-                let note = Note::Origin { time_ms: self.backup.now_ms(), ancestor: id };
+                // Date the note after the ancestor's last sign of life, because the ancestor's clock may have been ahead.
+                let last_ms =
+                    Cluster::read(&**self.backup.target(), id.clone()).await?.map_or(0, |ancestor| ancestor.last_ms);
+                let note = Note::Origin { time_ms: self.backup.now_ms().max(last_ms), ancestor: id };
                 self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
             }
         }

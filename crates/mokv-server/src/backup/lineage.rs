@@ -36,6 +36,8 @@ pub(super) struct Cluster {
     pub(super) id: String,
     ancestors: Vec<String>,
     began_ms: u64,
+    /// The latest time in the notes about ancestors. It is after `began_ms` if an ancestor's clock was ahead.
+    origin_ms: u64,
     /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
     oldest: Option<(u64, u64)>,
     /// The last time at which the cluster is known to have been running.
@@ -66,6 +68,7 @@ impl Cluster {
                 }
                 Note::Origin { time_ms, ancestor } => {
                     cluster.began_ms = cluster.began_ms.min(time_ms);
+                    cluster.origin_ms = cluster.origin_ms.max(time_ms);
                     cluster.ancestors.push(ancestor);
                 }
                 Note::DamagedLog(_) | Note::DamagedPart(_) => {}
@@ -88,7 +91,9 @@ impl Cluster {
     /// Returns whether this cluster has replaced `earlier`: both have the same data, and `earlier` stopped first.
     pub(super) fn succeeds(&self, earlier: &Self) -> bool {
         let is_related = self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id));
-        self.id != earlier.id && is_related && earlier.last_ms <= self.began_ms
+        // Limit the allowance for a fast clock, because a note that was lost is written again with a later time.
+        let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
+        self.id != earlier.id && is_related && earlier.last_ms <= took_over_ms
     }
 
     fn begins_by(&self, moment: Moment) -> bool {
@@ -196,10 +201,23 @@ impl Location {
         self.clusters.iter().filter(is_heir).max_by_key(|later| later.began_ms).map(|later| self.path(later))
     }
 
+    /// Returns the path of another backup of `source`, whose ID is `id`, if that backup has later writes.
+    pub(super) fn newer_backup_of(&self, source: &Cluster, id: &str) -> Option<String> {
+        let (time_ms, revision) = source.newest;
+        let is_newer = |other: &&Cluster| other.id == id && (other.newest.1, other.newest.0) > (revision, time_ms);
+        self.clusters.iter().find(is_newer).map(|newer| self.path(newer))
+    }
+
     /// Describes each cluster, to help an operator choose.
     pub(super) fn describe(&self) -> String {
-        let describe = |Cluster { id, began_ms, last_ms, newest: (_, revision), .. }: &Cluster| {
-            format!("{id} ran from {} until {}, up to revision {revision}", written(*began_ms), written(*last_ms))
+        let describe = |Cluster { id, ancestors, began_ms, last_ms, newest: (_, revision), .. }: &Cluster| {
+            let origin =
+                if ancestors.is_empty() { String::new() } else { format!(" (restored from {})", ancestors.join(", ")) };
+            format!(
+                "{id}{origin} ran from {} until {}, up to revision {revision}",
+                written(*began_ms),
+                written(*last_ms)
+            )
         };
         self.clusters.iter().map(describe).collect::<Vec<_>>().join("; ")
     }
@@ -248,6 +266,7 @@ mod tests {
             id: id.into(),
             ancestors: ancestors.iter().map(|id| (*id).to_owned()).collect(),
             began_ms,
+            origin_ms: began_ms,
             oldest: Some((began_ms, 1000 * began_ms)),
             last_ms,
             newest: (last_ms, 1000 * began_ms + 9),
@@ -269,6 +288,14 @@ mod tests {
         assert_eq!(latest(twice).as_deref(), Some("right"));
         let lost = Cluster { oldest: None, ..cluster("next", &["prod"], 30, 40) };
         assert_eq!(latest(vec![prod(), lost]), None, "prod lacks the writes of its successor");
+    }
+
+    #[test]
+    fn a_lost_cluster_whose_clock_was_a_little_ahead_is_still_replaced() {
+        let next = |origin_ms| Cluster { origin_ms, ..cluster("next", &["prod"], 30, 40) };
+        assert_eq!(latest(vec![cluster("prod", &[], 10, 20_000), next(20_000)]).as_deref(), Some("next"));
+        assert_eq!(latest(vec![cluster("prod", &[], 10, 20_001), next(20_000)]), None, "prod went on");
+        assert_eq!(latest(vec![cluster("prod", &[], 10, 900_000), next(999_000)]), None, "the note was written again");
     }
 
     #[test]

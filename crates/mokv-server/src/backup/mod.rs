@@ -18,11 +18,12 @@
 //! | `source`, `load` | point-in-time restore |
 //! | `drill` | daily test restore on a follower |
 //! | `past` | historical reads of a key range |
-//! | `revive` | automatic restore into a new cluster |
+//! | `choice`, `revive` | automatic restore into a new cluster: from which backup, and how |
 
 mod bucket;
 pub mod catalog;
 mod check;
+mod choice;
 mod clock;
 mod drill;
 mod health;
@@ -89,7 +90,7 @@ pub enum BackupError {
     #[error(transparent)]
     Target(#[from] TargetError),
     /// A backup object is corrupt.
-    #[error("{object} is damaged ({problem}){}", instead(*.revision))]
+    #[error("{object} {}{}", damage(.problem), instead(*.revision))]
     Damaged {
         /// Path of the corrupt object.
         object: String,
@@ -265,6 +266,16 @@ pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> R
 /// A `bump` of 0 keeps the revision, for inspecting old data.
 pub(crate) fn revisions_to_skip(restored: u64, highest: u64, bump: u64) -> u64 {
     if bump == 0 { 0 } else { bump.saturating_add(highest.saturating_sub(restored)) }
+}
+
+/// Describes an unusable object. An object that cannot be decrypted may be intact.
+fn damage(problem: &str) -> String {
+    match problem {
+        sealed::DECRYPTION_FAILED => {
+            "needs a key that is not in backup.key, or is damaged. Add the key if you have it".into()
+        }
+        _ => format!("is damaged ({problem})"),
+    }
 }
 
 /// Tells the user how to restore `revision` instead, unless it is 0.

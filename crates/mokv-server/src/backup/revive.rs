@@ -17,9 +17,9 @@ use mokv_proto::internal::{
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::lineage::{Location, hand_on};
+use super::choice::{Choice, ChoiceError, choose, rehearse};
+use super::lineage::hand_on;
 use super::load::{Restored, Restoring, Room};
-use super::marker::is_first_installation;
 use super::target::Target;
 use super::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
@@ -36,10 +36,6 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Interval for checking whether this node has become the leader of a cluster that needs to be restored.
 const POLL: Duration = Duration::from_millis(100);
-
-/// Time between two checks that a restore would find its source, and the shorter time at first and after a failure.
-const REHEARSE_INTERVAL: Duration = Duration::from_secs(3600);
-const REHEARSE_SOON: Duration = Duration::from_secs(30);
 
 /// Timeout for a request to another node.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
@@ -59,23 +55,13 @@ enum ReviveError {
     Write(#[from] RequestError),
     #[error(transparent)]
     Rules(#[from] RulesError),
-    #[error(
-        "{0} has no backup. If a share is not mounted or the location is wrong, correct that. To start with an empty \
-         store, run `mokv backup init {0}`"
-    )]
-    Missing(String),
+    #[error(transparent)]
+    Choice(#[from] ChoiceError),
     #[error(
         "{0} no longer has the backup that was being restored. Bring it back, or move the data directories of all nodes \
          away and start again"
     )]
     Vanished(String),
-    #[error("{0}. {1}")]
-    Unclear(BackupError, String),
-    #[error(
-        "the cluster in restore-from was restored before, and {0} has the writes since then. Set restore-from to that \
-         folder, or move the folder away to discard those writes"
-    )]
-    Replaced(String),
     #[error("{0}")]
     Interrupted(&'static str),
 }
@@ -86,19 +72,6 @@ pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn 
     restore_if_new(&node, &*target, backup_to.as_deref()).await;
     if let Some(backup_to) = backup_to {
         rehearse(&node, &*target, &*backup_to).await;
-    }
-}
-
-/// Regularly chooses the source as a restore would, so that the operator learns of an obstacle before the disks are lost.
-async fn rehearse(node: &Node, target: &dyn Target, backup_to: &dyn Target) {
-    let mut pause = REHEARSE_SOON;
-    loop {
-        sleep(pause).await;
-        let error = choose(target, Some(backup_to)).await.err();
-        pause = if error.is_some() { REHEARSE_SOON } else { REHEARSE_INTERVAL };
-        node.warn_of_restore(
-            error.map(|error| format!("if all disks were lost, restore-from would not restore: {error}")),
-        );
     }
 }
 
@@ -143,7 +116,10 @@ async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn
             }
             Ok(None) => tracing::warn!(from = target.name(), "no backup found; the new cluster starts empty"),
             Err(error) => {
-                let error = error.to_string();
+                let mut error = error.to_string();
+                if error.contains("use --revision") {
+                    error.push_str(" with `mokv snapshot restore`");
+                }
                 if error != last_error {
                     tracing::warn!(%error, "failed to restore the backup; the cluster rejects clients until a retry succeeds");
                 }
@@ -165,44 +141,6 @@ async fn repeat_leader(node: &Node) {
     sleep(RETRY).await;
 }
 
-/// The backup that a restore starts from.
-struct Choice {
-    folder: String,
-    /// The highest revision that any cluster in or next to the location has given out.
-    highest: u64,
-}
-
-/// Chooses the backup to restore from `target`. Returns `None` if this is a first installation.
-async fn choose(target: &dyn Target, backup_to: Option<&dyn Target>) -> Result<Option<Choice>, ReviveError> {
-    let location = Location::read(target).await.map_err(BackupError::from)?;
-    // An earlier restore from the same source may have backed up next to it, or to `backup_to`.
-    let mut nearby = vec![Location::around(target).await];
-    if let Some(other) = backup_to.filter(|other| other.name() != target.name()) {
-        nearby.push(Location::read(other).await.map_err(BackupError::from)?);
-    }
-    let source = match location.latest() {
-        Err(BackupError::Empty(_)) if is_first_installation(&location.folders, target.is_directory()) => {
-            return Ok(None);
-        }
-        Err(BackupError::Empty(name)) => return Err(ReviveError::Missing(name)),
-        Err(error @ BackupError::SeveralClusters { .. }) => {
-            return Err(ReviveError::Unclear(error, location.describe()));
-        }
-        latest => latest?,
-    };
-    let path = target.name();
-    let id = if source.id.is_empty() {
-        path.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
-    } else {
-        &source.id
-    };
-    if let Some(later) = nearby.iter().find_map(|other| other.successor_of(source, id)) {
-        return Err(ReviveError::Replaced(later));
-    }
-    let highest = nearby.iter().chain([&location]).map(Location::highest_revision).max().unwrap_or(0);
-    Ok(Some(Choice { folder: source.folder(), highest }))
-}
-
 /// Installs the backup's latest state in the cluster. Returns the backup's revision, or `None` if this is a first
 /// installation.
 async fn revive(
@@ -211,16 +149,16 @@ async fn revive(
     backup_to: Option<&dyn Target>,
     term: u64,
 ) -> Result<Option<u64>, ReviveError> {
-    let Choice { folder, highest } = match choose(target, backup_to).await {
+    let Choice { folder, highest, .. } = match choose(target, backup_to).await {
         Ok(Some(choice)) => choice,
-        Ok(None) | Err(ReviveError::Missing(_)) if node.store().restore() == Restore::UnderWay => {
+        Ok(None) | Err(ChoiceError::Missing(_)) if node.store().restore() == Restore::UnderWay => {
             return Err(ReviveError::Vanished(target.name()));
         }
         Ok(None) => {
             advance(node, Restore::Done).await?;
             return Ok(None);
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     };
     let room = Room { bytes_max: node.options().states_bytes_max, crowded_from: u64::MAX, tasks: Some(node.tasks()) };
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;

@@ -24,6 +24,8 @@ use super::target::{KeyIds, Listed, Object, Target, TargetError, TargetFuture};
 
 const MAGIC: &[u8; 8] = b"mokvseal";
 
+pub(super) const DECRYPTION_FAILED: &str = "decryption failed: the object was altered, or its key is not in backup.key";
+
 /// The encryption keys from `backup.key`, which has one base64-encoded 32-byte key per line. The first key encrypts new
 /// objects. All keys are tried for decryption.
 #[derive(Clone, PartialEq, Eq)]
@@ -72,9 +74,7 @@ impl Keys {
             bytes.truncate(length);
             Some(if number == 0 { Object::Current(bytes.into()) } else { Object::UnderOlderKey(bytes.into()) })
         });
-        opened.unwrap_or(Object::Undecryptable(
-            "decryption failed: the object was altered, or its key is not in backup.key",
-        ))
+        opened.unwrap_or(Object::Undecryptable(DECRYPTION_FAILED))
     }
 
     fn ids(&self) -> KeyIds {

@@ -1,8 +1,11 @@
 //! Tests the continuous backup: restoring a cluster that lost all of its disks, and filling a gap.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mokv_server::environment::disk::sim::SimDisk;
+use mokv_server::environment::disk::{self, Disk};
 use mokv_server::store::{ChunkLimit, KeyRange};
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
@@ -25,26 +28,33 @@ fn kept(world: &World, host: usize) -> Vec<String> {
     pairs.iter().map(|pair| String::from_utf8_lossy(&pair.record.value).into_owned()).collect()
 }
 
+/// Runs a cluster that writes [`KEYS`] keys and is then `idle` for a while. Returns its backup and the values.
+fn lost_cluster(seed: u64, idle: Duration) -> (SimDisk, Vec<String>) {
+    let backup = Arc::new(Mutex::new(None));
+    let lost = |seed| Plan { backup: true, ..Plan::quiet(seed, 1) };
+    each_seed(seed..seed + 1, lost, |world| {
+        let backup = backup.clone();
+        async move {
+            let mut client = client_at(&world, 0, 900);
+            for number in 0..KEYS {
+                set(&mut client, &format!("kept-{number:02}")).await?;
+                // Spread the keys over several log objects.
+                sleep(Duration::from_millis(20)).await;
+            }
+            sleep(idle).await;
+            *backup.lock().expect("alive") = Some((world.cluster.backup_disk().expect("a backup"), kept(&world, 0)));
+            Ok(())
+        }
+    });
+    let (disk, values) = backup.lock().expect("alive").take().expect("the first cluster has ended");
+    assert_eq!(values.len(), KEYS);
+    (disk, values)
+}
+
 #[test]
 fn s70_restore_from_backup_survives_leader_crashes() {
     for seed in 0..20 {
-        let backup = Arc::new(Mutex::new(None));
-        let lost = |seed| Plan { backup: true, ..Plan::quiet(seed, 1) };
-        each_seed(seed..seed + 1, lost, |world| {
-            let backup = backup.clone();
-            async move {
-                let mut client = client_at(&world, 0, 900);
-                for number in 0..KEYS {
-                    set(&mut client, &format!("kept-{number:02}")).await?;
-                }
-                sleep(STORED_WITHIN).await;
-                *backup.lock().expect("alive") =
-                    Some((world.cluster.backup_disk().expect("a backup"), kept(&world, 0)));
-                Ok(())
-            }
-        });
-        let (disk, values) = backup.lock().expect("alive").take().expect("the first cluster has ended");
-        assert_eq!(values.len(), KEYS);
+        let (disk, values) = lost_cluster(seed, STORED_WITHIN);
         // Use a different seed, so that the new cluster gets a different cluster ID.
         from_nothing(
             seed..seed + 1,
@@ -133,4 +143,51 @@ fn lose_a_log_object(newer: usize) {
         }
         world.cluster.lose_backup_object(newer).await.ok_or_else(|| "the backup has no log".into())
     });
+}
+
+/// Loses, cuts or corrupts each object in turn. The new cluster must wait until the object is back.
+#[test]
+fn s73_restore_from_a_damaged_backup_serves_the_right_state_or_none() {
+    // After this long, the leader has noted where its log ends. Only that reveals the loss of the newest object.
+    let (whole, values) = lost_cluster(0, Duration::from_secs(70));
+    let is_data = |path: &PathBuf| path.parent().is_some_and(|dir| dir.ends_with("log") || dir.ends_with("base"));
+    let objects: Vec<PathBuf> = whole.paths().into_iter().filter(is_data).collect();
+    assert!(objects.len() > 3, "{objects:?}");
+    for seed in 0..3 * objects.len() {
+        let restoring = |world: World| {
+            let (disk, values, path) = (whole.copy(), values.clone(), objects[seed / 3].clone());
+            async move {
+                let intact = disk::read(&disk, &path).await.map_err(|error| error.to_string())?;
+                match seed % 3 {
+                    0 => disk.remove(&path).await.map_err(|error| error.to_string())?,
+                    1 => disk.edit(&path, |bytes| bytes.truncate(intact.len() / 2)),
+                    _ => disk.edit(&path, |bytes| bytes[intact.len() / 2] ^= 0x55),
+                }
+                world.cluster.begin_with(disk.clone());
+                world.recorder.keep_nothing();
+                let is_right = |host| {
+                    world.cluster.running(host).is_none_or(|running| running.node.awaits_restore())
+                        || kept(&world, host) == values
+                };
+                let repairing = async {
+                    sleep(STORED_WITHIN).await;
+                    ensure((0..3).all(is_right), format_args!("a node serves another state without {path:?}"))?;
+                    disk::write_atomically(&disk, &path, &intact).await.map_err(|error| error.to_string())
+                };
+                tokio::join!(world.cluster.form(), repairing).1?;
+                all_ready(&world).await?;
+                ensure((0..3).all(is_right), "a node serves another state after the repair")
+            }
+        };
+        from_nothing(0..1, |_| three(1000 + seed as u64), restoring);
+    }
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "serves another state")]
+fn planted_restore_stops_silently() {
+    use mokv_server::environment::mutants::{Mutant, activate};
+    activate(Some(Mutant::RestoreStopsSilently));
+    s73_restore_from_a_damaged_backup_serves_the_right_state_or_none();
 }

@@ -30,7 +30,11 @@ impl Site {
 
     /// Starts a node that backs up to the site. Does not wait until it is ready.
     fn start(&self, name: &str, more: &[&str]) -> Server {
-        let keep = ["--bootstrap", "--backup-to", &self.backups, "--backup-interval", "100ms"];
+        self.start_with(&self.backups, name, more)
+    }
+
+    fn start_with(&self, backup_to: &str, name: &str, more: &[&str]) -> Server {
+        let keep = ["--bootstrap", "--backup-to", backup_to, "--backup-interval", "100ms"];
         Server::start_named(Some(name), free_ports(3), &self.path(name), &[&keep, more].concat(), &[])
     }
 
@@ -209,4 +213,45 @@ fn expiry_covers_ancestors_and_spares_other_clusters() {
     wait_until("the ancestor has expired", || !has_snapshot(&ancestor));
     assert_eq!(kept(), 2);
     second.stop();
+}
+
+#[test]
+fn an_undo_that_fails_halfway_says_how_many_keys_it_wrote() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    let lines: Vec<String> =
+        (0..600).map(|number| format!(r#"{{"key":"k/{number}","value":"{number:08000}"}}"#)).collect();
+    let file = site.path("keys.jsonl");
+    fs::write(&file, lines.join("\n")).expect("a file");
+    assert_eq!(server.ask(&["import", file.to_str().expect("UTF-8")]).code, 0);
+    let revision = store(&server, "last").to_string();
+    assert_eq!(server.ask(&["delete", "--prefix", "k/"]).code, 0);
+    server.stop();
+
+    let server = site.start("a", &["--memory-quota", "1MiB"]);
+    await_safe(&server);
+    let failed = server.ask(&["restore", "--prefix", "k/", "--revision", &revision, "--yes"]);
+    let written = server.ask(&["count", "k/"]).out;
+    assert!(failed.code != 0 && written != "0\n", "{written}{}", failed.err);
+    assert!(failed.err.contains(&format!("{} of 600 keys were written", written.trim())), "{written}{}", failed.err);
+    server.stop();
+}
+
+#[test]
+fn restore_from_warns_and_then_waits_if_the_newest_backup_is_elsewhere() {
+    let site = Site::new();
+    let [old, empty] = ["old", "empty"].map(|name| site.path(name).display().to_string());
+    let first = site.start_with(&old, "first", &[]);
+    store(&first, "k");
+    first.stop();
+    let first = site.start("first", &["--restore-from", &old]);
+    store(&first, "later");
+    let warning = "if all disks were lost, restore-from would wait";
+    wait_until("doctor warns", || first.ask(&["doctor"]).out.contains(warning));
+    first.stop();
+
+    await_refusal(&site.start("stale", &["--restore-from", &old]), "has a newer backup");
+    assert_eq!(run(&["backup", "init", &empty]).code, 0);
+    await_refusal(&site.start("mistyped", &["--restore-from", &empty]), &format!("but {} has one", site.backups));
 }

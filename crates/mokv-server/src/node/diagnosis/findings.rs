@@ -133,6 +133,9 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     let up = voters - silent.len();
     let reasons = view.answering().filter(|node| !node.not_ready_reason.is_empty());
     let reasons = reasons.map(|node| format!("{}: {}", node.name, node.not_ready_reason));
+    if voters == 0 {
+        return Some(finding("no_leader", Severity::Critical, "No cluster has formed yet".into()).because(reasons));
+    }
     let summary = if up < needed {
         format!("No leader: {up} of {voters} voters answer, and {needed} are needed. Start {}", names(silent.clone()))
     } else {
@@ -246,7 +249,7 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
         let advice = "look for other programs that write to this disk, or move the data directory to a faster one";
         found.push(finding("slow_disk", Severity::Warning, summary).because([advice.into()]).on([node]));
     }
-    let missed = |other: &&NodeReport| !node.reaches.contains(&other.node_id);
+    let missed = |other: &&NodeReport| other.node_id != node.node_id && !node.reaches.contains(&other.node_id);
     let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
     if !missed.is_empty() {
         let summary = format!(
@@ -463,6 +466,17 @@ mod tests {
         let found = findings(&View { nodes: &nodes, events: &[], now_ms: NOW });
         assert_eq!(found[0].kind, "no_leader");
         assert_eq!(found[0].summary, "No leader: 1 of 3 voters answer, and 2 are needed. Start node-2, node-3");
+    }
+
+    #[test]
+    fn a_node_without_a_cluster_only_says_what_it_waits_for() {
+        let (state, not_ready_reason) = ("learner".into(), "1 of 3 nodes are here".into());
+        let nodes =
+            [NodeReport { ready: false, votes: false, reaches: Vec::new(), state, not_ready_reason, ..node(1) }];
+        let found = findings(&View { nodes: &nodes, events: &[], now_ms: NOW });
+        assert_eq!(found[0].summary, "No cluster has formed yet");
+        assert_eq!(found[0].evidence, ["node-1: 1 of 3 nodes are here"]);
+        assert!(found.iter().all(|finding| finding.kind != "unreachable"), "{found:?}");
     }
 
     #[test]
