@@ -49,7 +49,7 @@ const HEALTHY_WITHIN: Duration = Duration::from_secs(120);
 /// Timeout for a call to the leader, which may be paused or cut off.
 const CALL_MAX: Duration = Duration::from_secs(3);
 
-/// Secrets directories: that of the nodes, and one that keeps every key there has been.
+/// The nodes' secrets directory, and a second directory that also keeps all earlier encryption keys.
 const SECRETS: &str = "/secrets";
 const ALL_SECRETS: &str = "/all-secrets";
 
@@ -71,7 +71,7 @@ pub(crate) struct BackupDisk {
 struct Harm {
     /// Whether a restore may need a corrupted object that the last successful test restore did not read.
     is_corrupt: bool,
-    /// All keys there have been, newest first.
+    /// All encryption keys used so far, newest first.
     keys: Vec<String>,
 }
 
@@ -126,8 +126,7 @@ impl BackupDisk {
         paths
     }
 
-    /// Deletes the log object that has `newer` objects after it, as a lifecycle rule or a slip of the hand might. Returns
-    /// `None` if there is no such object.
+    /// Deletes one log object, chosen by the number of `newer` objects. Returns `None` if there is no such object.
     pub(crate) async fn lose_log_object(&self, newer: usize) -> Option<()> {
         self.disk.remove(self.objects("log").iter().nth_back(newer)?).await.ok()
     }
@@ -168,7 +167,7 @@ impl BackupDisk {
         });
     }
 
-    /// Injects one fault, and ends it again unless it is lasting damage.
+    /// Injects one fault. A temporary fault, such as a full disk, ends before this function returns.
     async fn hurt(&self, cluster: &Cluster, rng: &mut SmallRng, harm: &mut Harm) {
         let objects = self.objects(if rng.random_bool(0.7) { "log" } else { "base" });
         // Prefer the newest objects, because only they are part of the current chain.
@@ -316,7 +315,8 @@ impl BackupDisk {
         let (mut harm, revision, began) = (self.harm.lock().await, cluster.observer().revision(), Instant::now());
         let mut problem = String::new();
         while began.elapsed() < HEALTHY_WITHIN {
-            // Stand in for the daily test restore. All other faults must mend without being asked about.
+            // Run the daily test restore now, because only it detects corruption. The leader must repair all other
+            // faults by itself.
             if harm.is_corrupt {
                 self.check_test_restore(cluster, &mut harm).await;
             }

@@ -20,7 +20,7 @@ use crate::disk;
 use crate::net::{Weather, gossip_addr};
 use crate::seed;
 
-/// Each of these seeds has a continuous backup. Of the other seeds, one in five has.
+/// The seeds in this range always enable the continuous backup. Of the other seeds, one in five enables it.
 const BACKUP_SEEDS: std::ops::Range<u64> = 1_000_000_000..2_000_000_000;
 
 /// Range of TTLs for keys and leases, in milliseconds. Chosen so that some expire during an election and others after

@@ -214,7 +214,8 @@ impl ServerVerifier {
 
     /// Creates a verifier that trusts the system's `roots` and requires the certificate to match the host name.
     ///
-    /// A node certificate is not enough here, because the same CAs may also issue them for other clusters.
+    /// Being a node certificate is not sufficient here, because the system's CAs may also sign the nodes of other
+    /// clusters.
     fn of_system(
         roots: &[CertificateDer<'static>],
         revoked: &[CertificateRevocationListDer<'static>],

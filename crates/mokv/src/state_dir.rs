@@ -8,6 +8,6 @@ use crate::serve::host;
 
 /// Returns `$XDG_STATE_HOME/mokv`, by default `~/.local/state/mokv`. Returns `None` if neither variable is usable.
 pub(crate) fn state_dir() -> Option<PathBuf> {
-    // Treat root like any other user, because `/var/lib/mokv` is for the data of nodes.
+    // Use the home directory for root too, because `/var/lib/mokv` is reserved for node data.
     Host { is_root: false, ..host() }.state_dir().filter(|dir| dir.is_absolute())
 }

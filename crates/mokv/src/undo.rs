@@ -83,7 +83,7 @@ type Write = (Bytes, Change);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Differences {
     writes: Vec<Write>,
-    /// Differences that are left alone, because the key has or had a lease or a TTL.
+    /// Changes that are not restored, because the key has or had a lease or a TTL.
     expiring: Vec<Write>,
 }
 

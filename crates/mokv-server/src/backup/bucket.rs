@@ -50,10 +50,10 @@ pub(super) struct Bucket {
     with_checksum: Option<Arc<dyn ObjectStore>>,
     /// Whether the bucket has refused an upload without a checksum.
     needs_checksum: AtomicBool,
-    /// Whether listings arrive in ascending order. Those of S3's directory buckets do not.
+    /// Whether the bucket lists objects in ascending order. S3 directory buckets do not.
     is_sorted: bool,
     folder: Path,
-    /// The folder's name with percent signs, accents and the like encoded, as release `15c221b` wrote it.
+    /// The percent-encoded folder name, which release `15c221b` used.
     encoded_folder: Path,
 }
 
@@ -123,7 +123,7 @@ impl Bucket {
             }
         };
         let encoded_folder = Path::from(folder);
-        // Take the name literally, as `aws s3` does, unless it is not a valid object name.
+        // Use the folder name as it was typed, as `aws s3` does. Encode it only if it is not a valid object name.
         let folder = Path::parse(folder).unwrap_or_else(|_| encoded_folder.clone());
         let needs_checksum = AtomicBool::new(false);
         Ok(Self { url: url.to_owned(), store, with_checksum, needs_checksum, is_sorted, folder, encoded_folder })
@@ -137,7 +137,7 @@ impl Bucket {
         let first = self.store.list(Some(&self.encoded_folder)).next().await;
         match first {
             Some(Ok(_)) => Ok(Self { folder: self.encoded_folder.clone(), ..self }),
-            // Credentials that are limited to the literal folder cannot have written to the other one.
+            // Ignore a 403 error. If these credentials cannot list the encoded folder, they never wrote a backup there.
             Some(Err(error)) if !in_full(&error).contains("403 Forbidden") => Err(self.failed("", &error)),
             _ => Ok(self),
         }

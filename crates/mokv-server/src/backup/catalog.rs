@@ -54,7 +54,8 @@ pub struct Catalog {
     proofs: BTreeSet<ProofName>,
 }
 
-/// How much time has certainly passed, for deciding what has expired. The default trusts no clock.
+/// Evidence of how old the newest snapshot is, used to decide what has expired. The default assumes that no time has
+/// passed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Elapsed {
     /// Time since the newest snapshot was taken, in milliseconds.
@@ -103,7 +104,7 @@ impl Catalog {
         Self { logs, ..self }
     }
 
-    /// Leaves out the objects that `notes` call damaged.
+    /// Removes the objects that `notes` mark as damaged.
     pub(super) fn without_damaged(mut self, notes: &[Note]) -> Self {
         for note in notes {
             match note {
@@ -115,7 +116,7 @@ impl Catalog {
         self
     }
 
-    /// Leaves out the snapshots that `is_kept` rejects.
+    /// Keeps only the snapshots for which `is_kept` returns `true`.
     pub(super) fn retain_bases(&mut self, is_kept: impl Fn(&BaseName) -> bool) {
         self.bases.retain(|base, _| is_kept(base));
     }
@@ -146,7 +147,8 @@ impl Catalog {
         (0..count).map(|number| PartName { base, number, is_last: number + 1 == count }).collect()
     }
 
-    /// Returns the record of the most recent successful test restore. It goes by log index, because clocks can jump.
+    /// Returns the record of the most recent successful test restore. Records are compared by log index, because clocks
+    /// can jump.
     pub fn proof(&self) -> Option<ProofName> {
         self.proofs().max_by_key(|proof| proof.index)
     }
@@ -235,8 +237,8 @@ impl Catalog {
 
     /// Returns the age of each snapshot in milliseconds, oldest first. A jump of the clock adds at most one day.
     ///
-    /// A running cluster takes a snapshot every day. A longer step between two snapshots is downtime or a wrong clock,
-    /// and counts as one day unless the target's clock confirms it.
+    /// A running cluster takes a snapshot every day, so a longer interval between two snapshots means downtime or a
+    /// wrong clock. Such an interval counts as one day, unless the bucket's own timestamps confirm it.
     pub(super) fn ages(&self, elapsed: Elapsed) -> Vec<u64> {
         let times: Vec<i128> = self.bases.keys().map(|base| base.time_ms.into()).collect();
         let Some(&newest) = times.last() else { return Vec::new() };
@@ -244,7 +246,7 @@ impl Catalog {
         let steps: Vec<i128> = times.windows(2).map(|pair| (pair[1] - pair[0]).clamp(-day, day)).chain([0]).collect();
         let (mut counted, mut latest) = (steps.iter().sum::<i128>(), None);
         let age = |(time, step): (&i128, &i128)| {
-            // A snapshot is never older than an earlier one, and a time in the future says nothing.
+            // Ignore timestamps in the future, and never treat a snapshot as older than the snapshots before it.
             latest = latest.max(Some(*time).filter(|time| *time <= newest));
             let by_clock = latest.filter(|_| elapsed.is_newest_confirmed).map_or(0, |latest| newest - latest);
             let age = u64::try_from(counted.max(by_clock)).unwrap_or(0);
@@ -254,7 +256,7 @@ impl Catalog {
         times.iter().zip(&steps).map(age).collect()
     }
 
-    /// Like [`Catalog::expired`], but also counts the time that has `elapsed`.
+    /// Like [`Catalog::expired`], but adds the time since the newest snapshot to each snapshot's age.
     pub(super) fn expired_after(&self, keep_ms: u64, elapsed: Elapsed) -> Expired {
         let (bases, ages) = (self.bases(), self.ages(elapsed));
         let Some(newest) = bases.last() else { return Expired::default() };

@@ -1,4 +1,4 @@
-//! The leader's check that the target really holds a complete chain from a snapshot to the newest change.
+//! Checks on the leader that the backup has a snapshot and every log entry after it.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ use crate::store::features::PERMISSIONS;
 /// Timeout for writing the cluster's record of its backup.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Minimum interval between snapshots for damage that only another node sees. That node may just have a wrong key.
+/// Minimum interval between repair snapshots when a follower reports damage that the leader cannot confirm. The
+/// follower may simply have the wrong encryption key.
 const OBLIGING_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Shipper<'_> {
@@ -40,7 +41,7 @@ impl Shipper<'_> {
         record
     }
 
-    /// Checks that a backup directory is not the bare mount point of its share, and keeps the cluster's record current.
+    /// Fails if the backup directory is an unmounted share. Also updates the cluster's replicated record of its backup.
     pub(super) async fn confirm_location(&self) -> Result<(), BackupError> {
         let (node, target, mut record) = (self.backup.node(), self.backup.target(), self.record());
         if target.is_directory() {
@@ -57,7 +58,8 @@ impl Shipper<'_> {
         recorded.map_err(|error| BackupError::Local(format!("failed to record the backup's location: {error}")))
     }
 
-    /// Lists the backup, and notes in the ledger how far it can be restored and whether it needs a new snapshot.
+    /// Lists the backup's objects. Records the last restorable revision in the ledger, and whether a new snapshot is
+    /// needed.
     pub(super) async fn check(&mut self) -> Result<(), BackupError> {
         let known = self.ledger().clone();
         let keys = self.backup.target().key_ids().await?;
@@ -93,8 +95,8 @@ impl Shipper<'_> {
         self.write_origins(&notes).await
     }
 
-    /// Returns whether the backup once had more than the snapshot `base` and the log up to `safe`. This leader knows that
-    /// from its ledger, and earlier leaders have left notes.
+    /// Returns whether objects newer than the snapshot `base` or the log position `safe` have disappeared. The evidence
+    /// is this leader's ledger and the notes of earlier leaders.
     fn has_lost(&self, known: &Ledger, notes: &[Note], base: Option<BaseName>, safe: End) -> bool {
         let shows_loss = |note: &Note| match note {
             Note::Alive { index, base: noted, .. } => {
@@ -110,13 +112,14 @@ impl Shipper<'_> {
         self.backup.node().store().stats().applied.map_or(0, |applied| applied.index)
     }
 
-    /// Downloads the few objects that may be damaged or under another key. Returns the defect if there is one.
+    /// Downloads the objects that may be damaged or encrypted with an old key. Returns a description of the first
+    /// problem.
     async fn read_objects(&mut self, found: &mut Found, keys: Option<KeyIds>) -> Result<Option<String>, BackupError> {
         let Some(base) = found.base else { return Ok(Some("the backup has no usable snapshot".into())) };
         let (keyed, mut newest) = (Some((base, keys.map(|keys| keys.current))), None);
         if self.keyed != keyed {
             self.keyed = None;
-            // Stop here if the key is wrong. Every object would look damaged, although the old key may come back.
+            // Stop if the encryption key does not match. Otherwise intact objects would be marked as damaged for good.
             if let Some(defect) = self.check_key(&found.outline.catalog, base).await? {
                 return Ok(Some(defect));
             }
@@ -129,7 +132,7 @@ impl Shipper<'_> {
     }
 
     fn note(&self, base: Option<BaseName>, safe: End, defect: Option<String>, has_other_keys: bool, catalog: &Catalog) {
-        // A test restore that is dated far in the future ran under a wrong clock, and its age is unknown.
+        // Ignore test restores with a timestamp far in the future, because a wrong clock wrote that timestamp.
         let latest_ms = self.backup.now_ms().saturating_add(DAY_MS);
         let proven_ms = catalog.proofs().map(|proof| proof.time_ms).filter(|time_ms| *time_ms <= latest_ms).max();
         self.backup.inner.ledger.send_modify(|ledger| {
@@ -150,7 +153,7 @@ impl Shipper<'_> {
     async fn list(&self, from: u64) -> Result<Found, BackupError> {
         let target = &**self.backup.target();
         let Outline { catalog, notes } = Outline::read(target, &self.folder, from).await?;
-        // Ignore objects beyond this node's log. They come from a newer leader, or are not this cluster's at all.
+        // Ignore objects with entries that this node has not applied. A newer leader or another cluster wrote them.
         let applied = self.applied();
         let mut catalog = catalog.without_damaged(&notes);
         catalog.retain_bases(|base| base.index <= applied);
@@ -162,7 +165,8 @@ impl Shipper<'_> {
         Ok(Found { outline: Outline { catalog, notes }, base, logs })
     }
 
-    /// Reads the last part of `base`. Returns the defect unless it is under the current key.
+    /// Downloads the last part of the snapshot `base`. Returns a description of the problem if the current key did not
+    /// encrypt it.
     ///
     /// Fails if the part is encrypted and this node has no key, so that an encrypted backup stays encrypted.
     async fn check_key(&self, catalog: &Catalog, base: BaseName) -> Result<Option<String>, BackupError> {
@@ -179,7 +183,8 @@ impl Shipper<'_> {
         Ok(Some(defect.into()))
     }
 
-    /// Reads the suspect objects and `also`, and leaves a note for each damaged one. Returns the defect if `base` is affected.
+    /// Downloads the objects reported as damaged, plus `also`, and marks each damaged object with a note. Returns the
+    /// problem if the damage prevents a restore from the snapshot `base`.
     async fn read_suspects(
         &mut self,
         base: BaseName,
@@ -200,7 +205,7 @@ impl Shipper<'_> {
             if !fetched.is_ok_and(|fetched| fetched.is_authentic && is_intact(&fetched.bytes)) {
                 let reason = format!("{path} is damaged");
                 if is_in_chain {
-                    // Show the damage at once, because the target may refuse the note.
+                    // Report the damage before writing the note, because the write may fail.
                     self.backup.inner.ledger.send_modify(|ledger| ledger.defect = Some(reason.clone()));
                     defect = Some(reason);
                 }
@@ -222,7 +227,8 @@ impl Shipper<'_> {
     async fn write_origins(&self, notes: &[Note]) -> Result<(), BackupError> {
         for id in self.record().ancestors {
             if !notes.iter().any(|note| matches!(note, Note::Origin { ancestor, .. } if *ancestor == id)) {
-                // Date the note after the ancestor's last sign of life, because the ancestor's clock may have been ahead.
+                // Use a timestamp no earlier than the ancestor's last upload, because the ancestor's clock may have
+                // been ahead.
                 let last_ms =
                     Cluster::read(&**self.backup.target(), id.clone()).await?.map_or(0, |ancestor| ancestor.last_ms);
                 let note = Note::Origin { time_ms: self.backup.now_ms().max(last_ms), ancestor: id };

@@ -1,13 +1,13 @@
 //! Finds the log entry that was current at a given time, even if a leader's clock has jumped. This module does no I/O.
 //!
-//! Each entry carries the leader's wall clock and the cluster time. Cluster time never runs faster than real time, so a
-//! correct wall clock never falls behind it. That tells a clock that was corrected from one that became wrong.
+//! Each log entry has two timestamps: the leader's wall clock and the cluster time. Cluster time never runs faster than
+//! real time. A wall clock that advanced less than the cluster time must therefore have been set back.
 
 use super::names::LogName;
 
 pub(super) const DAY_MS: u64 = 86_400_000;
 
-/// The clocks of two leaders may differ by this many milliseconds without counting as a jump.
+/// Maximum difference in milliseconds between two leaders' clocks that does not count as a clock jump.
 pub(super) const SKEW_MS: u64 = 2000;
 
 /// The times of one log entry.
@@ -20,7 +20,7 @@ pub(super) struct Stamp {
 }
 
 impl Stamp {
-    /// Returns whether the wall clock has kept up with real time since the `earlier` entry.
+    /// Returns whether the wall clock advanced at least as much as the cluster time since the `earlier` entry.
     fn keeps_up_with(self, earlier: Self) -> bool {
         let passed = if earlier.cluster_ms == 0 { 0 } else { self.cluster_ms.saturating_sub(earlier.cluster_ms) };
         self.wall_ms.saturating_add(SKEW_MS) >= earlier.wall_ms.saturating_add(passed)
@@ -32,7 +32,8 @@ impl Stamp {
 pub(super) struct Reading {
     /// Index of the first entry after the time, or `None` if the log has no such entry.
     pub(super) next: Option<u64>,
-    /// A second, earlier candidate for `next`. It is set if the clock showed the time twice, and either could be true.
+    /// An earlier log index that also matches the time. Set only if a clock was set back, so that the time occurred
+    /// twice.
     pub(super) rival: Option<u64>,
 }
 
@@ -46,7 +47,8 @@ pub(super) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_m
         } else if reading.next.is_none() {
             before = stamp;
         } else if highest - stamp.wall_ms > SKEW_MS {
-            // The clock was set back. If it now continues where it was before, only the entries in between were wrong.
+            // The clock was set back. If that only undid an earlier jump forward, ignore the timestamps between the two
+            // jumps.
             let rival = reading.next.filter(|_| !stamp.keeps_up_with(before));
             (reading, before, highest) = (Reading { next: None, rival: reading.rival.or(rival) }, stamp, 0);
         }
@@ -54,11 +56,11 @@ pub(super) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_m
     reading
 }
 
-/// Returns the log objects that must be downloaded to find `time_ms`: those near that time or near a jump of the clock.
-/// The names of all other objects already show whether they come before or after it.
+/// Returns the log objects that must be downloaded to locate `time_ms`: the objects near that time or near a clock
+/// jump. For all other objects, the timestamp in the name is enough.
 pub(super) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
     let is_later = |log: &LogName| log.time_ms > time_ms;
-    // The clock passes the time, or is set back, between these two objects or within the second one.
+    // The second object may contain the requested time or a clock jump.
     let turns = |pair: &&[LogName]| match is_later(&pair[0]) {
         false => is_later(&pair[1]),
         true => pair[1].time_ms.saturating_add(SKEW_MS) < pair[0].time_ms,
@@ -95,10 +97,10 @@ mod tests {
 
     #[test]
     fn a_time_that_was_shown_twice_has_two_readings() {
-        // The clock falls two hours behind. Entry 3 is really at minute 610, although it looks later than entry 1.
+        // The clock is set back by two hours. The true time of entry 3 is minute 610.
         let behind = [(480, 1), (600, 121), (490, 131), (620, 141)];
         assert_eq!(reading(&behind, 495), (Some(4), Some(2)));
-        // The clock is two hours ahead for two entries, and real time gets there later.
+        // Two entries are stamped two hours too late. Later entries then have the same timestamps.
         let ahead = [(500, 1), (621, 2), (623, 4), (504, 5), (630, 131)];
         assert_eq!(reading(&ahead, 622), (Some(5), Some(3)));
     }

@@ -18,7 +18,7 @@ use super::{Backup, BackupError, Moment};
 /// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Time in milliseconds that a test restore waits for the leader to check, repair and upload.
+/// Timeout in milliseconds for the leader to check and update the backup before a test restore.
 const LEADER_WITHIN_MS: u64 = 30_000;
 
 /// Periodically verifies the backup with a test restore. The leader does this only if it is the sole voter.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use mokv_proto::inspect::BackupHealth;
 
-/// A change may wait this much longer than the upload interval.
+/// Maximum time by which an upload may be late before the backup counts as failing.
 const LATE_AFTER: Duration = Duration::from_secs(60);
 
-/// The leader checks the backup every minute. After this long without an answer from the target, its result is outdated.
+/// The backup's health becomes unknown if the target has not responded for this long.
 const OUTDATED_AFTER: Duration = Duration::from_secs(180);
 
-/// A test restore runs every day. The backup is not trusted after this long without one.
+/// The backup's health becomes unknown if no daily test restore has passed for this long.
 const UNPROVEN_AFTER: Duration = Duration::from_secs(3 * 86_400);
 
 /// What the leader knows about the backup.
@@ -21,7 +21,7 @@ pub(super) struct Facts<'a> {
     pub(super) error: Option<&'a str>,
     /// The defect that the last check found, unless a new snapshot has repaired it.
     pub(super) defect: Option<&'a str>,
-    /// Time since the target last answered a check or took a part of a snapshot. `None` before the first check.
+    /// Time since the last successful check or snapshot upload request. `None` before the first check.
     pub(super) heard_ago: Option<Duration>,
     /// Whether this leader has stored everything that the cluster had when its term began.
     pub(super) has_uploaded: bool,

@@ -22,10 +22,10 @@ const RETRY: Duration = Duration::from_secs(10);
 /// A listing that takes less time than this is repeated whenever someone asks for the backup's status.
 const CHEAP: Duration = Duration::from_millis(300);
 
-/// Maximum number of recent snapshots that are downloaded to see whether the keys can decrypt them.
+/// Maximum number of snapshots to download when testing which ones the configured keys can decrypt.
 const TRIED_MAX: usize = 64;
 
-/// What earlier listings have shown. It is locked during a listing.
+/// Cached results of earlier listings.
 #[derive(Debug, Default)]
 pub(super) struct Memo {
     took: Option<Duration>,
@@ -50,7 +50,7 @@ pub(super) async fn run(backup: &Backup, folder: &str) {
 }
 
 impl Backup {
-    /// Lists the history again if that is cheap, and otherwise waits until it is known.
+    /// Updates the list of restorable periods if the last listing was fast. Then waits until the list is available.
     pub(super) async fn refresh_history(&self, folder: &str) {
         let mut memo = self.inner.memo.lock().await;
         if memo.took.is_some_and(|took| took < CHEAP) {
@@ -64,7 +64,7 @@ impl Backup {
 
     async fn list_history(&self, folder: &str, memo: &mut Memo) -> Result<(), TargetError> {
         let (target, began, breaks) = (&**self.target(), Instant::now(), self.inner.ledger.borrow().breaks);
-        // If this listing is cancelled because it takes too long, it must not count as cheap.
+        // Clear the duration first, so that a listing that times out is not remembered as fast.
         memo.took = None;
         let Outline { catalog, notes } = Outline::read(target, folder, 0).await?;
         let mut catalog = catalog.without_damaged(&notes);
@@ -88,8 +88,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Returns the log index of each tried snapshot, and whether its key is gone. The same holds for the objects that
-    /// follow it, because the leader uploads a snapshot whenever the key changes.
+    /// Maps the log index of each tested snapshot to whether its encryption key is missing. The log objects after a
+    /// snapshot use the same key, because the leader uploads a snapshot whenever the key changes.
     async fn under_lost_keys(
         &self,
         folder: &str,
@@ -113,8 +113,8 @@ impl Backup {
     }
 }
 
-/// Adds `log` to `runs`, merging it with the runs that it touches. A run stands for consecutive log objects. Objects must
-/// be added in the order of their last entries.
+/// Adds `log` to `runs`, a list of contiguous log ranges, and merges ranges that overlap or adjoin. Objects must be
+/// added in the order of their last entries.
 fn extend(runs: &mut Vec<LogName>, mut log: LogName) {
     while let Some(run) = runs.pop_if(|run| run.last + 1 >= log.first) {
         (log.first, log.revision) = (log.first.min(run.first), log.revision.max(run.revision));

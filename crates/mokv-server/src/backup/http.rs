@@ -46,8 +46,8 @@ impl Connector {
             let parsed = options.get_config_value(&key).map(|text| humantime::parse_duration(&text)).transpose();
             parsed.map_err(|error| format!("invalid {}: {error}", key.as_ref()))
         };
-        // Follow no redirect. A request is signed for one host, and a redirect could turn an upload into a download that
-        // looks like a success.
+        // Do not follow redirects. A request is signed for one host, and a redirect could turn a PUT into a GET that
+        // appears to succeed.
         let mut client = Client::builder().tls_backend_preconfigured(self.tls.clone()).redirect(Policy::none());
         if let Some(limit) = duration(ClientConfigKey::Timeout)? {
             client = client.timeout(limit);

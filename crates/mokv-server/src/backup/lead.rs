@@ -19,13 +19,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum backoff between failed attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// After a check, requests for another are ignored for this many times its duration, so that they cannot delay uploads.
+/// Limits how often clients can trigger checks, so that checks cannot delay uploads. The pause after a check is its
+/// duration times this factor.
 const REST_PER_CHECK: u32 = 4;
 
 /// Polling interval while waiting for the store.
 pub(super) const POLL: Duration = Duration::from_millis(100);
 
-/// Interval at which the leader looks whether the store has changes that the backup lacks.
+/// Interval at which the leader checks for changes that have not been uploaded yet.
 const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request to check the backup now.
@@ -43,22 +44,22 @@ pub(super) struct Shipper<'a> {
     pub(super) backup: &'a Backup,
     pub(super) cluster_id: String,
     pub(super) folder: String,
-    /// Index of the last entry that need not be uploaded. `None` until the first check.
+    /// Log index after which the next upload starts. `None` until the first check.
     pub(super) shipped: Option<u64>,
     /// ID of the entry at `shipped`, if this leader uploaded it.
     pub(super) last: Option<LogId>,
     /// When this leader last uploaded log entries.
     pub(super) logged: Option<Instant>,
-    /// The last note that the cluster is alive, and when it was written.
+    /// The latest [`Note::Alive`], and the time at which this leader wrote it.
     pub(super) alive: Option<(Note, Instant)>,
     pub(super) logs_since_base: usize,
-    /// The snapshot that was last found to be under the current key, and that key.
+    /// The last snapshot whose encryption was checked, and the fingerprint of its key.
     pub(super) keyed: Option<(BaseName, Option<u64>)>,
-    /// The keys at the last check.
+    /// Fingerprints of the encryption keys at the last check.
     pub(super) keys: Option<KeyIds>,
     /// Objects to read at the next check, as paths within the cluster's folder.
     pub(super) suspects: BTreeSet<String>,
-    /// When a snapshot was last uploaded for damage that this node could not see itself.
+    /// Time of the last repair snapshot for damage that a follower reported and this node could not confirm.
     pub(super) obliged: Option<Instant>,
 }
 
@@ -79,7 +80,8 @@ pub(super) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
 
 async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>) {
     let node = backup.node();
-    // Wait for the entries of earlier terms. Also wait for a restore, so that half of one never becomes a backup.
+    // Wait until the entries of earlier terms are applied. Also wait until any restore has finished, so that partial
+    // data is never backed up.
     let cluster_id = loop {
         let is_current = node.store().stats().applied.is_some_and(|applied| applied.term == term);
         match node.data_dir().identity().cluster_id.filter(|_| is_current && !node.awaits_restore()) {
@@ -105,7 +107,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
     tokio::join!(biased; shipper.run(requests), watch_lag(backup), history::run(backup, &folder), retention::run(backup, &cluster_id));
 }
 
-/// Notes when the backup falls behind. This runs beside the uploads, because an upload can hang.
+/// Records when the backup starts to lag behind the store. This is a separate task, because an upload can hang.
 async fn watch_lag(backup: &Backup) {
     loop {
         let (content, _) = Content::of(backup.node().store());
@@ -154,7 +156,7 @@ impl Shipper<'_> {
             if let Some(pause) = backoff {
                 // Check before the next upload, because the failed attempt may have partly succeeded.
                 (check_at, upload_at) = (now + pause, now + pause);
-                // The target may be full of expired objects.
+                // Delete expired objects now, in case the upload failed because the target is full.
                 self.backup.inner.expiry_due.notify_one();
             }
             self.note_result(error);
@@ -173,7 +175,8 @@ impl Shipper<'_> {
         });
     }
 
-    /// Checks the backup if `checks` is set, repairs any defect, and uploads new entries if `uploads` is set.
+    /// Runs one backup cycle. `checks` requests a check of the stored objects, and `uploads` an upload of new log
+    /// entries. Any defect is repaired.
     async fn round(&mut self, checks: bool, uploads: bool) -> Result<(), BackupError> {
         let checks = checks || self.backup.target().key_ids().await? != self.keys;
         if !checks && !self.has_news() {

@@ -1,4 +1,4 @@
-//! What the leader knows about the backup. Its checks and uploads write this down, and status requests read it.
+//! The leader's in-memory record of the backup's state. Checks and uploads update it, and status requests read it.
 
 use tokio::time::Instant;
 
@@ -11,10 +11,10 @@ use crate::store::{Stats, Store};
 pub(super) struct Content([u64; 5]);
 
 impl Content {
-    /// Stands for some earlier content, and equals that of no store.
+    /// A placeholder for outdated content. It never equals the content of a real store.
     pub(super) const OLDER: Self = Self([u64::MAX; 5]);
 
-    /// Returns the store's content, and statistics that are at least as new.
+    /// Returns a summary of the store's content, and the statistics that the summary is based on.
     pub(super) fn of(store: &Store) -> (Self, Stats) {
         let rules = store.access().version();
         let stats = store.stats();
@@ -34,7 +34,7 @@ pub(super) struct Ledger {
     /// When the store was first seen to have changes that the backup lacks.
     pub(super) behind_since: Option<Instant>,
     pub(super) checked: Option<Instant>,
-    /// When the target last answered a check or took a part of a snapshot.
+    /// Time of the last successful check or snapshot upload request.
     pub(super) heard: Option<Instant>,
     pub(super) error: Option<String>,
     /// Why the backup needs a new snapshot.
@@ -43,9 +43,10 @@ pub(super) struct Ledger {
     pub(super) uploading: Option<BaseName>,
     /// Unix time in milliseconds of the last successful test restore, or 0.
     pub(super) proven_ms: u64,
-    /// The restorable time ranges, as of the last full listing. The end of the last range is outdated: use `safe`.
+    /// The restorable time ranges at the last full listing. The last range has grown since then, and now ends at
+    /// `safe`.
     pub(super) history: Option<Vec<Span>>,
-    /// Counts how often `history` has become outdated, so that a listing that began earlier is not used.
+    /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(super) breaks: u64,
     /// Why expired objects could not be deleted.
     pub(super) expiry_error: Option<String>,

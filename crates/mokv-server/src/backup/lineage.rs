@@ -14,13 +14,14 @@ use super::target::{Target, TargetError};
 use super::{BackupError, Moment, written};
 use crate::types::units::millis;
 
-/// A leader that has uploaded nothing for this long leaves a note that it is still running.
+/// Interval at which an idle leader writes a note to show that the cluster is still running.
 pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 
-/// A cluster that has shown no sign of life for this long had stopped, or could not upload.
+/// A cluster counts as stopped if it has written nothing to the backup for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(180);
 
-/// Release `15c221b` recorded no ancestors, but each of its restores raised the revision by at least this much.
+/// A cluster whose first snapshot has at least this revision was restored from a backup. This identifies restores by
+/// release `15c221b`, which did not record their source.
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
 
 /// Maximum number of ancestors that a cluster remembers.
@@ -44,7 +45,7 @@ pub(super) struct Cluster {
     pub(super) last_ms: u64,
     /// Time and revision of the last write in the backup.
     newest: (u64, u64),
-    /// Whether the cluster leaves notes while it is idle. If it does not, silence does not mean that it has stopped.
+    /// Whether the cluster writes notes while it is idle. Older releases do not, so their idle clusters look stopped.
     notes_life: bool,
 }
 
@@ -91,7 +92,8 @@ impl Cluster {
     /// Returns whether this cluster has replaced `earlier`: both have the same data, and `earlier` stopped first.
     pub(super) fn succeeds(&self, earlier: &Self) -> bool {
         let is_related = self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id));
-        // Limit the allowance for a fast clock, because a note that was lost is written again with a later time.
+        // Allow for an ancestor whose clock was ahead, but only by a few minutes. A lost note is rewritten with a later
+        // time, which must not count.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
         self.id != earlier.id && is_related && earlier.last_ms <= took_over_ms
     }
@@ -247,7 +249,7 @@ pub async fn known_until(target: &dyn Target, time_ms: u64) -> Result<u64, Backu
     Ok(location.at(location.latest()?, Moment::Time(time_ms))?.last_ms)
 }
 
-/// Hands `record` on to the cluster `heir`. The record's previous cluster becomes the nearest ancestor.
+/// Transfers `record` to the restored cluster `heir`, and adds the previous cluster to its ancestors.
 pub(super) fn hand_on(record: &mut BackupRecord, heir: &str) {
     if record.cluster_id != heir && !record.ancestors.iter().any(|id| id == heir) {
         let parent = std::mem::replace(&mut record.cluster_id, heir.to_owned());

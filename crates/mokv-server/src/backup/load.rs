@@ -38,7 +38,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// Memory in bytes that the store needs for a key, beyond the key's size in a snapshot.
 const KEY_OVERHEAD_BYTES: u64 = 48;
 
-/// The process's memory is measured each time the restored data has grown by this fraction of the node's memory.
+/// Number of times that the process's memory is measured while a restore grows to the maximum size.
 const MEASUREMENTS: u64 = 48;
 
 /// The allocator returns freed memory to the operating system within this time.
@@ -67,8 +67,8 @@ pub(super) struct Room<'a> {
 }
 
 impl Room<'_> {
-    /// Runs `job` on a thread of its own, so that a node keeps serving. The allocator also releases that thread's memory
-    /// once the store is dropped, where a long-lived thread would hold on to it while the next restore runs.
+    /// Runs `job` on a new thread, so that the node keeps serving requests. A short-lived thread also lets the
+    /// allocator release the memory sooner.
     async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, BackupError> {
         let Some(tasks) = self.tasks else { return Ok(job()) };
         let done = tasks.compute("backup-load", job).await;
@@ -93,7 +93,8 @@ enum Stop {
     /// Stop partway through a log entry that contains several writes. The fields are the entry's index and the revision
     /// to stop at.
     Within(u64, u64),
-    /// Stop once an encrypted object has confirmed everything up to the entry with this index.
+    /// Stop at the first encrypted object at or after this log index. Its state hash authenticates the unencrypted
+    /// objects before it.
     Confirmed(u64),
 }
 
@@ -104,7 +105,8 @@ struct Replay {
     restored: Restored,
     /// Index of the last applied entry.
     index: u64,
-    /// Path of an unencrypted object that was replayed. It is cleared once a later encrypted object's state hash matches.
+    /// Path of the first unencrypted object that has not been authenticated yet by the state hash in a later encrypted
+    /// object.
     unconfirmed: Option<String>,
 }
 
@@ -292,7 +294,8 @@ impl<'a> Restoring<'a> {
                     let Err(error) = self.replay(&mut replay, stop).await else { return Ok(replay) };
                     self.discard(replay).await;
                     return Err(match (error, damaged) {
-                        // Name the damaged snapshot, because it is the reason why the gap matters.
+                        // Report the damaged snapshot instead of the gap. With that snapshot intact, the restore would
+                        // have started after the gap.
                         (BackupError::Gap(revision), Some(BackupError::Damaged { object, problem, .. })) => {
                             let problem = format!("{problem}; the log from an older snapshot has a gap");
                             BackupError::Damaged { object, problem, revision }
@@ -375,7 +378,7 @@ impl<'a> Restoring<'a> {
             };
             *replay = match self.room.run(apply).await? {
                 Ok(Ok(next)) => next,
-                // Part of the object was applied, so no other object can take its place.
+                // The object was partly applied, so the replay cannot continue with another copy of these entries.
                 Ok(Err(problem)) => return Err(self.damaged(path, problem, revision)),
                 Err(problem) => return Ok(Some((log, self.damaged(path, problem, revision)))),
             };

@@ -15,11 +15,11 @@ use super::target::{Target, TargetError};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 
-/// Prefixes of the markers that an operator and a cluster write.
+/// Name prefixes of the marker folders that `mokv backup init` and the cluster create.
 const BY_OPERATOR: &str = ".mokv-init-";
 const BY_CLUSTER: &str = ".mokv-backup-";
 
-/// The folder in which `mokv backup verify` tries its rights.
+/// The folder in which `mokv backup verify` tests its permissions.
 pub(super) const CHECK_FOLDER: &str = "check";
 
 /// Maximum length of each list in a cluster's record.
@@ -49,13 +49,14 @@ fn is_marker(folder: &str) -> bool {
     folder.starts_with(BY_OPERATOR) || folder.starts_with(BY_CLUSTER)
 }
 
-/// Returns whether a location that has these top-level `folders` and no backup is known to be the right one.
+/// Returns whether a new cluster may start empty, given the top-level `folders` of a location that has no backup.
 pub(super) fn is_first_installation(folders: &[String], is_directory: bool) -> bool {
     let is_ours = |folder: &String| is_marker(folder) || is_cluster_id(folder) || folder == CHECK_FOLDER;
     folders.iter().any(|folder| folder.starts_with(BY_OPERATOR)) || (!is_directory && folders.iter().all(is_ours))
 }
 
-/// Checks that the directory `target` is the one in `record`, or one that the cluster may switch to. Updates `record`.
+/// Checks that the directory `target` has an acceptable marker, and adds the marker to `record`. A directory that the
+/// cluster has never used gets a new marker.
 pub(super) async fn confirm(tasks: &Tasks, target: &dyn Target, record: &mut BackupRecord) -> Result<(), BackupError> {
     // Ignore differences in spelling, such as a trailing slash.
     let path = Path::new(&target.name()).components().collect::<PathBuf>().display().to_string();
@@ -71,7 +72,8 @@ pub(super) async fn confirm(tasks: &Tasks, target: &dyn Target, record: &mut Bac
     Err(BackupError::Unmarked(path))
 }
 
-/// Returns whether `folders` include a marker that the cluster uses or has never seen. If so, updates `record`.
+/// Returns whether `folders` include the cluster's current marker or a new one. A new marker replaces the current one
+/// in `record`.
 fn adopt(record: &mut BackupRecord, path: &str, mut folders: Vec<String>) -> bool {
     folders.retain(|folder| is_marker(folder) && !record.former_markers.contains(folder));
     if folders.is_empty() {

@@ -132,7 +132,7 @@ pub enum BackupError {
     /// A cluster's folder has log objects or notes, but no complete snapshot. Contains the folder's path or URL.
     #[error("{0} has lost all its snapshots and cannot be restored. Bring them back, or move the folder away")]
     NoSnapshot(String),
-    /// A key is set, but this object is not encrypted, and no encrypted object continues it.
+    /// An encryption key is configured, but the object is unencrypted and no later encrypted object authenticates it.
     #[error(
         "{0} is not encrypted although backup.key is set, so anyone could have written it. If you trust it, restore \
          with `mokv snapshot restore --allow-unencrypted` or the setting restore-unencrypted"
@@ -262,13 +262,13 @@ pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> R
     Ok((load::load(target, &cluster.folder(), moment).await?, highest))
 }
 
-/// Returns how far to advance the `restored` revision, so that it ends up `bump` beyond the `highest` one given out.
-/// A `bump` of 0 keeps the revision, for inspecting old data.
+/// Returns the number of revisions to skip after restoring the revision `restored`. The new revision is `bump` higher
+/// than `highest`, the highest revision used so far. If `bump` is 0, nothing is skipped.
 pub(crate) fn revisions_to_skip(restored: u64, highest: u64, bump: u64) -> u64 {
     if bump == 0 { 0 } else { bump.saturating_add(highest.saturating_sub(restored)) }
 }
 
-/// Describes an unusable object. An object that cannot be decrypted may be intact.
+/// Formats the error for an unusable object. A decryption failure may only mean that a key is missing.
 fn damage(problem: &str) -> String {
     match problem {
         sealed::DECRYPTION_FAILED => {

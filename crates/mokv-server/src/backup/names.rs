@@ -70,7 +70,7 @@ pub enum Note {
         time_ms: u64,
         /// Index of the last log entry in the backup.
         index: u64,
-        /// Log index of the newest snapshot. From this, a new leader can tell that the snapshot has vanished.
+        /// Log index of the newest snapshot. A new leader uses it to detect that the snapshot was deleted.
         base: u64,
     },
     /// The cluster was restored from another cluster, directly or through further restores.
@@ -104,7 +104,7 @@ impl Note {
         }
     }
 
-    /// Returns the note that calls the object at `path` damaged. The path is relative to the cluster's folder.
+    /// Returns the note that marks the object at `path` as damaged. The path is relative to the cluster's folder.
     pub fn of_damaged(path: &str) -> Option<Self> {
         match path.split_once('/')? {
             ("log", name) => LogName::parse(name).map(Self::DamagedLog),

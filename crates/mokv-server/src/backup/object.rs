@@ -60,7 +60,8 @@ pub(super) fn encode_log(
 }
 
 pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
-    // A gzip file ends with its uncompressed size. Reserving that avoids the garbage that a growing buffer leaves.
+    // Allocate the buffer once, using the uncompressed size at the end of the gzip file. A growing buffer would waste
+    // memory.
     let size = bytes.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
     let mut plain = Vec::with_capacity(size.min(RESERVED_BYTES_MAX));
     GzDecoder::new(bytes).read_to_end(&mut plain).map_err(|error| error.to_string())?;

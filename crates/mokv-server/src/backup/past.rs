@@ -19,7 +19,8 @@ const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(200);
 
-/// The store at an earlier point in time. A node has room for only one, so others wait until it is closed.
+/// A copy of the store at an earlier time. To limit memory use, a node keeps only one such copy, and other requests
+/// wait.
 #[derive(Debug)]
 pub struct Past<'a> {
     /// Store revision at that time.
@@ -52,7 +53,8 @@ impl Backup {
         loop {
             let state = self.ask_leader(BackupRequest::default()).await.state.unwrap_or_default();
             let revision = *revision.get_or_insert(state.revision.max(self.node().store().revision()));
-            // If the leader knows nothing, what is already stored may still be enough.
+            // If the leader cannot report the backup's state, list the backup directly. It may already cover the
+            // moment.
             let last = match state.spans.last() {
                 Some(span) => End { index: 0, revision: span.revision, time_ms: span.until_ms },
                 None => match self.own_ledger().await {
@@ -64,7 +66,7 @@ impl Backup {
                 // This moment means whatever the backup has now.
                 Moment::Newest => true,
                 Moment::Revision(wanted) => last.revision >= wanted,
-                // A time in the future comes from a wrong clock, and says nothing.
+                // Ignore a timestamp in the future, because a wrong clock wrote it.
                 Moment::Time(time_ms) => last.time_ms > time_ms && last.time_ms <= state.now_ms + SKEW_MS,
             };
             if is_covered || last.revision >= revision {

@@ -92,8 +92,8 @@ impl Place {
         Self { tasks, disk, options, allows_unencrypted: false, opened: Mutex::default() }
     }
 
-    /// Sets whether a restore accepts unencrypted objects although a key is set. By default, it accepts them only if a
-    /// later encrypted object continues them.
+    /// Sets whether a restore accepts unencrypted objects when an encryption key is configured. By default, it accepts
+    /// them only if a later encrypted object authenticates them.
     #[must_use]
     pub fn allow_unencrypted(self, allows_unencrypted: bool) -> Self {
         Self { allows_unencrypted, ..self }

@@ -1,5 +1,5 @@
-//! Deletes what is past the retention period. This runs beside the uploads and writes nothing, so it neither delays them
-//! nor needs free space.
+//! Deletes backup objects that are older than the retention period. This task runs separately from the uploads, so it
+//! never delays them. It writes nothing, so it also works on a full target.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::types::units::millis;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// An incomplete snapshot that is this many milliseconds old has been given up.
+/// Age in milliseconds at which an incomplete snapshot counts as abandoned.
 const ABANDONED_MS: u64 = 3_600_000;
 
 /// The suffix of a file whose upload to a directory was interrupted.
@@ -34,7 +34,7 @@ pub(super) async fn run(backup: &Backup, cluster_id: &str) {
             if let Some(error) = error.as_ref().filter(|_| ledger.expiry_error.is_none() && ledger.error.is_none()) {
                 tracing::warn!("{error}");
             }
-            // While uploads fail too, their error says it all.
+            // Hide this error while uploads are failing, because both have the same cause.
             ledger.expiry_error = error.filter(|_| ledger.error.is_none());
         });
         sleep(INTERVAL_MIN).await;
@@ -76,7 +76,8 @@ impl Retention<'_> {
         Ok(())
     }
 
-    /// Returns how much time has certainly passed. The leader's wall clock counts only as far as another clock agrees.
+    /// Returns a lower bound for the age of the newest snapshot. The wall clock may have jumped, so the age is capped
+    /// by the monotonic clock.
     async fn elapsed(&mut self, folder: &str, newest: BaseName) -> Result<Elapsed, TargetError> {
         let (_, seen) =
             *self.newest.insert(self.newest.filter(|(known, _)| *known == newest).unwrap_or((newest, Instant::now())));
@@ -136,7 +137,8 @@ impl Retention<'_> {
                 parts.iter().filter(|part| part.is_last == is_last).map(|part| part_path(folder, part)).collect();
             self.target.delete_all(&paths).await?;
         }
-        // Keep recent entries even if their snapshot has vanished, because someone may be able to bring it back.
+        // Keep recent log objects even if their snapshot is missing, because an operator may be able to recover the
+        // snapshot.
         let recent = self.backup.now_ms().saturating_sub(self.keep_ms())..=self.backup.now_ms();
         let is_expired = |name: &str| match name.strip_suffix(UNFINISHED) {
             Some(_) => true,

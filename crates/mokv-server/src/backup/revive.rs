@@ -66,8 +66,8 @@ enum ReviveError {
     Interrupted(&'static str),
 }
 
-/// Restores the backup in `target` if this node becomes the leader of a new cluster. `backup_to` is where the cluster
-/// keeps its own backup. If there is one, this task never ends, and warns whenever another restore would not work.
+/// Restores the backup in `target` if this node becomes the leader of a new cluster. If the cluster has its own backup
+/// in `backup_to`, the task then keeps checking that a future restore would find that backup.
 pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn Target>>) {
     restore_if_new(&node, &*target, backup_to.as_deref()).await;
     if let Some(backup_to) = backup_to {
@@ -172,7 +172,8 @@ async fn revive(
     installed.map(|()| Some(revision))
 }
 
-/// Records that the restore has begun or is not needed. Does nothing if any leader has already decided that.
+/// Records in the replicated state that the restore has begun or is not needed. Does nothing if that is already
+/// recorded.
 async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
     let edit = |rules: &mut Rules| {
         if rules.restore() == Restore::None && node.awaits_restore() {
@@ -237,7 +238,8 @@ impl Installing<'_> {
         Ok(())
     }
 
-    /// Moves the pairs of `copy` into the cluster. Deleting them from `copy` keeps this node from holding them twice.
+    /// Moves the key-value pairs from `copy` into the cluster. Each batch is deleted from `copy` afterwards, to save
+    /// memory.
     async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
         let now_ms = copy.cluster_time().as_millis();
         let with_time_left = |pair: internal::Pair| match pair.deadline_ms {
@@ -256,7 +258,7 @@ impl Installing<'_> {
         }
     }
 
-    /// Replicates one step. The memory quota does not apply, so that a store that was full comes back too.
+    /// Replicates one step of the restore. The memory quota is ignored, so that a store that was full can be restored.
     async fn step(&self, step: Step) -> Result<(), ReviveError> {
         if !self.node.log().has_room() {
             return Err(RequestError::DiskFull.into());

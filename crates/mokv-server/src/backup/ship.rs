@@ -33,7 +33,7 @@ const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 /// snapshot if that is larger.
 const BASE_LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// If the newest snapshot's time is this many milliseconds in the future, the clock was wrong. A new one is uploaded.
+/// A new snapshot is uploaded if the newest one is dated more than this many milliseconds in the future.
 const FUTURE_MS: u64 = 300_000;
 
 fn not_copied(what: &str, error: impl std::fmt::Display) -> BackupError {
@@ -66,8 +66,8 @@ impl Shipper<'_> {
     /// Takes a snapshot of the current state and uploads it to the backup.
     pub(super) async fn add_base(&mut self) -> Result<(), BackupError> {
         let (node, ledger) = (self.backup.node(), &self.backup.inner.ledger);
-        // Write an entry first. It makes this snapshot sort after all earlier ones, and after a change of the key, it
-        // gives the older objects an encrypted successor. A snapshot is still useful without it.
+        // Append a log entry first, so that this snapshot has a higher index than all earlier ones. After encryption
+        // was enabled, that entry also authenticates the older objects. A failure is harmless.
         if node.log().has_room() {
             drop(node.propose(Group::new([&command::expire_keys()])).await);
         }
@@ -88,7 +88,7 @@ impl Shipper<'_> {
         let uploaded = self.put_parts(&snapshot, base, &mut parts).await;
         ledger.send_modify(|ledger| ledger.uploading = None);
         if let Err(error) = uploaded {
-            // Give the space back. Parts that remain are deleted along with expired objects.
+            // Delete the uploaded parts to free space. If that fails, the retention task deletes them later.
             drop(self.backup.target().delete_all(&parts).await);
             return Err(error);
         }
@@ -126,7 +126,8 @@ impl Shipper<'_> {
                 self.keep_logging().await?;
             }
         }
-        // Bring the log up to the snapshot first, so that a new leader finds no gap before it.
+        // Upload the log entries up to the snapshot first, so that a new leader does not find a gap before the
+        // snapshot.
         if self.can_log() {
             self.add_log().await?;
         }
@@ -218,8 +219,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Leaves a note that the cluster is alive, at the start of a term, after a new snapshot, and whenever it has been
-    /// idle for a while. A restore can then tell an idle cluster from one that has stopped.
+    /// Writes a note that the cluster is running: at the start of a term, after a new snapshot, and regularly while
+    /// idle. A restore uses the note to distinguish an idle cluster from a stopped one.
     pub(super) async fn note_alive(&mut self) -> Result<(), BackupError> {
         let is_recent = |at: Instant| at.elapsed() < ALIVE_INTERVAL;
         let Ledger { base, safe, .. } = *self.ledger();
@@ -234,7 +235,7 @@ impl Shipper<'_> {
             (self.backup.target(), Note::Alive { time_ms: self.backup.now_ms(), index: safe.index, base });
         target.put(&note_path(&self.folder, &note), Bytes::new()).await?;
         if let Some((previous, _)) = self.alive.replace((note, Instant::now())) {
-            // If the note remains, it is deleted along with expired objects.
+            // Ignore an error, because the retention task also deletes old notes.
             drop(target.delete(&note_path(&self.folder, &previous)).await);
         }
         Ok(())

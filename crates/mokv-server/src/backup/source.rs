@@ -46,7 +46,7 @@ pub(super) struct Source<'a> {
 pub(super) enum Position {
     /// After the entry with this index.
     After(u64),
-    /// After the entry with this index, or later: the next entry is missing or unreadable.
+    /// The log has a gap after the entry with this index, and the requested time may be inside the gap.
     BeforeGap(u64),
     /// At the end of the backup.
     End,
@@ -69,8 +69,8 @@ impl<'a> Source<'a> {
         let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
             return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));
         };
-        // The time of a snapshot may be wrong too. So look at the log from the snapshot before, and continue past the
-        // next snapshot whose time no later one contradicts.
+        // A snapshot's timestamp may be wrong too. Search from one snapshot earlier, up to a snapshot whose timestamp
+        // is consistent with all later ones.
         let first = bases[..last].iter().rposition(|base| base.time_ms <= time_ms).unwrap_or(last);
         let is_plausible = |at: &usize| bases[*at..].iter().all(|later| later.time_ms >= bases[*at].time_ms);
         let until = (last + 1..bases.len()).find(is_plausible).unwrap_or(bases.len() - 1);
@@ -89,7 +89,7 @@ impl<'a> Source<'a> {
                 None => return Ok(position(start, &bases[..=last], &path, &opened, time_ms)),
             }
         }
-        // Let the replay run into the first unreadable object and report it.
+        // Treat the unreadable object as a gap. The replay then fails at that object and reports it.
         Ok(Position::BeforeGap(bases[last].index))
     }
 
@@ -128,7 +128,7 @@ fn position(
     time_ms: u64,
 ) -> Position {
     let of_base = |base: &BaseName| Stamp { index: base.index, wall_ms: base.time_ms, cluster_ms: 0 };
-    // A snapshot stands in for the entries that a gap before it has lost.
+    // If the log has a gap before a snapshot, use the snapshot's timestamp for the missing entries.
     let in_gap = |end: u64, next: u64| {
         bases.iter().filter(move |base| base.index > end && base.index < next && base.time_ms <= time_ms).map(of_base)
     };
@@ -146,7 +146,7 @@ fn position(
     let last_before =
         |next: u64| stamps.iter().rfind(|stamp| stamp.index < next).map_or(start.index, |stamp| stamp.index);
     let before = last_before(next.unwrap_or(u64::MAX));
-    // The replay from `before` must reach `next`, or entries of unknown time are missing in between.
+    // Check that the log has no gap between `before` and `next`. The requested time could be inside such a gap.
     let mut reached = before;
     for log in path {
         if log.first <= reached + 1 {

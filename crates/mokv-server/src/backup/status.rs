@@ -20,7 +20,7 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::types::units::millis;
 
-/// Time that a status request waits for a fresh check. After that, it gets the result of the previous check.
+/// Timeout for a fresh check during a status request. After the timeout, the request returns the previous result.
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
 
 /// Time allowed for the leader's answer to arrive, in addition to the time for its check.
@@ -59,7 +59,7 @@ impl Backup {
     pub async fn state(&self) -> GetBackupResponse {
         let request = BackupRequest { check_within_ms: millis(CHECK_WITHIN), ..BackupRequest::default() };
         let mut state = self.ask_leader(request).await.state.unwrap_or_default();
-        // Without an answer from the leader, at least show what could be restored.
+        // If the leader does not respond, list the backup directly to show what can be restored.
         if state.checked_ago_ms.is_none()
             && let Ok(Ok(ledger)) = timeout(CHECK_WITHIN, self.own_ledger()).await
         {
@@ -73,7 +73,7 @@ impl Backup {
     pub fn known_state(&self) -> GetBackupResponse {
         self.with_own_warning(match self.node().raft().is_leader() {
             true => self.describe(&self.inner.ledger.borrow()),
-            // The lag metric is the leader's alone.
+            // Only the leader reports the lag.
             false => GetBackupResponse { lag_ms: None, now_ms: self.now_ms(), ..self.inner.heard.borrow().clone() },
         })
     }
@@ -185,7 +185,7 @@ impl Backup {
         let catalog = read_newest(&**self.target(), &folder).await?;
         let base = catalog.newest_base().ok_or_else(|| BackupError::Empty(self.target().name()))?;
         let (safe, now) = (catalog.end_of(base), Instant::now());
-        // The oldest change that is missing is younger than the newest one that is stored.
+        // Use the age of the newest stored change as an upper bound for the lag.
         let age = Duration::from_millis(self.now_ms().saturating_sub(safe.time_ms));
         Ok(Ledger {
             base: Some(base),

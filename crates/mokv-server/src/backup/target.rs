@@ -40,9 +40,9 @@ pub struct Listed {
 /// The contents of an object, and how they were encrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Object {
-    /// The object is stored as a new object would be: under the current key, or unencrypted if no key is set.
+    /// The object is encrypted with the current key, or is unencrypted and no key is configured.
     Current(Bytes),
-    /// The object is encrypted with a key that is only kept for reading.
+    /// The object is encrypted with an older key from `backup.key`.
     UnderOlderKey(Bytes),
     /// The object is unencrypted although a key is set. Anyone who can write to the target could have made it.
     Unencrypted(Bytes),
@@ -201,7 +201,7 @@ impl Target for Folder {
             disk.create_dir(disk::parent(&path)).await?;
             let written = disk::write_atomically(&*disk, &path, &bytes).await;
             if written.is_err() {
-                // Give the space back. If this fails too, the leader deletes the file along with expired objects.
+                // Delete the partial file to free space. If that fails too, the retention task deletes it later.
                 drop(disk.remove(&disk::unfinished(&path)).await);
             }
             written

@@ -15,7 +15,7 @@ pub(crate) trait BackupSource: Send + Sync {
     /// Returns the state of the backup as this node last saw it. Does no I/O.
     fn known_state(self: Arc<Self>) -> GetBackupResponse;
 
-    /// Answers another node, which takes this node for the leader.
+    /// Handles a follower's request for the backup's state.
     fn answer(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
 }
 

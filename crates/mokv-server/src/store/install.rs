@@ -59,9 +59,10 @@ impl State {
         true
     }
 
-    /// While a backup is being installed, returns a key that all keys installed so far are less than.
+    /// Returns an exclusive upper bound for the keys restored so far, or `None` if no restore is in progress.
     ///
-    /// A snapshot must stop there. Keys that arrive later have old revisions, so its read view would not hide them.
+    /// A snapshot must end at this bound. Keys that are restored later keep their old revisions, so the snapshot's read
+    /// view would include them.
     pub(super) fn installed_until(&self) -> Option<Bytes> {
         self.access.is_restoring().then(|| [self.pairs.last_key().unwrap_or_default(), &[0]].concat().into())
     }

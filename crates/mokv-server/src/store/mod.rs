@@ -595,7 +595,7 @@ impl Shared {
             self.has_permissions.store(access.rules().mode() != Mode::Off, Ordering::Release);
             let restore = access.rules().restore();
             self.access.send_replace(Arc::new(access));
-            // Open a restored cluster last, so that no client is checked against the earlier rules.
+            // Mark the restore as done last, so that no client request is checked against the old access rules.
             self.restore.store(restore.into(), Ordering::Release);
         }
     }

@@ -116,7 +116,7 @@ pub struct Checkpoint {
     pub(super) access: Option<internal::Access>,
     pub(super) compacted: u64,
     pub(super) last_changes: Option<internal::LastChanges>,
-    /// If set, keys from this one on are not part of the checkpoint, although the view shows them.
+    /// Exclusive upper bound for the keys in the checkpoint. Set only during a restore.
     pub(super) end: Option<Bytes>,
 }
 

@@ -268,7 +268,7 @@ impl Copy {
         self.leases.compare(&mut self.to.ledger, self.options.prefix.is_empty()).await
     }
 
-    /// Checks which keys in `lingering` have expired at the target, and copies the new values that waited for that.
+    /// Copies the new values of the `lingering` keys whose old values have now expired at the target.
     async fn replace_lingering(&mut self) -> Result<(), Failure> {
         let mut writes = Vec::new();
         for key in self.lingering.keys().cloned().collect::<Vec<_>>() {

@@ -4,7 +4,7 @@ use mokv_proto::etcd::mvccpb::KeyValue;
 
 use super::ledger::Copied;
 
-/// Limits for replacing keys at the target that no import has written. A limit of 0 protects all such keys.
+/// Revision limits for replacing target keys that the import did not write itself. A limit of 0 protects all such keys.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Allowance {
     /// A key that differs from the source is overwritten if its `mod_revision` is at most this.

@@ -56,8 +56,8 @@ pub(crate) fn start(node: &Node, expired: Expired) {
     node.tasks().spawn(watch_for_stalls(node.clone()));
 }
 
-/// Protects the leases while the log holds entries that full disks keep from being committed. Renewals wait behind those
-/// entries, so without this every lease would expire as soon as the disks have room again.
+/// Extends all leases while full disks prevent log entries from being committed. Clients cannot renew their leases
+/// then, so every lease would otherwise expire as soon as space is freed.
 async fn watch_for_stalls(node: Node) {
     let mut shortage = node.inner.shortage.clone();
     while shortage.wait_for(|shortage| shortage.of_disk).await.is_ok() {

@@ -20,7 +20,7 @@ use crate::store::{ChunkLimit, KeyRange, Pair};
 /// Limits on the pairs in each streamed response.
 const MESSAGE: ChunkLimit = ChunkLimit { entries_max: 4096, bytes_max: 256 << 10 };
 
-/// A client that takes no response for this long is cut off, because it keeps all others from reading the backup.
+/// Timeout for the client to read a response. A stalled client would block all other reads of the backup.
 const READER_PATIENCE: Duration = Duration::from_secs(30);
 
 type Responses = mpsc::Sender<Result<ReadPastResponse, Status>>;
@@ -89,8 +89,8 @@ pub(super) async fn read_past(
         drop(responses.send(sent.map(|()| ReadPastResponse::default())).await);
     });
     let first = received.recv().await.unwrap_or_else(|| Err(stopping()))?;
-    // The task ends with an empty response. Without it, the node is stopping, and the client must not take what it has
-    // received for the whole range.
+    // The task sends an empty response when it is done. If that response is missing, the node is stopping. Return an
+    // error then, so that the client does not use an incomplete range.
     let rest = stream::unfold(Some(received), async |received| {
         let mut received = received?;
         match received.recv().await.unwrap_or_else(|| Err(stopping())) {

@@ -44,8 +44,8 @@ impl MemoryPlan {
         Self { history, log_cache, quota }
     }
 
-    /// Returns the part of `budget` that is left for the store and one copy of it. Two full stores fit, although a
-    /// store may exceed its quota by the writes that were in flight.
+    /// Returns the part of `budget` that is available for the store and one copy of it. This is a little more than
+    /// twice the quota, because writes in flight can exceed the quota.
     pub(in crate::server) fn states(&self, budget: u64) -> u64 {
         budget.saturating_sub(BASE / 2 + self.history + self.log_cache).max(STATES * CACHE_MIN)
     }

@@ -57,7 +57,7 @@ struct Inner {
 
 #[derive(Default)]
 struct Kept {
-    /// Progress of the restore when the deadlines were built.
+    /// The restore state at the time when the deadlines were computed.
     restore: Restore,
     lessor: LeaseDeadlines,
     sweep_at: usize,
