@@ -53,7 +53,7 @@ pub(super) struct Bucket {
     /// Whether the bucket lists objects in ascending order. S3 directory buckets do not.
     is_sorted: bool,
     folder: Path,
-    /// The percent-encoded folder name, which release `15c221b` used.
+    /// The percent-encoded folder name. Older releases wrote their backups there, and those backups must stay readable.
     encoded_folder: Path,
 }
 

@@ -43,8 +43,7 @@ pub(super) struct Ledger {
     pub(super) uploading: Option<BaseName>,
     /// Unix time in milliseconds of the last successful test restore, or 0.
     pub(super) proven_ms: u64,
-    /// The restorable time ranges at the last full listing. The last range has grown since then, and now ends at
-    /// `safe`.
+    /// The time ranges that could be restored when all objects were last listed. Later uploads extend the newest range.
     pub(super) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(super) breaks: u64,

@@ -20,8 +20,8 @@ pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 /// A cluster counts as stopped if it has written nothing to the backup for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(180);
 
-/// A cluster whose first snapshot has at least this revision was restored from a backup. This identifies restores by
-/// release `15c221b`, which did not record their source.
+/// Minimum revision of a restored cluster. Older releases did not record restores, so a high first revision is the only
+/// sign of one.
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
 
 /// Maximum number of ancestors that a cluster remembers.
@@ -37,7 +37,7 @@ pub(super) struct Cluster {
     pub(super) id: String,
     ancestors: Vec<String>,
     began_ms: u64,
-    /// The latest time in the notes about ancestors. It is after `began_ms` if an ancestor's clock was ahead.
+    /// Timestamp of the newest [`Note::Origin`]. It is later than `began_ms` if an ancestor's clock was ahead.
     origin_ms: u64,
     /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
     oldest: Option<(u64, u64)>,

@@ -378,7 +378,7 @@ impl<'a> Restoring<'a> {
             };
             *replay = match self.room.run(apply).await? {
                 Ok(Ok(next)) => next,
-                // The object was partly applied, so the replay cannot continue with another copy of these entries.
+                // Fail the restore, because the store already contains some entries of the damaged object.
                 Ok(Err(problem)) => return Err(self.damaged(path, problem, revision)),
                 Err(problem) => return Ok(Some((log, self.damaged(path, problem, revision)))),
             };

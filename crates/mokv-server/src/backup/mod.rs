@@ -262,8 +262,8 @@ pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> R
     Ok((load::load(target, &cluster.folder(), moment).await?, highest))
 }
 
-/// Returns the number of revisions to skip after restoring the revision `restored`. The new revision is `bump` higher
-/// than `highest`, the highest revision used so far. If `bump` is 0, nothing is skipped.
+/// Returns how many revisions a restored cluster must skip so that it reuses none. The result is the distance from
+/// `restored` to `highest`, plus `bump` as a margin. If `bump` is 0, nothing is skipped.
 pub(crate) fn revisions_to_skip(restored: u64, highest: u64, bump: u64) -> u64 {
     if bump == 0 { 0 } else { bump.saturating_add(highest.saturating_sub(restored)) }
 }

@@ -173,7 +173,7 @@ impl Shipper<'_> {
             }
             next += 1;
         }
-        // The share may have gone away during the upload.
+        // Check the directory again, because a network share may have been unmounted during the upload.
         self.confirm_location().await?;
         let is_behind = Content::of(node.store()).0 != content;
         self.backup.inner.ledger.send_modify(|ledger| {
