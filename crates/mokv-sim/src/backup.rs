@@ -197,7 +197,7 @@ impl BackupDisk {
                 "the key changes"
             }
             (6, _) => {
-                self.unmount(cluster).await;
+                self.unmount(cluster, None).await;
                 "unmounted"
             }
             (7, _) => {
@@ -231,13 +231,16 @@ impl BackupDisk {
         }
     }
 
-    /// Unmounts the share for one check, which must not find the backup healthy.
-    async fn unmount(&self, cluster: &Cluster) {
+    /// Unmounts the share, waits for `span`, and verifies that the leader's next check does not find the backup healthy.
+    pub(crate) async fn unmount(&self, cluster: &Cluster, span: Option<Duration>) {
         let leader = cluster.leader().and_then(|host| cluster.running(host));
         if leader.is_none_or(|leader| leader.node.store().access().rules().backup().is_none()) {
             return;
         }
         self.is_away.store(true, Ordering::Relaxed);
+        if let Some(span) = span {
+            sleep(span).await;
+        }
         if self.checked_state(cluster).await.is_some() {
             self.trace.violate(format_args!("the backup is healthy on the local disk below the mount point"));
         }

@@ -252,6 +252,13 @@ impl Cluster {
         Some(())
     }
 
+    /// Unmounts the backup's share for `span`, and checks that the backup does not count as healthy by then.
+    pub async fn unmount_backup(&self, span: Duration) {
+        if let Some(backup) = self.backup() {
+            backup.unmount(self, Some(span)).await;
+        }
+    }
+
     /// Returns the shared backup disk, or `None` if backups are disabled.
     pub(crate) fn backup(&self) -> Option<&BackupDisk> {
         self.inner.backup.as_ref()

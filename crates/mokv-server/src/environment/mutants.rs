@@ -53,6 +53,7 @@ mod active {
                             | Self::BackupForgetsEarly
                             | Self::BackupKeepsSecret
                             | Self::BackupTrustsMemory
+                            | Self::BackupOnLocalDisk
                             | Self::HalfRestoreServed
                             | Self::InstallOfAnotherTerm
                     )

@@ -191,3 +191,24 @@ fn planted_restore_stops_silently() {
     activate(Some(Mutant::RestoreStopsSilently));
     s73_restore_from_a_damaged_backup_serves_the_right_state_or_none();
 }
+
+/// The share stays away for long enough that a leader could upload a whole new backup to the local disk.
+#[test]
+fn s74_the_backup_never_becomes_healthy_below_the_mount_point() {
+    let with_backup = |seed| Plan { backup: true, ..three(seed) };
+    each_seed(0..2, with_backup, |world| async move {
+        set(&mut client_at(&world, 0, 900), "kept").await?;
+        sleep(STORED_WITHIN).await;
+        world.cluster.unmount_backup(Duration::from_secs(90)).await;
+        Ok(())
+    });
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "below the mount point")]
+fn planted_backup_on_local_disk() {
+    use mokv_server::environment::mutants::{Mutant, activate};
+    activate(Some(Mutant::BackupOnLocalDisk));
+    s74_the_backup_never_becomes_healthy_below_the_mount_point();
+}
