@@ -1,6 +1,7 @@
 //! Point-in-time restore. Loads the last snapshot before the requested point, then replays the log with the same code
 //! that a running node uses. Every kind of restore goes through here, and gets the requested state or an error.
 
+use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use tokio::time::sleep;
 
 use super::listing::{LogPages, Logs};
 use super::names::{BaseName, LogName, log_path, part_path};
-use super::object::{LogObject, decode_log, unpack};
+use super::object::{LogObject, decode_log, uncompressed_size, unpack};
 use super::source::{self, Fetched, Source, fetch};
-use super::target::Target;
+use super::target::{Target, TargetError};
 use super::{BackupError, Catalog, Moment};
 use crate::environment::mutants::mutant;
 use crate::environment::process::ProcessStats;
@@ -32,7 +33,7 @@ const GROUP_BYTES_MAX: u64 = 2 << 20;
 /// Number of groups that are downloaded ahead of the replay.
 const GROUPS_AHEAD: usize = 2;
 
-/// Number of snapshot bytes to decompress at a time.
+/// Number of uncompressed bytes to load between two checks of the memory use.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// Memory in bytes that the store needs for a key, beyond the key's size in a snapshot.
@@ -98,6 +99,30 @@ enum Stop {
     Confirmed(u64),
 }
 
+/// The result of downloading a log object. See [`fetch`].
+struct Download {
+    log: LogName,
+    path: String,
+    fetched: Result<Result<Fetched, String>, TargetError>,
+}
+
+/// The reason why a log object could not be applied.
+enum Halt {
+    Target(TargetError),
+    /// The store is unchanged, so the replay can use another object that has the same entries.
+    Unreadable {
+        log: LogName,
+        path: String,
+        problem: String,
+    },
+    /// The store already contains some entries of the damaged object. `revision` is the revision before them.
+    Wrong {
+        path: String,
+        problem: String,
+        revision: u64,
+    },
+}
+
 /// The progress of a log replay.
 #[derive(Clone)]
 struct Replay {
@@ -122,6 +147,32 @@ impl Replay {
             Stop::At(revision) => self.revision() >= revision,
             Stop::Confirmed(index) => self.index >= index && self.unconfirmed.is_none(),
         }
+    }
+
+    /// Applies objects from the front of `waiting`, up to `stop` or about [`PIECE_BYTES`] of entries. Small objects are
+    /// applied together, because starting a thread for each would take longer than downloading it.
+    fn apply_some(&mut self, waiting: &mut VecDeque<Download>, stop: Stop) -> Result<(), Halt> {
+        let mut applied_bytes = 0;
+        while applied_bytes < PIECE_BYTES
+            && !self.is_at(stop)
+            && let Some(Download { log, path, fetched }) = waiting.pop_front()
+        {
+            let unreadable = |problem| Halt::Unreadable { log, path: path.clone(), problem };
+            let Fetched { bytes, is_authentic } = fetched.map_err(Halt::Target)?.map_err(unreadable)?;
+            let object = decode_log(&bytes).map_err(unreadable)?;
+            let range = [object.entries.first(), object.entries.last()].map(|end| Some(end?.log_id.index));
+            if range != [Some(log.first), Some(log.last)] {
+                return Err(unreadable("its entries do not match its name".into()));
+            }
+            let revision = self.revision();
+            self.apply(&path, &object, is_authentic, stop).map_err(|problem| Halt::Wrong {
+                path,
+                problem,
+                revision,
+            })?;
+            applied_bytes += uncompressed_size(&bytes);
+        }
+        Ok(())
     }
 
     /// Applies the new entries of a log object, up to `stop`. Returns the problem if the object is wrong.
@@ -357,32 +408,31 @@ impl<'a> Restoring<'a> {
         stop: Stop,
     ) -> Result<Option<(LogName, BackupError)>, BackupError> {
         let Source { target, folder, .. } = self.source;
-        let download = |log: LogName| async move { (log, fetch(target, &log_path(folder, &log)).await) };
+        let download = |log: LogName| async move {
+            let path = log_path(folder, &log);
+            Download { fetched: fetch(target, &path).await, log, path }
+        };
         let groups = stream::iter(groups).map(|group| join_all(group.into_iter().map(download)));
         // Read ahead only from a bucket. A directory answers quickly, so that would just take memory.
         let ahead = if target.is_directory() { 1 } else { GROUPS_AHEAD };
-        let mut objects = std::pin::pin!(groups.buffered(ahead).flat_map(stream::iter));
-        while !replay.is_at(stop)
-            && let Some((log, fetched)) = objects.next().await
-        {
-            let (path, revision) = (log_path(folder, &log), replay.revision());
-            let (fetched, mut next, name) = (fetched?, replay.clone(), path.clone());
-            let apply = move || {
-                let Fetched { bytes, is_authentic } = fetched?;
-                let object = decode_log(&bytes)?;
-                let range = [object.entries.first(), object.entries.last()].map(|end| Some(end?.log_id.index));
-                if range != [Some(log.first), Some(log.last)] {
-                    return Err("its entries do not match its name".to_owned());
+        let (mut groups, mut waiting) = (std::pin::pin!(groups.buffered(ahead)), VecDeque::new());
+        while !replay.is_at(stop) {
+            if waiting.is_empty() {
+                let Some(group) = groups.next().await else { break };
+                waiting = group.into();
+            }
+            let mut next = replay.clone();
+            let applied;
+            (applied, *replay, waiting) =
+                self.room.run(move || (next.apply_some(&mut waiting, stop), next, waiting)).await?;
+            match applied {
+                Ok(()) => self.check_room(replay.restored.store.stats().memory_bytes).await?,
+                Err(Halt::Target(error)) => return Err(error.into()),
+                Err(Halt::Unreadable { log, path, problem }) => {
+                    return Ok(Some((log, self.damaged(path, problem, replay.revision()))));
                 }
-                Ok(next.apply(&name, &object, is_authentic, stop).map(|()| next))
-            };
-            *replay = match self.room.run(apply).await? {
-                Ok(Ok(next)) => next,
-                // Fail the restore, because the store already contains some entries of the damaged object.
-                Ok(Err(problem)) => return Err(self.damaged(path, problem, revision)),
-                Err(problem) => return Ok(Some((log, self.damaged(path, problem, revision)))),
-            };
-            self.check_room(replay.restored.store.stats().memory_bytes).await?;
+                Err(Halt::Wrong { path, problem, revision }) => return Err(self.damaged(path, problem, revision)),
+            }
         }
         Ok(None)
     }

@@ -60,10 +60,8 @@ pub(super) fn encode_log(
 }
 
 pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
-    // Allocate the buffer once, using the uncompressed size at the end of the gzip file. A growing buffer would waste
-    // memory.
-    let size = bytes.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
-    let mut plain = Vec::with_capacity(size.min(RESERVED_BYTES_MAX));
+    // Allocate the buffer once, because a growing buffer would waste memory.
+    let mut plain = Vec::with_capacity((uncompressed_size(bytes) as usize).min(RESERVED_BYTES_MAX));
     GzDecoder::new(bytes).read_to_end(&mut plain).map_err(|error| error.to_string())?;
     let mut rest = Bytes::from(plain);
     let head = BackupHead::decode_length_delimited(&mut rest).map_err(|error| error.to_string())?;
@@ -77,6 +75,11 @@ pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
     }
     let state_hash = head.state_hash.as_ref().try_into().ok().map(StateHash::from_bytes);
     Ok(LogObject { entries, state_hash })
+}
+
+/// Returns the size that the gzip file `bytes` states in its last four bytes.
+pub(super) fn uncompressed_size(bytes: &[u8]) -> u64 {
+    bytes.last_chunk().map_or(0, |size| u32::from_le_bytes(*size).into())
 }
 
 /// Returns a copy of `batch` without the token signing key. Otherwise anyone who can read the backup could impersonate
