@@ -17,7 +17,7 @@ use super::source::{self, Fetched, Source, fetch};
 use super::target::{Target, TargetError};
 use super::{BackupError, Catalog, Moment};
 use crate::environment::mutants::mutant;
-use crate::environment::process::ProcessStats;
+use crate::environment::process;
 use crate::environment::runtime::Tasks;
 use crate::raft::snapshot::codec::{Block, Decoder};
 use crate::raft::snapshot::push_block;
@@ -39,8 +39,11 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// Memory in bytes that the store needs for a key, beyond the key's size in a snapshot.
 const KEY_OVERHEAD_BYTES: u64 = 48;
 
-/// Number of times that the process's memory is measured while a restore grows to the maximum size.
-const MEASUREMENTS: u64 = 48;
+/// The process's memory is measured each time the restored data has grown by this many bytes.
+const MEASURE_BYTES: u64 = 4 << 20;
+
+/// Memory in bytes that a restore may add between two measurements, including its buffers.
+const HEADROOM_BYTES: u64 = 16 << 20;
 
 /// The allocator returns freed memory to the operating system within this time.
 const RELEASED_WITHIN: Duration = Duration::from_millis(1100);
@@ -61,8 +64,8 @@ pub struct Restored {
 #[derive(Clone, Copy)]
 pub(super) struct Room<'a> {
     pub(super) bytes_max: u64,
-    /// While the whole process uses more memory than this, the restore slows down.
-    pub(super) crowded_from: u64,
+    /// Memory in bytes that the whole process may use. The restore fails before it would exceed this.
+    pub(super) budget: Option<u64>,
     /// A node's tasks, or `None` if nothing else runs in this process.
     pub(super) tasks: Option<&'a Tasks>,
 }
@@ -225,10 +228,7 @@ impl Replay {
 ///
 /// Fails if the backup is inaccessible or corrupt, or does not cover `moment`.
 pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<Restored, BackupError> {
-    Restoring::open(target, folder, Room { bytes_max: u64::MAX, crowded_from: u64::MAX, tasks: None })
-        .await?
-        .load(moment)
-        .await
+    Restoring::open(target, folder, Room { bytes_max: u64::MAX, budget: None, tasks: None }).await?.load(moment).await
 }
 
 /// A restore from one cluster's backup.
@@ -320,20 +320,20 @@ impl<'a> Restoring<'a> {
         BackupError::Damaged { object, problem, revision }
     }
 
-    /// Fails if `bytes` of restored data do not fit. If memory is tight, waits for the allocator to release the buffers
-    /// that the restore has used so far.
+    /// Fails if `bytes` of restored data do not fit, or if the process is about to exceed its budget.
     async fn check_room(&mut self, bytes: u64) -> Result<(), BackupError> {
-        let Room { bytes_max, crowded_from, .. } = self.room;
+        let Room { bytes_max, budget, .. } = self.room;
         if bytes > bytes_max {
             return Err(BackupError::TooLarge(bytes_max));
         }
-        if bytes.abs_diff(self.measured_at) > crowded_from / MEASUREMENTS {
-            self.measured_at = bytes;
-            if ProcessStats::read().resident_bytes > Some(crowded_from) {
-                sleep(RELEASED_WITHIN).await;
-            }
+        let Some(budget) = budget.filter(|_| bytes.abs_diff(self.measured_at) > MEASURE_BYTES) else { return Ok(()) };
+        self.measured_at = bytes;
+        let is_tight = |headroom| process::anonymous_bytes() > Some(budget.saturating_sub(headroom));
+        // Near the budget, slow down so that the allocator can release the buffers that the restore has used so far.
+        if is_tight(2 * HEADROOM_BYTES) {
+            sleep(RELEASED_WITHIN).await;
         }
-        Ok(())
+        if is_tight(HEADROOM_BYTES) { Err(BackupError::TooLarge(bytes)) } else { Ok(()) }
     }
 
     /// Loads the newest usable snapshot that ends at or before the entry `index`, and replays the log up to `stop`.

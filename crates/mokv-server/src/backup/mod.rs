@@ -248,7 +248,7 @@ impl Backup {
     fn room(&self) -> Room<'_> {
         let node = self.node();
         let bytes_max = node.options().states_bytes_max.saturating_sub(node.store().stats().memory_bytes);
-        Room { bytes_max, crowded_from: node.options().states_bytes_max, tasks: Some(node.tasks()) }
+        Room { bytes_max, budget: node.options().memory_budget, tasks: Some(node.tasks()) }
     }
 }
 

@@ -160,7 +160,7 @@ async fn revive(
         }
         Err(error) => return Err(error.into()),
     };
-    let room = Room { bytes_max: node.options().states_bytes_max, crowded_from: u64::MAX, tasks: Some(node.tasks()) };
+    let room = Room { bytes_max: node.options().states_bytes_max, budget: None, tasks: Some(node.tasks()) };
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
     let revision = store.revision();
     let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);

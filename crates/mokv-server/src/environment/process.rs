@@ -1,7 +1,7 @@
 //! Resource usage of the current process, as reported by the operating system.
 
-// Direct file access is fine here. The values are only used for metrics and reports, so the simulator does not need to
-// control them.
+// Direct file access is fine here. The values are only used for metrics, reports and the memory budget, which simulated
+// nodes do not have.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -39,6 +39,11 @@ impl ProcessStats {
             threads: field(&status, "Threads:"),
         }
     }
+}
+
+/// Returns the resident memory in bytes that the kernel cannot take back, so without the program's code.
+pub(crate) fn anonymous_bytes() -> Option<u64> {
+    field(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:").map(|kibibytes| kibibytes * 1024)
 }
 
 /// Parses the numeric field `name` from the contents of `/proc/self/status`.

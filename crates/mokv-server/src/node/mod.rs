@@ -113,6 +113,8 @@ pub struct NodeOptions {
     pub memory_quota: Option<u64>,
     /// Memory in bytes that the store and a copy loaded from the backup may use together.
     pub states_bytes_max: u64,
+    /// Memory in bytes that the whole process may use, or `None` for no limit.
+    pub memory_budget: Option<u64>,
     /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that
     /// is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
@@ -152,6 +154,7 @@ impl NodeOptions {
             limits: Limits::default(),
             memory_quota: None,
             states_bytes_max: u64::MAX,
+            memory_budget: None,
             snapshot_log_bytes: 64 << 20,
             history_bytes: 64 << 20,
             pod_uid: None,

@@ -292,6 +292,7 @@ fn node_options(config: &Config) -> NodeOptions {
             request_timeout: config.request_timeout,
         },
         memory_quota: config.memory.quota,
+        memory_budget: config.memory_budget,
         states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),
         pod_uid: config.pod_uid.clone(),
         snapshot_log_bytes: config.snapshot_log_bytes,
