@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use mokv_serf::serf::{Event, Status};
 
-use crate::encryption::KEY_1;
-use crate::eventually;
-use crate::ours::{Ours, Recipe};
-use crate::theirs::{Theirs, here};
+use crate::interop::encryption::KEY_1;
+use crate::interop::eventually;
+use crate::interop::ours::{Ours, Recipe};
+use crate::interop::theirs::{Theirs, here};
 
 /// Time for which the idle cluster is observed. This covers about 15 probes of each peer by each node, and two full
 /// state syncs.

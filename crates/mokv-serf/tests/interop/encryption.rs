@@ -3,9 +3,9 @@
 use mokv_serf::serf::{KeyCommand, Status};
 use mokv_serf::wire::keyring::key_from_text;
 
-use crate::eventually;
-use crate::ours::{Ours, Recipe};
-use crate::theirs::{Theirs, here};
+use crate::interop::eventually;
+use crate::interop::ours::{Ours, Recipe};
+use crate::interop::theirs::{Theirs, here};
 
 /// Base64-encoded encryption key that is only used in tests.
 pub(crate) const KEY_1: &str = "9Mg2hnX/fGONpKupB/5oZ+52VJXUij7Rf7RQuq0/gOs=";

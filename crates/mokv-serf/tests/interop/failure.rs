@@ -11,9 +11,9 @@ use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp};
 use mokv_serf::serf::{Event, Status};
 use rustix::process::Signal;
 
-use crate::ours::{Ours, Recipe};
-use crate::theirs::{Theirs, here};
-use crate::{eventually, pair};
+use crate::interop::ours::{Ours, Recipe};
+use crate::interop::theirs::{Theirs, here};
+use crate::interop::{eventually, pair};
 
 #[test]
 fn failed_rust_agent_can_be_forced_to_leave() {

@@ -6,9 +6,9 @@ use mokv_serf::agent::{Transport, UdpTcp};
 use mokv_serf::serf::Status;
 use mokv_serf::wire::Text;
 
-use crate::eventually;
-use crate::ours::{Ours, Recipe, rpc_addr};
-use crate::theirs::{Theirs, here};
+use crate::interop::eventually;
+use crate::interop::ours::{Ours, Recipe, rpc_addr};
+use crate::interop::theirs::{Theirs, here};
 
 /// Asserts that each agent lists the other as alive, with the correct address and tags.
 fn know_each_other(ours: &Ours, theirs: &Theirs) {
@@ -108,7 +108,7 @@ fn ipv6_addrs() -> Option<[SocketAddr; 2]> {
 #[test]
 fn failed_join_reports_address_and_reason() {
     let ours = Recipe::new().start("m");
-    let nobody = crate::theirs::fresh_addr();
+    let nobody = crate::interop::theirs::fresh_addr();
     let error = ours.run(ours.agent.join(&[nobody])).expect_err("joining an unused address should fail");
     assert_eq!(error.failures.len(), 1);
     assert!(error.to_string().contains("refused") && error.to_string().contains(&nobody.to_string()), "{error}");

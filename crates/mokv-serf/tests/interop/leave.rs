@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mokv_serf::serf::{Event, Status};
 
-use crate::ours::{Ours, Recipe};
-use crate::theirs::{Theirs, here};
+use crate::interop::ours::{Ours, Recipe};
+use crate::interop::theirs::{Theirs, here};
 
 /// Starts and joins one agent of each kind, with periodic state syncs postponed until after the test.
 ///
@@ -13,7 +13,7 @@ use crate::theirs::{Theirs, here};
 /// the leave announcement. HashiCorp's agent needs no setting, because it waits 30 s before its first sync.
 fn pair() -> (Theirs, Ours) {
     let year = Duration::from_secs(365 * 24 * 3600);
-    crate::pair_with(&Recipe { push_pull_interval: Some(year), ..Recipe::new() })
+    crate::interop::pair_with(&Recipe { push_pull_interval: Some(year), ..Recipe::new() })
 }
 
 #[test]

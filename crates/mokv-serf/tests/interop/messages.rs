@@ -6,8 +6,8 @@ use bytes::Bytes;
 use mokv_serf::serf::{Event, QueryAnswer, QueryOptions, Status};
 use mokv_serf::wire::Text;
 
-use crate::theirs::{Theirs, here};
-use crate::{eventually, pair};
+use crate::interop::theirs::{Theirs, here};
+use crate::interop::{eventually, pair};
 
 #[test]
 fn tags_change_on_either_side() {

@@ -5,7 +5,7 @@
 
 #![cfg(target_os = "linux")]
 // Allow the real clock and real threads, because these tests drive external processes.
-#![allow(missing_docs, clippy::print_stderr, clippy::disallowed_methods)]
+#![allow(clippy::print_stderr, clippy::disallowed_methods)]
 
 mod ours;
 mod theirs;

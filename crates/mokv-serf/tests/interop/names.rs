@@ -3,9 +3,9 @@
 use mokv_serf::agent::Stopped;
 use mokv_serf::serf::Status;
 
-use crate::eventually;
-use crate::ours::Recipe;
-use crate::theirs::{Theirs, here};
+use crate::interop::eventually;
+use crate::interop::ours::Recipe;
+use crate::interop::theirs::{Theirs, here};
 
 #[test]
 fn go_agent_with_duplicate_name_exits() {

@@ -14,8 +14,8 @@ use mokv_serf::wire::{Codec, Text};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use crate::eventually;
-use crate::theirs::fresh_addr;
+use crate::interop::eventually;
+use crate::interop::theirs::fresh_addr;
 
 /// Options for starting a mokv-serf agent in a test.
 pub(crate) struct Recipe {

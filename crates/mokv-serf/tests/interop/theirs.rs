@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::eventually;
+use crate::interop::eventually;
 
 /// Name of HashiCorp's Serf executable, which is looked up in `PATH`.
 const PROGRAM: &str = "serf";

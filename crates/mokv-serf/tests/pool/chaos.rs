@@ -9,7 +9,7 @@ use mokv_serf::serf::{Event, Status};
 use mokv_serf::wire::serf::Tags;
 use rand::RngExt;
 
-use crate::pool::{Pool, codecs, secs, seeds};
+use crate::pool::harness::{Pool, codecs, secs, seeds};
 
 /// Tracks the statuses that peers are allowed to report for each stopped node.
 #[derive(Default)]

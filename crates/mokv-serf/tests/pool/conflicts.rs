@@ -3,7 +3,7 @@
 use mokv_serf::serf::{Config, Status};
 use mokv_serf::wire::serf::decode_tags;
 
-use crate::pool::{Pool, secs, seeds};
+use crate::pool::harness::{Pool, secs, seeds};
 
 #[test]
 fn existing_node_wins_name_conflict() {

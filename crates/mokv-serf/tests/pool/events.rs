@@ -5,7 +5,7 @@ use mokv_serf::serf::{EVENT_BYTES_MAX, Event, SendError};
 use mokv_serf::wire::serf::UserEvent;
 use rand::RngExt;
 
-use crate::pool::{Node, Pool, codecs, secs, seeds};
+use crate::pool::harness::{Node, Pool, codecs, secs, seeds};
 
 fn told(node: &Node) -> Vec<(String, Bytes)> {
     let mut told: Vec<_> = node

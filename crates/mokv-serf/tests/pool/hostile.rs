@@ -9,7 +9,7 @@ use mokv_serf::wire::serf::{JoinIntent, LamportTime, LeaveIntent, Message, Query
 use mokv_serf::wire::{Codec, memberlist};
 use rand::{Rng, RngExt};
 
-use crate::pool::{Pool, codecs, secs, seeds};
+use crate::pool::harness::{Pool, codecs, secs, seeds};
 
 fn noise(pool: &mut Pool, size: usize) -> Bytes {
     let mut bytes = vec![0; size];

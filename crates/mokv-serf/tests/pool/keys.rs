@@ -6,7 +6,7 @@ use mokv_serf::wire::Codec;
 use mokv_serf::wire::keyring::Keyring;
 use mokv_serf::wire::serf::{Message, Query, Relay};
 
-use crate::pool::{Pool, secs, seeds};
+use crate::pool::harness::{Pool, secs, seeds};
 
 const OLD: [u8; 32] = [1; 32];
 const NEW: [u8; 16] = [2; 16];

@@ -7,7 +7,7 @@ use mokv_serf::wire::memberlist::{PushPull, StreamMessage};
 use mokv_serf::wire::serf::{self as wire, LeaveIntent, Message, Tags};
 use rand::RngExt;
 
-use crate::pool::{Pool, codecs, secs, seeds};
+use crate::pool::harness::{Pool, codecs, secs, seeds};
 
 /// The cluster converges when each node joins a random peer, even with packet loss.
 #[test]

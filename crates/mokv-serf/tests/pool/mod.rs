@@ -6,8 +6,8 @@
 mod chaos;
 mod conflicts;
 mod events;
+mod harness;
 mod hostile;
 mod keys;
 mod membership;
-mod pool;
 mod queries;

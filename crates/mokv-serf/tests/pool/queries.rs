@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mokv_serf::serf::{Event, QUERY_BYTES_MAX, QueryAnswer, QueryId, QueryOptions, SendError};
 use mokv_serf::wire::serf::{Filter, Tags};
 
-use crate::pool::{Pool, codecs, secs, seeds};
+use crate::pool::harness::{Pool, codecs, secs, seeds};
 
 /// Makes every node respond to its pending queries, with its own name as the payload.
 fn answer_all(pool: &mut Pool) {

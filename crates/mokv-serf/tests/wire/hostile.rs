@@ -11,8 +11,8 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::captures;
-use crate::layers::codec;
+use crate::wire::captures;
+use crate::wire::layers::codec;
 
 const MIB: u64 = 1024 * 1024;
 

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::strategies::{message, stream_message};
+use crate::wire::strategies::{message, stream_message};
 
 fn rng() -> StdRng {
     StdRng::from_seed([7; 32])

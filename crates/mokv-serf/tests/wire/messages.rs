@@ -5,7 +5,7 @@ use mokv_serf::wire::serf::{self, Tags, decode_tags, encode_tags};
 use mokv_serf::wire::{Codec, DecodeError, Side, Text};
 use proptest::prelude::*;
 
-use crate::strategies::{message, serf_message, tags};
+use crate::wire::strategies::{message, serf_message, tags};
 
 proptest! {
     #[test]
