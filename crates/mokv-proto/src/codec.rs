@@ -13,7 +13,7 @@ const BUFFER_BYTES: usize = 1 << 10;
 /// Outgoing stream messages are batched until they reach this many bytes. Matches tonic's default.
 const SENT_TOGETHER_BYTES: usize = 32 << 10;
 
-/// Protobuf codec with small initial buffers, used by `api.KV` and the etcd services.
+/// Protobuf codec with small initial buffers, used by the generated code of `api.KV` and the etcd services.
 #[derive(Debug, Clone)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 

@@ -11,6 +11,9 @@
 #![allow(missing_docs, unreachable_pub)]
 
 mod codec;
+mod names;
+#[doc(hidden)]
+pub mod phrases;
 
 pub use codec::Codec;
 

@@ -12,7 +12,8 @@ use std::{io, iter};
 
 use futures_util::Stream;
 use mokv_proto::internal::{
-    self, AppendRequest, AppendResponse, ForwardRequest, ForwardResponse, SnapshotChunk, SnapshotResponse,
+    self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
+    SnapshotChunk, SnapshotResponse,
 };
 use tokio::sync::watch;
 use tonic::Status;
@@ -143,6 +144,8 @@ pub trait Peer: Send + Sync + 'static {
     async fn snapshot(&self, chunks: MessageStream<SnapshotChunk>) -> Result<SnapshotResponse, Status>;
     /// Forwards client requests from a follower to the leader.
     async fn forward(&self, requests: MessageStream<ForwardRequest>) -> Result<AnswerStream<ForwardResponse>, Status>;
+    /// Asks the peer to confirm the current term. Responses arrive in request order.
+    async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status>;
     /// Sends a unary request. `dyn Peer` also provides a typed method for each [`Question`] variant.
     async fn ask(&self, question: Question) -> Result<Answer, Status>;
 }
@@ -153,7 +156,7 @@ pub trait Peer: Send + Sync + 'static {
 pub enum ConnectionClass {
     /// Log replication.
     Log,
-    /// Heartbeats, votes and leadership transfers.
+    /// Heartbeats, confirmation rounds, votes and leadership transfers.
     Heartbeat,
     /// Snapshot transfers.
     Snapshot,

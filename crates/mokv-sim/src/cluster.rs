@@ -406,8 +406,10 @@ impl Cluster {
             let transport = self.inner.net.gossip_of(host);
             let gossip = Gossip::start(node.tasks(), node.data_dir(), transport, Arc::new(look_up), options, feed);
             let gossip = gossip.expect("the gossip tags should fit the size limit");
-            node.membership()
-                .follow_peers(peers, Policy { failed_grace: self.inner.plan.failed_grace, ..Policy::default() });
+            node.membership().follow_peers(
+                peers,
+                Policy { failed_grace: self.inner.plan.failed_grace, ..self.inner.plan.policy.clone() },
+            );
             watchers.push(harness(watch_departure(self.clone(), host, node.clone(), gossip)));
         }
         slot.state = State::On(Running { node, service, watchers });
@@ -782,6 +784,10 @@ async fn tap(cluster: Cluster, node: Node) {
     let mut seen = 0;
     loop {
         progress.borrow_and_update();
+        // A clock that drifts by more than 10% voids the lease's guarantee.
+        if cluster.plan().lease_clock_rates.iter().all(|rate| (0.9..=1.1).contains(rate)) {
+            cluster.observer().compare_marks(&node, cluster.all_running().iter().map(|(_, running)| &running.node));
+        }
         cluster.observer().applied(&node, &mut seen).await;
         if progress.changed().await.is_err() {
             return;

@@ -119,6 +119,7 @@ impl Nemesis {
                 self.later(|cluster| cluster.net().heal());
             }
             Fault::Bridge => self.bridge(),
+            Fault::Refuse => self.refuse(host),
             Fault::Reset => cluster.net().reset(host),
             Fault::SlowLink => {
                 let (from, to) = self.two_hosts();
@@ -212,6 +213,24 @@ impl Nemesis {
             self.cluster.net().cut(b, a);
         }
         self.later(|cluster| cluster.net().heal());
+    }
+
+    /// Refuses the connections between one host and all others, link by link.
+    fn refuse(&mut self, host: usize) {
+        let host = self.cluster.leader().filter(|_| self.rng.random_bool(0.7)).unwrap_or(host);
+        let mut others = self.shuffled();
+        others.retain(|other| *other != host);
+        let pause = Duration::from_millis(500).mul_f64(self.rng.random::<f64>().powi(2));
+        let lasting = LASTING_MAX.mul_f64(self.rng.random());
+        let net = self.cluster.net().clone();
+        crate::net::harness(async move {
+            for other in others {
+                net.refuse(host, other);
+                sleep(pause).await;
+            }
+            sleep(lasting).await;
+            net.heal();
+        });
     }
 
     /// Temporarily leaves a host's disk with little or no free space.

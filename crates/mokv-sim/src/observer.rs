@@ -6,6 +6,7 @@
 //! - A node's state hash at each index matches a reference store, including after log replay or a snapshot install.
 //! - Granted votes and acknowledged entries would survive an immediate power failure.
 //! - A restarted node still has the entries that it acknowledged, unless a later leader may have truncated them.
+//! - No node applies an entry above the mark of its term's leader, or above the mark of a node that holds a read lease.
 //! - Acknowledged writes and membership changes are durable on a majority of the voters.
 //!
 //! The reference store also supplies the committed writes to the history recorder, in revision order.
@@ -358,6 +359,30 @@ impl Observer {
         self.compare_state(node);
     }
 
+    /// Reports a violation if one of `others` would serve a read that misses what `node` has applied.
+    pub(crate) fn compare_marks<'a>(&self, node: &Node, others: impl Iterator<Item = &'a Node>) {
+        let Some(applied) = node.store().progress().borrow().applied else { return };
+        let is_lower = |mark: &internal::LogId| Position { term: mark.term, index: mark.index } < applied;
+        for other in others {
+            let state = other.raft().term_state();
+            let of_leader = state.leader_mark().and_then(|leader| leader.mark).filter(|mark| mark.term == applied.term);
+            let leased = state.lease_mark().inspect(|_| self.trace.count("check.read lease"));
+            for (what, mark) in [("its mark", of_leader), ("its read lease", leased)] {
+                if let Some(mark) = mark.filter(is_lower) {
+                    self.trace.violate(format_args!(
+                        "node {} would serve stale reads: {what} is at {}.{}, but node {} has applied {}.{}",
+                        other.node_id(),
+                        mark.term,
+                        mark.index,
+                        node.node_id(),
+                        applied.term,
+                        applied.index
+                    ));
+                }
+            }
+        }
+    }
+
     /// Reports a violation if the node's state differs from the reference store.
     pub(crate) fn compare_state(&self, node: &Node) {
         self.compare_store(&format!("node {}", node.node_id()), node.store());
@@ -559,6 +584,7 @@ fn revision_of(outcome: &Outcome) -> Option<u64> {
         | OutcomeResult::BeginRevisions(_)
         | OutcomeResult::Install(_)
         | OutcomeResult::RaiseLevel(_)
+        | OutcomeResult::PrefixFull(_)
         | OutcomeResult::Rejected(_) => None,
     }
 }

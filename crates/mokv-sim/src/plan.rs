@@ -7,14 +7,18 @@ use std::ops::Range;
 use std::time::Duration;
 
 use mokv_server::cluster::bootstrap::core::Mode;
+use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::gossip::GossipOptions;
+use mokv_server::cluster::policy::Policy;
+use mokv_server::environment::lease_clock::LeaseClock;
 use mokv_server::node::{Limits, NodeOptions};
-use mokv_server::raft::RaftOptions;
 use mokv_server::raft::log::LogOptions;
 use mokv_server::raft::network::NetworkOptions;
+use mokv_server::raft::{LeaseOptions, RaftOptions};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
+use tokio::time::Instant;
 
 use crate::disk;
 use crate::net::{Weather, gossip_addr};
@@ -46,6 +50,8 @@ pub enum Fault {
     OneWay,
     /// The network is split into two partitions, but one node can still reach both sides.
     Bridge,
+    /// Connections to and from one node, usually the leader, are refused although it is alive.
+    Refuse,
     /// All connections to and from one node are reset.
     Reset,
     /// The link from one node to another temporarily has high latency.
@@ -74,7 +80,7 @@ pub enum Fault {
 
 impl Fault {
     /// All fault types.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Kill,
         Self::PowerLoss,
         Self::Blackout,
@@ -83,6 +89,7 @@ impl Fault {
         Self::Partition,
         Self::OneWay,
         Self::Bridge,
+        Self::Refuse,
         Self::Reset,
         Self::SlowLink,
         Self::SlowDisk,
@@ -114,7 +121,7 @@ pub enum Discovery {
 pub struct Plan {
     /// The seed from which all randomness in the run is derived.
     pub seed: u64,
-    /// Number of nodes in the cluster. All of them are voters.
+    /// Number of nodes in the cluster. All of them are voters, unless `roles` or `policy` say otherwise.
     pub nodes: usize,
     /// Duration of the safety phase, in which clients run while faults are injected.
     pub safety: Duration,
@@ -127,7 +134,7 @@ pub struct Plan {
     /// The mechanism by which nodes discover each other.
     pub discovery: Discovery,
     /// Time after which a failed member is removed, or `None` to never remove failed members. See
-    /// [`Policy::failed_grace`](mokv_server::cluster::policy::Policy::failed_grace).
+    /// [`Policy::failed_grace`].
     pub failed_grace: Option<Duration>,
     /// Latency and failure rates of the network.
     pub weather: Weather,
@@ -135,6 +142,18 @@ pub struct Plan {
     pub heartbeat: Duration,
     /// A factor for each node that scales its timeouts, to simulate clock drift.
     pub clock_rates: Vec<f64>,
+    /// Length of the leader's read lease, or zero for none.
+    pub read_lease: Duration,
+    /// Whether the lease also serves reads at the default level. See [`NodeOptions::leases_all_reads`].
+    pub leases_all_reads: bool,
+    /// The rate of each node's [`LeaseClock`]. Further nodes repeat the list.
+    pub lease_clock_rates: Vec<f64>,
+    /// Whether confirmation rounds work. Without them, the run tests their fallback.
+    pub has_rounds: bool,
+    /// The zones of the first hosts, and whether they are read replicas. Takes effect only with gossip.
+    pub roles: Vec<NodeRole>,
+    /// The autopilot's settings, apart from `failed_grace`.
+    pub policy: Policy,
     /// Size of a log segment in bytes.
     pub segment_bytes: u64,
     /// Maximum size of the log's entry cache in bytes.
@@ -214,6 +233,12 @@ impl Plan {
             weather: weather(rng),
             heartbeat,
             clock_rates,
+            read_lease: Duration::ZERO,
+            leases_all_reads: false,
+            lease_clock_rates: (0..nodes).map(|_| one_of(rng, &[0.9, 1.0, 1.1])).collect(),
+            has_rounds: rng.random_bool(0.85),
+            roles: Vec::new(),
+            policy: Policy::default(),
             segment_bytes: one_of(rng, &[4 << 10, 8 << 10, 16 << 10, 64 << 10, 256 << 10]),
             cache_bytes: one_of(rng, &[0, 1 << 10, 16 << 10, 1 << 20]),
             snapshot_log_bytes: one_of(rng, &[128, 1 << 10, 8 << 10, 64 << 10, 1 << 20]),
@@ -234,6 +259,12 @@ impl Plan {
         }
         if rng.random_bool(0.1) && nodes > 2 {
             plan.keep_leases();
+        }
+        if rng.random_bool(0.3) {
+            // Longer leases than the setting allows outlast an election, so mistakes show much sooner.
+            plan.read_lease = Duration::from_millis(one_of(rng, &[20, 200, 200, 1000]));
+            plan.leases_all_reads = rng.random_bool(0.5);
+            plan.faults.push(Fault::Refuse);
         }
         plan.backup = rng.random_bool(0.2) || BACKUP_SEEDS.contains(&seed);
         plan
@@ -262,6 +293,12 @@ impl Plan {
             weather: Weather::default(),
             heartbeat: Duration::from_millis(100),
             clock_rates: vec![1.0; nodes + 2],
+            read_lease: Duration::ZERO,
+            leases_all_reads: false,
+            lease_clock_rates: vec![1.0],
+            has_rounds: true,
+            roles: Vec::new(),
+            policy: Policy::default(),
             segment_bytes: 16 << 10,
             cache_bytes: 16 << 10,
             snapshot_log_bytes: 32 << 10,
@@ -298,6 +335,7 @@ impl Plan {
             advertise: gossip_addr(host),
             rpc_addr,
             join_addrs: all.map(|host| gossip_addr(host).to_string()).collect(),
+            role: self.roles.get(host).cloned().unwrap_or_default(),
             keyring: None,
             takes_plain: false,
         })
@@ -306,8 +344,13 @@ impl Plan {
     /// Returns the startup options for the node on `host`.
     pub fn node_options(&self, host: usize, rpc_addr: String) -> NodeOptions {
         let heartbeat_interval = self.heartbeat.mul_f64(self.clock_rates[host % self.clock_rates.len()]);
+        let rate = self.lease_clock_rates[host % self.lease_clock_rates.len()];
+        let never_votes = self.roles.get(host).is_some_and(|role| role.never_votes);
         NodeOptions {
+            never_votes,
+            leases_all_reads: self.leases_all_reads,
             mode: match self.discovery {
+                _ if never_votes => Mode::Join,
                 Discovery::Expect => Mode::Expect(self.nodes),
                 _ if host == 0 => Mode::Alone,
                 _ => Mode::Join,
@@ -319,6 +362,10 @@ impl Plan {
                 network: NetworkOptions {
                     append_timeout: 14 * heartbeat_interval,
                     snapshot_idle_timeout: Duration::from_secs(10),
+                },
+                lease: LeaseOptions {
+                    length: self.read_lease,
+                    clock: LeaseClock::Simulated { origin: Instant::now(), rate },
                 },
             },
             log: LogOptions { segment_bytes: self.segment_bytes, cache_bytes_max: self.cache_bytes },

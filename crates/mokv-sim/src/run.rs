@@ -112,6 +112,9 @@ where
         let observer = Observer::new(seed::generator(plan.seed, "observer"), trace.clone(), recorder.clone());
         let net = Net::new(seed::generator(plan.seed, "net"), trace.clone(), observer.clone());
         net.set_weather(plan.weather.clone());
+        if !plan.has_rounds {
+            net.drop_rounds();
+        }
         let cluster = Cluster::new(plan.clone(), trace.clone(), net, observer);
         let world = World { cluster, recorder, trace };
         let whole = async {

@@ -55,7 +55,7 @@ impl<'a> Judge<'_, 'a> {
         // The revision determines which state of the store to compare the response with. Skip responses that have none,
         // such as lease keep-alives.
         let Some(revision) = answered.revision else { return Ok(()) };
-        let at = Place { call: call.id, revision };
+        let at = Context { call: call.id, revision };
         let scene = Scene::of(self.timeline, self.lives, revision, answered.wrote);
         match (call.op, answered.answer) {
             (Op::Set(set), Answer::Set { create_revision, version, previous, .. }) => {
@@ -118,7 +118,7 @@ impl<'a> Judge<'_, 'a> {
     /// `true` if the store applied the write.
     fn check_condition(
         &self,
-        at: Place,
+        at: Context,
         scene: &Scene<'_, 'a>,
         key: &str,
         condition: Option<Condition>,
@@ -130,14 +130,14 @@ impl<'a> Judge<'_, 'a> {
         }
     }
 
-    fn check_mod_revision(&self, at: Place, scene: &Scene<'_, 'a>, key: &str, found: u64) -> Result<(), Violation> {
+    fn check_mod_revision(&self, at: Context, scene: &Scene<'_, 'a>, key: &str, found: u64) -> Result<(), Violation> {
         match scene.mod_revision(key) {
             Some(expected) if expected != found => Err(at.mismatch(key, Fact::ModRevision, expected, found)),
             _ => Ok(()),
         }
     }
 
-    fn check_own_versions(&self, at: Place, key: &str, create: u64, version: u64) -> Result<(), Violation> {
+    fn check_own_versions(&self, at: Context, key: &str, create: u64, version: u64) -> Result<(), Violation> {
         let view = self.timeline.view(key, at.revision);
         match view.written() {
             Some(written) if !view.is_open => at.check_versions(key, written, create, version),
@@ -146,7 +146,7 @@ impl<'a> Judge<'_, 'a> {
     }
 
     /// Checks that an increment returned the previous value plus the delta.
-    fn check_sum(&self, at: Place, call: &Call<'a>, key: &str) -> Result<(), Violation> {
+    fn check_sum(&self, at: Context, call: &Call<'a>, key: &str) -> Result<(), Violation> {
         let Some(expected) = effect(call, self.timeline, self.lives, at.revision) else { return Ok(()) };
         match call.answered().and_then(|answered| answered.changes.as_ref()) {
             Some(said) if *said != expected => Err(at.mismatch(key, Fact::Value, describe(&expected), describe(said))),
@@ -154,13 +154,13 @@ impl<'a> Judge<'_, 'a> {
         }
     }
 
-    fn check_existed(&self, at: Place, scene: &Scene<'_, 'a>, key: &str, existed: bool) -> Result<(), Violation> {
+    fn check_existed(&self, at: Context, scene: &Scene<'_, 'a>, key: &str, existed: bool) -> Result<(), Violation> {
         let view = scene.view(key);
         let possible = if existed { view.may_be_present() } else { view.may_be_absent() };
         if possible { Ok(()) } else { Err(at.mismatch(key, Fact::Existed, !existed, existed)) }
     }
 
-    fn check_count(&self, at: Place, scene: &Scene<'_, 'a>, range: &Range, count: u64) -> Result<(), Violation> {
+    fn check_count(&self, at: Context, scene: &Scene<'_, 'a>, range: &Range, count: u64) -> Result<(), Violation> {
         match scene.present(range).map(|keys| keys.len() as u64) {
             Some(expected) if expected != count => Err(at.mismatch(range.first(), Fact::Count, expected, count)),
             _ => Ok(()),
@@ -169,7 +169,7 @@ impl<'a> Judge<'_, 'a> {
 
     pub(super) fn check_pair(
         &self,
-        at: Place,
+        at: Context,
         key: &str,
         view: &View<'_, 'a>,
         pair: Option<&Pair>,
@@ -201,7 +201,7 @@ impl<'a> Judge<'_, 'a> {
         at.check_versions(key, written, pair.create_revision, pair.version)
     }
 
-    fn wrong_value(&self, at: Place, pair: &Pair, expected: String) -> Violation {
+    fn wrong_value(&self, at: Context, pair: &Pair, expected: String) -> Violation {
         let is_written = self.calls.token(&pair.value).is_some_and(|token| token.key == pair.key);
         if !is_written && !self.calls.is_special(&pair.key) {
             return phantom(at.call, pair);
@@ -213,7 +213,7 @@ impl<'a> Judge<'_, 'a> {
     /// truncated.
     pub(super) fn check_list(
         &self,
-        at: Place,
+        at: Context,
         scene: &Scene<'_, 'a>,
         list: &List,
         pairs: &[Pair],
@@ -267,7 +267,7 @@ impl<'a> Judge<'_, 'a> {
 
     fn check_txn<'s>(
         &self,
-        at: Place,
+        at: Context,
         scene: &mut Scene<'s, 'a>,
         txn: &'s Txn,
         done: &TxnDone,
@@ -333,13 +333,13 @@ impl<'a> Judge<'_, 'a> {
 
 /// The call and revision being checked, used to report violations.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct Context {
     /// ID of the call or watch being checked.
     pub(super) call: u64,
     pub(super) revision: u64,
 }
 
-impl Place {
+impl Context {
     fn check_versions(self, key: &str, written: &Written<'_>, create: u64, version: u64) -> Result<(), Violation> {
         let Some(expected) = written.versions else { return Ok(()) };
         if expected.create_revision != create {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::effect::Scene;
-use super::judge::{Judge, Place};
+use super::judge::{Context, Judge};
 use super::ledger::Ledger;
 use super::lives::Lives;
 use super::timeline::Timeline;
@@ -81,7 +81,7 @@ impl<'a> Watcher<'_, 'a> {
     }
 
     fn check_list(&self, watch: &Watch, revision: u64) -> Result<(), Violation> {
-        let at = Place { call: self.watching.id, revision };
+        let at = Context { call: self.watching.id, revision };
         let scene = Scene::of(self.judge.timeline, self.judge.lives, revision, false);
         match &watch.keys {
             Watched::Range(range) => {
@@ -161,7 +161,7 @@ impl<'a> Watcher<'_, 'a> {
             let found = events.iter().map(one).collect::<Vec<_>>().join(", ");
             return Err(Violation::WrongEvents { watch, revision, expected, found });
         }
-        let (watch, at) = (self.watching.watch, Place { call: self.watching.id, revision });
+        let (watch, at) = (self.watching.watch, Context { call: self.watching.id, revision });
         for event in events {
             let view = |revision| self.judge.timeline.view(&event.key, revision);
             if let Some(pair) = &event.pair {

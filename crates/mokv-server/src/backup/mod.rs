@@ -66,6 +66,8 @@ pub use self::listing::read_catalog;
 use self::load::{Restored, Room};
 pub use self::marker::init;
 #[doc(hidden)]
+#[cfg(fuzzing)]
+pub use self::object::fuzz_object;
 pub use self::past::Past;
 use self::target::{Target, TargetError};
 use crate::node::Node;

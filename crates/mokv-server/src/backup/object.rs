@@ -188,6 +188,24 @@ pub(super) fn unpack(part: &[u8], piece_bytes: u64) -> impl Iterator<Item = io::
     })
 }
 
+/// Decodes `data` as a log object, with and without compressing it first. Applies its commands to an empty store.
+#[cfg(fuzzing)]
+pub fn fuzz_object(data: &[u8]) {
+    use crate::store::{Position, Store};
+    drop(decode_log(data));
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
+    let packed = encoder.write_all(data).and_then(|()| encoder.finish()).expect("a Vec grows as needed");
+    let store = Store::with_history(1 << 20);
+    for (index, entry) in (1..).zip(decode_log(&packed).map(|object| object.entries).unwrap_or_default()) {
+        if let EntryPayload::Normal(batch) = entry.payload
+            && let Ok((time, commands)) = batch.decode()
+        {
+            commands.iter().for_each(|command| _ = store.cost(command));
+            drop(store.apply(Position { term: 1, index }, time, &commands));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -43,6 +43,7 @@ const REQUEST_MAX: Duration = Duration::from_secs(10);
 /// Maximum number and total size of the items in one log entry.
 const GROUP: ChunkLimit = ChunkLimit { entries_max: 2000, bytes_max: 512 << 10 };
 
+// Both begin with `phrases::NEW_CLUSTER`, by which `mokv doctor` recognizes them.
 const WAITING: &str = "this new cluster waits for its restore";
 const RESTORING: &str = "this new cluster is being restored from its backup: try again later";
 

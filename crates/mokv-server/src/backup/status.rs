@@ -15,6 +15,7 @@ use super::lead::Request;
 use super::ledger::{Content, Ledger};
 use super::listing::read_newest;
 use super::{Backup, BackupError, Inner};
+use crate::node::Freshness;
 use crate::node::backup_link::BackupSource;
 use crate::peer;
 use crate::raft::Leader;
@@ -148,6 +149,12 @@ impl Backup {
         let BackupRequest { check_within_ms, upload, damaged } = request;
         if let Some(folder) = self.folder().filter(|_| check_within_ms > 0 && self.node().raft().is_leader()) {
             let checked = async {
+                if upload {
+                    // Include the writes that followers have acknowledged before the leader applied them. If this fails,
+                    // the response's index still says how far the backup goes.
+                    let deadline = Instant::now() + Duration::from_millis(check_within_ms) / 2;
+                    drop(self.node().state_barrier(Freshness::LINEARIZABLE, deadline).await);
+                }
                 self.request(upload, damaged).await;
                 if !upload {
                     self.refresh_history(&folder).await;

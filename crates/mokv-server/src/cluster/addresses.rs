@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mokv_proto::internal::{
-    AppendRequest, AppendResponse, ForwardRequest, ForwardResponse, SnapshotChunk, SnapshotResponse,
+    AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, SnapshotChunk,
+    SnapshotResponse,
 };
 use tonic::{Code, Status};
 
@@ -118,6 +119,10 @@ impl Peer for PeerWithDetours {
         self.note(self.peer.forward(requests).await)
     }
 
+    async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status> {
+        self.note(self.peer.confirm(requests).await)
+    }
+
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
         self.note(self.peer.ask(question).await)
     }
@@ -134,7 +139,14 @@ mod tests {
     fn gossip_ip_is_fallback_for_host_name() {
         let addresses = |rpc_addr: &str| {
             let rpc_addr = rpc_addr.to_owned();
-            let tags = PeerTags { node_id: 1, cluster_id: None, rpc_addr, version: String::new(), has_keys: false };
+            let tags = PeerTags {
+                node_id: 1,
+                cluster_id: None,
+                rpc_addr,
+                version: String::new(),
+                has_keys: false,
+                role: Default::default(),
+            };
             addresses_in(&discovery::Peer {
                 name: "a".into(),
                 gossip_addr: "10.0.0.1:8401".parse().expect("an address"),

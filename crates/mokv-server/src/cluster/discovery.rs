@@ -35,6 +35,17 @@ pub struct PeerTags {
     pub version: String,
     /// Whether the node encrypts its gossip traffic.
     pub has_keys: bool,
+    /// The node's zone, and whether it may vote.
+    pub role: NodeRole,
+}
+
+/// The settings of a node that decide which part it gets in the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeRole {
+    /// The group of machines that may fail together with this node.
+    pub zone: Option<String>,
+    /// Whether the node is a read replica, which never becomes a voter.
+    pub never_votes: bool,
 }
 
 /// A peer's liveness according to gossip.
@@ -62,3 +73,9 @@ pub struct Namesake {
 
 /// All nodes in the gossip pool by name, including the local node.
 pub type Peers = BTreeMap<String, Peer>;
+
+/// Returns the role that a node advertises. A renamed node leaves a failed entry behind, so the healthiest entry counts.
+pub fn role_in(peers: &Peers, node_id: NodeId) -> Option<&NodeRole> {
+    let claims = peers.values().filter_map(|peer| Some((peer.state, peer.tags.as_ref()?)));
+    claims.filter(|(_, tags)| tags.node_id == node_id).min_by_key(|(state, _)| *state).map(|(_, tags)| &tags.role)
+}

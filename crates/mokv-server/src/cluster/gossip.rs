@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::bootstrap::GossipView;
-use crate::cluster::discovery::{Namesake, Peer, PeerState, PeerTags, Peers};
+use crate::cluster::discovery::{Namesake, NodeRole, Peer, PeerState, PeerTags, Peers};
 use crate::cluster::join_addrs::{self, Lookup, Tries};
 use crate::environment::runtime::Tasks;
 use crate::identity::DataDir;
@@ -48,6 +48,8 @@ pub struct GossipOptions {
     pub rpc_addr: String,
     /// The `host:port` addresses used to join the gossip pool. Host names are resolved again on every attempt.
     pub join_addrs: Vec<String>,
+    /// The node's zone, and whether it may vote.
+    pub role: NodeRole,
     /// Keys for encrypting gossip, or `None` to disable encryption.
     pub keyring: Option<Keyring>,
     /// Whether to also accept unencrypted gossip, for use while a cluster migrates to encryption.
@@ -106,19 +108,18 @@ impl Gossip {
         config.is_same_node = is_same_node;
         config.dead_reclaim = Some(Duration::ZERO);
         let (keyring, takes_plain) = (options.keyring.clone(), options.takes_plain);
-        let has_keys = keyring.is_some();
         let codec = Codec { label: Default::default(), compression: true, keyring, takes_plain };
         let mut config = serf::Config::new(config, codec);
         // Keep running on a name conflict, so that a misconfigured node cannot take down a healthy one.
         config.yields_name = false;
-        config.tags = tags(identity.node_id, identity.cluster_id.as_deref(), &options.rpc_addr, has_keys);
+        config.tags = tags(identity.node_id, identity.cluster_id.as_deref(), &options);
         let seed = tasks.rng().random::<[u8; 32]>();
         let spawner = tasks.clone();
         let agent = Agent::spawn(config, transport, seed, move |task| drop(spawner.spawn(task)))?;
         let GossipPublisher { peers, has_joined, namesake } = feed;
         let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake });
         tasks.spawn(publish(seen.clone()));
-        tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.rpc_addr.clone(), has_keys));
+        tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone()));
         tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen));
         Ok(Self { agent })
     }
@@ -140,15 +141,17 @@ impl Gossip {
 }
 
 /// Builds the gossip tags that this node advertises.
-fn tags(node_id: NodeId, cluster_id: Option<&str>, rpc_addr: &str, has_keys: bool) -> Tags {
+fn tags(node_id: NodeId, cluster_id: Option<&str>, options: &GossipOptions) -> Tags {
     let tag = |name: &str, value: &str| (Text::from(name), Text::from(value));
     let mut tags = Tags::from([
         tag("id", &node_id.to_string()),
         tag("cluster", cluster_id.unwrap_or_default()),
-        tag("rpc_addr", rpc_addr),
+        tag("rpc_addr", &options.rpc_addr),
         tag("version", env!("CARGO_PKG_VERSION")),
     ]);
-    tags.extend(has_keys.then(|| tag(serf::HAS_KEYS, "yes")));
+    tags.extend(options.keyring.is_some().then(|| tag(serf::HAS_KEYS, "yes")));
+    tags.extend(options.role.zone.as_deref().map(|zone| tag("zone", zone)));
+    tags.extend(options.role.never_votes.then(|| tag("voter", "false")));
     tags
 }
 
@@ -167,6 +170,7 @@ fn read_tags(tags: &Tags) -> Option<PeerTags> {
         rpc_addr: tag("rpc_addr")?.to_owned(),
         version: tag("version").unwrap_or_default().to_owned(),
         has_keys: tag(serf::HAS_KEYS).is_some(),
+        role: NodeRole { zone: tag("zone").map(str::to_owned), never_votes: tag("voter") == Some("false") },
     })
 }
 
@@ -243,14 +247,14 @@ async fn publish(seen: Arc<Seen>) {
 }
 
 /// Updates this node's gossip tags when it joins a cluster.
-async fn introduce(agent: Agent, data_dir: DataDir, rpc_addr: String, has_keys: bool) {
+async fn introduce(agent: Agent, data_dir: DataDir, options: GossipOptions) {
     let mut cluster_id = data_dir.watch_cluster_id();
     loop {
         if cluster_id.changed().await.is_err() {
             return;
         }
         let identity = data_dir.identity();
-        let tags = tags(identity.node_id, identity.cluster_id.as_deref(), &rpc_addr, has_keys);
+        let tags = tags(identity.node_id, identity.cluster_id.as_deref(), &options);
         if let Err(error) = agent.set_tags(tags).await {
             tracing::warn!(%error, "failed to advertise this node's cluster ID in gossip");
         }
@@ -281,12 +285,16 @@ async fn join(
         };
         // Reaching one node is enough, because the rest are discovered through gossip.
         let alive = self::alive(&agent.members().borrow());
+        let has_reached = result.is_ok() && !missing.is_empty();
         let is_connected =
-            found.is_alone() || result.is_ok() || found.addresses.iter().any(|address| alive.contains(address));
+            found.is_alone() || has_reached || found.addresses.iter().any(|address| alive.contains(address));
         let pause = match (is_connected, result) {
             (true, result) => {
                 if tries.worked() || !*has_joined.borrow() && !found.is_alone() {
                     tracing::info!(joined = result.unwrap_or_default(), "joined the gossip pool");
+                }
+                if !*has_joined.borrow() && !found.problems.is_empty() {
+                    tracing::warn!(problem = found.problems.join("; "), "some addresses in retry-join do not resolve");
                 }
                 // Publish the peers before setting `has_joined`, so that a reader of the flag also sees the newly
                 // discovered peers.

@@ -27,6 +27,10 @@ pub struct Policy {
     pub stable_for: Duration,
     /// Grace period after which a failed member is removed. If `None`, failed members are never removed.
     pub failed_grace: Option<Duration>,
+    /// The zone in which the leader should be.
+    pub leader_zone: Option<String>,
+    /// The leadership moves to `leader_zone` once a voter there has been alive, and the leader has led, for this long.
+    pub move_leader_after: Duration,
 }
 
 impl Default for Policy {
@@ -36,6 +40,8 @@ impl Default for Policy {
             voters_min: 3,
             stable_for: Duration::from_secs(1),
             failed_grace: Some(Duration::from_secs(600)),
+            leader_zone: None,
+            move_leader_after: Duration::from_secs(60),
         }
     }
 }

@@ -5,8 +5,8 @@
 //! - The last entry that the node acknowledged to the leader. If that entry is missing from its disk, the node exits.
 //! - The member's latest vote. The node may have lost its own vote, so it grants none in that term or earlier.
 //!
-//! Until all members respond or the check times out, the node does not vote, campaign or accept entries. The timeout is
-//! shorter than an election timeout, so unreachable members don't delay elections.
+//! Until all members respond or the check times out, the node does not vote, campaign, confirm reads or accept entries.
+//! The timeout is shorter than an election timeout, so unreachable members don't delay elections.
 //!
 //! Below feature level [`NO_LEASES`], the leader may run release `ccf250a`, which serves lease reads for
 //! `election_timeout_max` after a follower's acknowledgement. A restarted node does not know when it last sent one, so
@@ -160,6 +160,7 @@ impl Check {
         }
         publish.send_modify(|state| (state.is_over, state.may_vote) = (true, true));
         if self.parts.caller.check_takes_part().is_ok() {
+            self.parts.raft.term_state().confirm_from(publish.borrow().newest_vote.map_or(0, |vote| vote.term));
             self.parts.raft.allow_elections();
         }
     }

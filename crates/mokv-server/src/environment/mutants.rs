@@ -56,6 +56,13 @@ mod active {
                             | Self::BackupOnLocalDisk
                             | Self::HalfRestoreServed
                             | Self::InstallOfAnotherTerm
+                            | Self::EarlyCommitUngated
+                            | Self::FallbackIgnoresMark
+                            | Self::LeaseFromAnswer
+                            | Self::NewLeaderSkipsOwnHold
+                            | Self::NewPromiseEndsHold
+                            | Self::PromiseLostAtRestart
+                            | Self::ChangeUnderLease
                     )
                 }
 
@@ -193,6 +200,32 @@ mod active {
         HalfRestoreServed,
         /// A command from a deposed leader's restore is applied instead of refused.
         InstallOfAnotherTerm,
+        /// A confirmation round succeeds with the leader's answer alone.
+        MinorityConfirms,
+        /// A node confirms a term that is not its own.
+        ConfirmIgnoresTerm,
+        /// An answer to an earlier confirmation round counts for a later one.
+        AnswerOfEarlierRound,
+        /// A new leader answers a confirmation round before an entry of its own term is acknowledged.
+        AnswerBeforeOwnEntry,
+        /// The leader announces its sync to a follower without raising its mark.
+        EarlyCommitUnmarked,
+        /// A new leader announces its sync while it still owes a promise to the previous leader.
+        EarlyCommitUngated,
+        /// The read index from openraft is used although the leader's mark is higher.
+        FallbackIgnoresMark,
+        /// A read lease counts from the end of its round instead of the start.
+        LeaseFromAnswer,
+        /// A node drops its promise when it helps to replace the leader, as if a refused connection proved its death.
+        RefusalEndsPromise,
+        /// A new leader counts acknowledgements while it still owes a promise to the previous leader.
+        NewLeaderSkipsOwnHold,
+        /// A promise to a new leader ends the hold that is left from a promise to the previous one.
+        NewPromiseEndsHold,
+        /// A restarted node forgets that it may have made a promise.
+        PromiseLostAtRestart,
+        /// A read lease stays valid while the voters change.
+        ChangeUnderLease,
     }
 
     thread_local! {

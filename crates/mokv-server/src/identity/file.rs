@@ -20,11 +20,13 @@
 //! - `source-cluster-id = ID` is the cluster that this cluster was restored or recovered from. `grown = true` means
 //!   that other members have joined since.
 //! - `left-pod = UID` is the pod in which the previous node left its cluster.
+//! - `promise-ms = 25` is the longest promise for a read lease that this node has ever been set up to make.
 //! - `crc32` covers all preceding lines.
 //!
 //! See [`promise`](super::promise) for the fields used while a new cluster is forming.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use super::promise::Pledge;
 use crate::types::{IncarnationHistory, NodeId};
@@ -65,14 +67,28 @@ pub struct Identity {
     /// The node does not rejoin automatically while it runs in this pod, because its removal may have been deliberate.
     /// An operator can still add it.
     pub left_pod: Option<String>,
+    /// The longest promise for a read lease that this node may have made. After a restart, it waits that long before it
+    /// acknowledges entries.
+    pub longest_promise: Duration,
 }
 
 impl Identity {
     /// Creates the identity of a new node that has not joined a cluster.
     pub fn new(node_id: NodeId, name: String) -> Self {
         let (pledge, incarnations) = (Pledge::default(), IncarnationHistory::default());
-        let (origin, left_pod) = (None, None);
-        Self { node_id, cluster_id: None, name, pledge, generation: 1, incarnations, refused: None, origin, left_pod }
+        let (origin, left_pod, longest_promise) = (None, None, Duration::ZERO);
+        Self {
+            node_id,
+            cluster_id: None,
+            name,
+            pledge,
+            generation: 1,
+            incarnations,
+            refused: None,
+            origin,
+            left_pod,
+            longest_promise,
+        }
     }
 }
 
@@ -102,6 +118,9 @@ pub(super) fn encode(identity: &Identity) -> String {
     }
     if let Some(uid) = &identity.left_pod {
         text.push_str(&format!("left-pod = {uid}\n"));
+    }
+    if !identity.longest_promise.is_zero() {
+        text.push_str(&format!("promise-ms = {}\n", identity.longest_promise.as_micros().div_ceil(1000)));
     }
     let crc = crc32fast::hash(text.as_bytes());
     // Writing to a `String` cannot fail.
@@ -163,6 +182,10 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
             has_grown: field("grown").is_some(),
         }),
         left_pod: field("left-pod").map(str::to_owned),
+        longest_promise: field("promise-ms")
+            .map_or(Some(0), |millis| millis.parse().ok())
+            .map(Duration::from_millis)
+            .ok_or_else(|| damaged("the length of the promise is invalid"))?,
     })
 }
 
@@ -192,6 +215,7 @@ mod tests {
         let pledge = Pledge { turn: 3, promise: Some(proposal) };
         let incarnations = IncarnationHistory::default().next(11).next(u64::MAX);
         let identity = Identity {
+            longest_promise: Duration::from_millis(25),
             node_id: 7,
             cluster_id: Some("c".into()),
             name: "a = b".into(),

@@ -7,7 +7,7 @@
 //! this file prevents the node from starting again with stale data. The data is kept for the operator.
 //!
 //! ```text
-//! # mökv: this node has left its cluster and does not start again. See docs/operations.md
+//! # mökv: this node has left its cluster and does not start again. See docs/cluster.md
 //! node-id = 5577006791947779410
 //! cluster-id = 0f2c9a4be67d4c5e9a3b1d2c4e5f6071
 //! ```
@@ -43,7 +43,7 @@ pub use file::{Identity, Origin};
 pub const FILE: &str = "identity";
 /// Name of the marker file that a node writes when it leaves its cluster.
 pub const LEFT: &str = "left";
-const LEFT_HEADER: &str = "# mökv: this node has left its cluster and does not start again. See docs/operations.md";
+const LEFT_HEADER: &str = "# mökv: this node has left its cluster and does not start again. See docs/cluster.md";
 /// Prefix of the line that holds the pod UID in the `left` marker file.
 const POD_UID: &str = "pod-uid = ";
 const LOCK: &str = "LOCK";
@@ -464,6 +464,17 @@ impl DataDir {
             identity.incarnations.clone()
         };
         self.amend(rule).await
+    }
+
+    /// Records that this process may make promises of the length `promise` for a read lease. Returns the longest promise
+    /// of the earlier processes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdentityError::Io`] if the identity file cannot be written.
+    pub async fn note_promise(&self, promise: Duration) -> Result<Duration, IdentityError> {
+        let earlier = self.identity().longest_promise;
+        self.amend(|identity| identity.longest_promise = earlier.max(promise)).await.map(|()| earlier)
     }
 
     /// Permanently marks the data directory as unusable. Every later start fails with `reason`.

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use futures_util::future::BoxFuture;
 use mokv_proto::inspect::GetBackupResponse;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
+use mokv_proto::phrases::NEW_CLUSTER;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -32,7 +33,7 @@ impl BackupLink {
     /// Returns why a cluster that awaits its restore rejects clients.
     pub(super) fn restore_reason(&self) -> String {
         self.restore_reason.borrow().clone().unwrap_or_else(|| {
-            "this new cluster has not finished restoring its backup, and this node has no restore-from setting".into()
+            format!("{NEW_CLUSTER} has not finished restoring its backup, and this node has no restore-from setting")
         })
     }
 

@@ -16,11 +16,15 @@ use openraft::type_config::alias::OneshotReceiverOf;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use super::start::open_storage;
 use super::*;
+use crate::environment::disk::Disk;
 use crate::environment::disk::crash_points::CrashPoints;
 use crate::environment::disk::sim::SimDisk;
 use crate::environment::runtime::DiskTasks;
+use crate::raft::StartError;
 use crate::raft::drop_overruled;
+use crate::raft::log::LogOptions;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{self, Entry, MemberInfo, Membership, SnapshotMeta, TypeConfig, Vote};
 use crate::store::StateHash;

@@ -4,7 +4,8 @@
 //! If the receiver is not the leader, the request fails with [`ForwardFailure::NotLeader`].
 //!
 //! The follower delays the response to a write until it has applied the write itself. This lets the client see its own
-//! write in a local read on the same node.
+//! write in a local read on the same node. If the leader says where a write is in the log, the follower may commit it
+//! early, and then takes the result from its own store.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,22 +15,33 @@ use futures_util::{StreamExt, stream};
 use mokv_proto::internal::forward_error::Kind;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::forward_result::Result as LeaderAnswer;
-use mokv_proto::internal::{ForwardError, ForwardItem, ForwardRequest, ForwardResponse, ForwardResult, LogId};
+use mokv_proto::internal::{
+    ForwardError, ForwardItem, ForwardRequest, ForwardResponse, ForwardResult, LeaderMark, LogId, Placement,
+};
+use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
+use crate::node::placed::Placed;
 use crate::peer::{Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target, millis};
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{Raft, leader_changed};
 use crate::store::Progress;
 use crate::store::access::Asker;
-use crate::store::command::Rejection;
+use crate::store::command::{Outcome, OutcomeResult, Rejection};
 use crate::types::error::RequestError;
 
 /// Maximum number of requests or responses batched into one message.
 const ITEMS_MAX: usize = 256;
+
+/// Size in bytes at which a message is closed. Without this limit, a few large items could exceed the size limit for
+/// messages between nodes, which would fail every request on the stream.
+const MESSAGE_BYTES: usize = 1 << 20;
+
+/// Size in bytes of the largest result that fits into a message between nodes.
+const RESULT_BYTES_MAX: usize = 60 << 20;
 
 /// Capacity of the forwarding queue. When the queue is full, callers wait for a free slot until their deadline.
 const QUEUE_MAX: usize = 16 * 1024;
@@ -130,7 +142,7 @@ impl Forwarder {
         let raft = self.raft.clone();
         let unapplied = Unapplied::new(self.progress.clone(), move |committed| raft.learn_commit(committed));
         let pending = Pending::default();
-        let running = run_link(peer, queue, pending.clone(), replaced, unapplied);
+        let running = run_link(peer, self.raft.clone(), queue, pending.clone(), replaced, unapplied);
         let current = Arc::downgrade(&self.link);
         self.tasks.spawn(async move {
             running.await;
@@ -150,6 +162,7 @@ impl Forwarder {
 /// leader can shut down without interrupting any of them.
 async fn run_link(
     peer: Arc<dyn Peer>,
+    raft: Raft,
     queue: mpsc::Receiver<Job>,
     pending: Pending,
     replaced: impl Future<Output = ()> + Send + 'static,
@@ -178,7 +191,9 @@ async fn run_link(
             let is_busy = jobs.len() > 1;
             (received > 0).then_some((jobs, (queue, replaced, is_busy)))
         });
-    let requests = requests.map(move |jobs| numbered.number(jobs));
+    let requests = requests
+        .flat_map(move |jobs| stream::iter(in_messages(numbered.number(jobs).items)))
+        .map(|items| ForwardRequest { items });
     match peer.forward(requests.boxed()).await {
         Ok(mut answers) => {
             let reason = loop {
@@ -191,7 +206,12 @@ async fn run_link(
                     answer = answers.next() => answer,
                 };
                 match answer {
-                    Some(Ok(response)) => pending.settle(unapplied.hold(response)),
+                    Some(Ok(mut response)) => {
+                        if let Some(leader) = &response.leader {
+                            commit_early(&raft, leader, std::mem::take(&mut response.placements), &pending);
+                        }
+                        pending.settle(unapplied.hold(response));
+                    }
                     Some(Err(status)) => break status.message().to_owned(),
                     None => break "the stream to the leader ended".to_owned(),
                 }
@@ -201,6 +221,29 @@ async fn run_link(
         }
         Err(status) => pending.fail(status.message()),
     }
+}
+
+/// Commits the placed writes as soon as this node has synced them, and answers each with the outcome from the local
+/// store. The leader's own result arrives in any case, and counts if it comes first.
+fn commit_early(raft: &Raft, leader: &LeaderMark, placements: Vec<Placement>, pending: &Pending) {
+    for of_entry in placements.chunk_by(|one, other| one.entry == other.entry) {
+        let Some(entry) = of_entry[0].entry else { continue };
+        let (placements, pending) = (of_entry.to_vec(), pending.clone());
+        raft.when_applied(entry, move |outcomes| {
+            let result = |Placement { number, command, .. }| {
+                let outcome = outcomes.get(command as usize).filter(|outcome| has_effect(outcome))?;
+                Some(ForwardResult { number, result: Some(LeaderAnswer::Outcome(outcome.clone())) })
+            };
+            pending.settle(placements.into_iter().filter_map(result).collect());
+        });
+    }
+    raft.commit_early(leader);
+}
+
+/// Returns `false` if the command was skipped because the access rules changed after it was authorized. Such a command
+/// must be authorized and proposed again.
+pub(super) fn has_effect(outcome: &Outcome) -> bool {
+    !matches!(outcome.result, Some(OutcomeResult::Rejected(reason)) if reason == i32::from(Rejection::AccessChanged))
 }
 
 /// Buffers the leader's responses to writes until this node has applied those writes. Responses are kept in log order.
@@ -225,7 +268,7 @@ impl<F: Fn(&LogId)> Unapplied<F> {
     /// Returns the results that can be delivered immediately. Write results are buffered if this node has not applied
     /// the writes yet.
     fn hold(&mut self, response: ForwardResponse) -> Vec<ForwardResult> {
-        let ForwardResponse { results, applied } = response;
+        let ForwardResponse { results, applied, .. } = response;
         let Some(applied) = applied.filter(|applied| !has_applied(&self.progress.borrow(), applied.index)) else {
             return results;
         };
@@ -328,40 +371,71 @@ impl Pending {
 /// order.
 ///
 /// `applied` returns the leader's last applied entry. The follower delays its responses to writes until it has also
-/// applied that entry.
+/// applied that entry. `leader_mark` returns what the follower needs to commit the writes whose [`Placed`] was told.
 pub fn serve<H, F>(
     requests: MessageStream<ForwardRequest>,
     handle: H,
     applied: impl Fn() -> Option<LogId> + Send + 'static,
+    leader_mark: impl Fn() -> Option<LeaderMark> + Send + 'static,
 ) -> MessageStream<ForwardResponse>
 where
-    H: Fn(Asker, Call, Instant) -> F + Send + 'static,
+    H: Fn(Asker, Call, Instant, Placed) -> F + Send + 'static,
     F: Future<Output = Result<LeaderAnswer, ForwardFailure>> + Send + 'static,
 {
-    requests
+    let (follower, mut placements) = mpsc::unbounded_channel();
+    let placements = stream::poll_fn(move |context| placements.poll_recv(context))
+        .ready_chunks(ITEMS_MAX)
+        .map(move |placements| ForwardResponse { placements, leader: leader_mark(), ..ForwardResponse::default() });
+    let results = requests
         .flat_map(|ForwardRequest { items, .. }| stream::iter(items))
         .map(move |item| {
             let deadline = Instant::now() + Duration::from_millis(item.timeout_ms.into());
-            let asker = item.asker.into();
-            let answer = item.call.map(|call| handle(asker, call, deadline));
+            let (asker, placed) = (item.asker.into(), Placed { number: item.number, follower: follower.clone() });
+            let answer = item.call.map(|call| handle(asker, call, deadline, placed));
             async move {
                 let answer = match answer {
                     Some(answer) => answer.await,
                     None => Err(ForwardFailure::Unknown("the leader did not recognize the forwarded request".into())),
                 };
+                let answer = answer.and_then(|answer| match answer.encoded_len() {
+                    ..=RESULT_BYTES_MAX => Ok(answer),
+                    _ => Err(ForwardFailure::Unknown("the result is too large to send between nodes".into())),
+                });
                 let answer = answer.unwrap_or_else(|failure| LeaderAnswer::Error(error(failure)));
                 ForwardResult { number: item.number, result: Some(answer) }
             }
         })
         .buffer_unordered(QUEUE_MAX)
         .ready_chunks(ITEMS_MAX)
+        .flat_map(|results| stream::iter(in_messages(results)))
         .map(move |results| {
             // Send the applied index only if at least one request succeeded. If every request failed, this node may no
             // longer be the leader, so the follower must not rely on this node's index.
             let leads = results.iter().any(|result| !matches!(result.result, Some(LeaderAnswer::Error(_))));
-            ForwardResponse { results, applied: applied().filter(|_| leads) }
-        })
-        .boxed()
+            ForwardResponse { results, applied: applied().filter(|_| leads), ..ForwardResponse::default() }
+        });
+    // End the stream after the last result. The placements would never end by themselves.
+    let responses = stream::select(results.map(Some).chain(stream::iter([None])), placements.map(Some));
+    responses.scan((), |(), response| std::future::ready(response)).boxed()
+}
+
+/// Splits `items` into runs of about [`MESSAGE_BYTES`], keeping their order. A larger item gets a run of its own.
+fn in_messages<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
+    if items.iter().map(T::encoded_len).sum::<usize>() <= MESSAGE_BYTES {
+        return vec![items];
+    }
+    let (mut messages, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    for item in items {
+        bytes += item.encoded_len();
+        match messages.last_mut().filter(|_| bytes <= MESSAGE_BYTES) {
+            Some(message) => message.push(item),
+            None => {
+                bytes = item.encoded_len();
+                messages.push(vec![item]);
+            }
+        }
+    }
+    messages
 }
 
 fn error(failure: ForwardFailure) -> ForwardError {
@@ -405,6 +479,14 @@ mod tests {
     use mokv_proto::internal::{self, ReadIndex};
 
     use super::*;
+
+    #[test]
+    fn large_items_get_messages_of_their_own() {
+        let items = [10, 20, MESSAGE_BYTES, 30, MESSAGE_BYTES / 2, MESSAGE_BYTES / 2].map(|bytes| vec![1_u8; bytes]);
+        let messages = in_messages(items.to_vec());
+        assert_eq!(messages.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 2, 1]);
+        assert_eq!(messages.concat(), items);
+    }
     use crate::store::Position;
 
     #[test]
@@ -433,7 +515,8 @@ mod tests {
         let mut unapplied = Unapplied::new(progress, learn_commit);
         let result = |number, result| ForwardResult { number, result: Some(result) };
         let write = |number| result(number, LeaderAnswer::Outcome(internal::Outcome::default()));
-        let response = |results, index| ForwardResponse { results, applied: Some(LogId { term: 1, index }) };
+        let response =
+            |results, index| ForwardResponse { results, applied: Some(LogId { term: 1, index }), ..Default::default() };
         assert_eq!(unapplied.hold(response(vec![write(1)], 4)), [write(1)]);
 
         let read = result(3, LeaderAnswer::ReadIndex(internal::LogId::default()));
@@ -454,8 +537,8 @@ mod tests {
             let item =
                 ForwardItem { call: Some(Call::ReadIndex(ReadIndex {})), timeout_ms: 1000, ..Default::default() };
             let requests = stream::iter([ForwardRequest { items: vec![item] }]).boxed();
-            let handle = move |_, _, _| std::future::ready(answer.clone());
-            let mut responses = serve(requests, handle, || Some(LogId { term: 1, index: 9 }));
+            let handle = move |_, _, _, _| std::future::ready(answer.clone());
+            let mut responses = serve(requests, handle, || Some(LogId { term: 1, index: 9 }), || None);
             responses.next().await.expect("a response").applied
         };
         let answer = LeaderAnswer::ReadIndex(LogId::default());

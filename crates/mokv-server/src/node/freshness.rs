@@ -20,6 +20,9 @@ const PENDING_MAX: usize = 16;
 pub enum Consistency {
     /// The read is served from this node's state, which may be stale.
     Local,
+    /// Like `Linearizable`, provided that the nodes' clocks run at similar rates. Only a leader with a read lease serves
+    /// this level. Any other node upgrades the read.
+    Lease,
     /// The read reflects every write acknowledged before it started.
     Linearizable,
 }
@@ -42,18 +45,24 @@ impl Freshness {
         Self { consistency: Consistency::Linearizable, min_revision: 0, max_staleness: None };
 }
 
-/// Tracks the last time at which the local state was known to be up to date.
-#[derive(Debug, Default)]
-pub struct FreshSince {
+/// Tracks the last time at which the local state was known to be up to date. `P` is a position in the log.
+#[derive(Debug)]
+pub struct FreshSince<P> {
     /// Commit indexes fetched from the leader that this node may not have applied yet. Each is stored with the time of
     /// its request. Both times and indexes are in ascending order.
-    pending: VecDeque<(Instant, u64)>,
+    pending: VecDeque<(Instant, P)>,
     since: Option<Instant>,
 }
 
-impl FreshSince {
+impl<P> Default for FreshSince<P> {
+    fn default() -> Self {
+        Self { pending: VecDeque::new(), since: None }
+    }
+}
+
+impl<P: Copy + Ord> FreshSince<P> {
     /// Records that a read index request started at `began` returned `index`.
-    pub fn note_round(&mut self, began: Instant, index: u64) {
+    pub fn note_round(&mut self, began: Instant, index: P) {
         // Ignore a late result if a more recent request has already been recorded.
         if self.pending.back().is_some_and(|(last, _)| *last > began) {
             return;
@@ -67,7 +76,7 @@ impl FreshSince {
 
     /// Returns the last time at which the state at index `applied` was known to contain all acknowledged writes.
     /// Returns `None` if this has not been confirmed since startup.
-    pub fn since(&mut self, applied: u64) -> Option<Instant> {
+    pub fn since(&mut self, applied: P) -> Option<Instant> {
         let covered = self.pending.iter().take_while(|(_, index)| *index <= applied).count();
         let last = self.pending.drain(..covered).next_back().map(|(began, _)| began);
         self.since = self.since.max(last);
@@ -75,7 +84,7 @@ impl FreshSince {
     }
 
     /// Returns whether the state at index `applied` is known to be at most `max_staleness` old.
-    pub fn is_within(&mut self, max_staleness: Duration, applied: u64, now: Instant) -> bool {
+    pub fn is_within(&mut self, max_staleness: Duration, applied: P, now: Instant) -> bool {
         self.since(applied).is_some_and(|since| now.saturating_duration_since(since) <= max_staleness)
     }
 }

@@ -19,6 +19,7 @@ use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;
 use crate::environment::traces;
 use crate::node::forward::{ForwardFailure, Forwarder};
+use crate::node::placed::Placed;
 use crate::raft::{Leader, Leadership, Raft, ReadIndexError, leader_changed};
 use crate::store::access::{Asker, Needs};
 use crate::types::error::RequestError;
@@ -189,7 +190,7 @@ impl Node {
         call: &Call,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
-        self.inner.leader.ask(asker, call, || self.answer_as_leader(asker, call), deadline).await
+        self.inner.leader.ask(asker, call, || self.answer_as_leader(asker, call, None), deadline).await
     }
 
     /// Handles a request that a follower forwarded to this node.
@@ -198,8 +199,9 @@ impl Node {
         asker: &Asker,
         call: Call,
         deadline: Instant,
+        placed: Placed,
     ) -> Result<LeaderAnswer, ForwardFailure> {
-        match timeout_at(deadline, self.answer_as_leader(asker, &call)).await {
+        match timeout_at(deadline, self.answer_as_leader(asker, &call, Some(placed))).await {
             Ok(answer) => answer,
             Err(_) if matches!(call, Call::Command(_)) => {
                 Err(ForwardFailure::Unknown("the write was not committed in time".into()))
@@ -222,11 +224,16 @@ impl Node {
     }
 
     /// Handles a request as the leader. Fails if this node is not the leader.
-    async fn answer_as_leader(&self, asker: &Asker, call: &Call) -> Result<LeaderAnswer, ForwardFailure> {
+    async fn answer_as_leader(
+        &self,
+        asker: &Asker,
+        call: &Call,
+        placed: Option<Placed>,
+    ) -> Result<LeaderAnswer, ForwardFailure> {
         let (rounds, lessor) = (&self.inner.rounds, &self.inner.lessor);
         let not_leader = |_: ReadIndexError| ForwardFailure::NotLeader;
         match call {
-            Call::Command(command) => self.write_as_leader(asker, command).await.map(LeaderAnswer::Outcome),
+            Call::Command(command) => self.write_placed(asker, command, placed).await.map(LeaderAnswer::Outcome),
             Call::ReadIndex(ReadIndex {}) => {
                 rounds.leader().read_index().await.map(LeaderAnswer::ReadIndex).map_err(not_leader)
             }

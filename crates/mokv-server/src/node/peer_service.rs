@@ -9,9 +9,10 @@ use futures_util::{StreamExt, stream};
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{
-    AdminRequest, AdminResponse, AdoptRequest, AdoptResponse, AppendRequest, AppendResponse, ForwardRequest,
-    ForwardResponse, GreetRequest, IdentifyRequest, IdentifyResponse, LeaderTransferRequest, LeaderTransferResponse,
-    LogId, ReportRequest, SnapshotChunk, SnapshotHeader, SnapshotResponse, VoteRequest, VoteResponse,
+    AdminRequest, AdminResponse, AdoptRequest, AdoptResponse, AppendRequest, AppendResponse, ConfirmRequest,
+    ConfirmResponse, ForwardRequest, ForwardResponse, GreetRequest, IdentifyRequest, IdentifyResponse,
+    LeaderTransferRequest, LeaderTransferResponse, LogId, ReportRequest, SnapshotChunk, SnapshotHeader,
+    SnapshotResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::Instant;
 use tonic::Status;
@@ -86,7 +87,7 @@ fn let_in(
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
-        let admission = Admission::new(self.node.log().clone());
+        let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
         let answers = self.node.raft().append(let_in(self.node.rejoin_check().clone(), admission.clone(), requests));
         Ok(answers.inspect(move |_| admission.answered()).boxed())
     }
@@ -120,14 +121,25 @@ impl Peer for PeerService {
 
     async fn forward(&self, requests: MessageStream<ForwardRequest>) -> Result<AnswerStream<ForwardResponse>, Status> {
         let node = self.node.clone();
-        let handle = move |asker, call, deadline| {
+        let handle = move |asker, call, deadline, placed| {
             let node = node.clone();
-            async move { node.answer_forwarded(&asker, call, deadline).await }
+            async move { node.answer_forwarded(&asker, call, deadline, placed).await }
         };
         let progress = self.node.store().progress();
         let applied = move || progress.borrow().applied.map(|Position { term, index }| LogId { term, index });
-        let answers = forward::serve(requests, handle, applied);
+        let term_state = self.node.raft().term_state().clone();
+        let answers = forward::serve(requests, handle, applied, move || term_state.leader_mark());
         Ok(answers.map(Ok).boxed())
+    }
+
+    async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status> {
+        let node = self.node.clone();
+        let answers = requests.map(move |request| {
+            node.inner.caller.check_takes_part()?;
+            // Promise nothing to a leader that is about to be replaced, because that would delay its successor.
+            Ok(node.raft().confirm(&request, !node.failover().is_leader_gone()))
+        });
+        Ok(answers.boxed())
     }
 
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
@@ -200,6 +212,7 @@ impl PeerService {
             requires_tls: self.node.options().requires_tls,
             leaving: self.node.membership().leave_state.has_begun(),
             stopping: self.node.is_stopping(),
+            never_votes: self.node.options().never_votes,
         }
     }
 

@@ -4,11 +4,15 @@
 //! idle node commits a single write immediately. Several batches can be in flight, so that disk I/O, replication and
 //! applying overlap.
 //!
+//! Expensive writes wait in a separate queue. Each batch takes only a few of them, so it is applied in bounded time and
+//! cheap writes pass them.
+//!
 //! Each batch is stamped with the current cluster time, and may only be proposed in the term in which it was stamped.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -19,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::leases::cluster_clock::SharedClusterClock;
 use crate::node::leases::lessor::Lessor;
+use crate::node::placed::Placed;
 use crate::raft::{ProposeError, Raft};
 use crate::store::ClusterTime;
 use crate::store::command::{Batch, Group, Outcome, OutcomeResult};
@@ -30,11 +35,26 @@ const BATCH_COMMANDS_MAX: usize = 1024;
 /// Maximum size of a batch in bytes. Commands submitted together are never split, so they may exceed this limit.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of keys that a cheap command visits. A full batch of cheap commands is applied in a few milliseconds.
+pub(super) const CHEAP_VISITS_MAX: u64 = 128;
+
+/// Maximum number of keys that the expensive commands of a batch visit. A single command may exceed this limit.
+const BATCH_VISITS_MAX: u64 = 20_000;
+
+/// Logging and replicating this many bytes takes about as long as visiting one key.
+const BYTES_PER_VISIT: u64 = 64;
+
+/// A command that visits more keys than this is followed by a pause, in which no other such command is proposed.
+const HEAVY_VISITS: u64 = 10_000;
+
+/// Length of that pause for each visited key. It keeps the nodes free for other work most of the time.
+const PAUSE_PER_VISIT: Duration = Duration::from_micros(1);
+
 /// Maximum number of batches in flight. Four keep the disk busy while earlier batches are replicated and applied. A
 /// higher limit would only make the batches smaller.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
-/// Maximum round-trip time to the nearest member for the network to count as fast.
+/// Maximum round-trip time to the nearest voter for the network to count as fast.
 ///
 /// On a fast network, the leader replicates one batch at a time. This produces fewer, larger batches, which reduces
 /// overhead on every node.
@@ -60,12 +80,80 @@ pub struct Proposer {
 struct Waiting {
     group: Group,
     reply: Reply,
+    placed: Option<Placed>,
+}
+
+impl Waiting {
+    /// Returns the cost of the write in visited keys. The writes of a pipeline arrive in groups and stay in order, so
+    /// only the size of a single write counts.
+    fn weight(&self) -> u64 {
+        let bytes = if self.group.commands() == 1 { self.group.bytes() as u64 } else { 0 };
+        self.group.visits() + bytes / BYTES_PER_VISIT
+    }
+}
+
+/// The writes that have not been proposed yet.
+#[derive(Default)]
+struct Backlog {
+    /// The writes for the next batches, in order.
+    next: VecDeque<Waiting>,
+    /// Expensive writes, ordered by `visited` at their arrival plus their own cost, and then by arrival. Smaller ones
+    /// go first, but none waits for ever.
+    expensive: BTreeMap<(u64, u64), Waiting>,
+    /// The position in `expensive` of the write that left it last.
+    visited: u64,
+    arrivals: u64,
+    /// The end of the pause after the latest heavy command.
+    paused_until: Option<Instant>,
+}
+
+impl Backlog {
+    fn len(&self) -> usize {
+        self.next.len() + self.expensive.len()
+    }
+
+    fn push(&mut self, waiting: Waiting) {
+        if waiting.weight() <= CHEAP_VISITS_MAX {
+            return self.next.push_back(waiting);
+        }
+        self.arrivals += 1;
+        self.expensive.insert((self.visited + waiting.weight(), self.arrivals), waiting);
+    }
+
+    /// Moves expensive writes to the back of `next`, until it holds one batch's worth of them.
+    fn admit_expensive(&mut self) {
+        if self.expensive.is_empty() {
+            return;
+        }
+        let mut admitted: u64 = self.next.iter().map(Waiting::weight).filter(|weight| *weight > CHEAP_VISITS_MAX).sum();
+        while self.pause().is_none()
+            && let Some(first) = self.expensive.first_entry()
+            && (admitted == 0 || admitted + first.get().weight() <= BATCH_VISITS_MAX)
+        {
+            let ((position, _), waiting) = first.remove_entry();
+            if waiting.reply.is_closed() {
+                continue;
+            }
+            if let Ok(visits) = u32::try_from(waiting.group.visits())
+                && u64::from(visits) > HEAVY_VISITS
+            {
+                self.paused_until = Some(Instant::now() + PAUSE_PER_VISIT * visits);
+            }
+            (admitted, self.visited) = (admitted + waiting.weight(), position);
+            self.next.push_back(waiting);
+        }
+    }
+
+    /// Returns the time that the first expensive write must wait for, if any.
+    fn pause(&self) -> Option<Instant> {
+        let is_heavy = self.expensive.values().next().is_some_and(|first| first.group.visits() > HEAVY_VISITS);
+        self.paused_until.filter(|until| is_heavy && Instant::now() < *until)
+    }
 }
 
 type Reply = oneshot::Sender<Result<Vec<Outcome>, ProposeError>>;
 
 /// Dependencies and settings of the proposer task.
-#[derive(Clone)]
 pub struct Proposing {
     /// The Raft instance that batches are proposed to.
     pub raft: Raft,
@@ -92,14 +180,14 @@ impl Proposer {
     }
 
     /// Replicates and applies a group of commands in a single batch. Dropping the future cancels the commands if they
-    /// have not been proposed yet.
+    /// have not been proposed yet. `placed` learns the position of the first command once this node has synced it.
     ///
     /// # Errors
     ///
     /// Returns a [`ProposeError`] that applies to all commands in the group.
-    pub async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ProposeError> {
+    pub async fn propose(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        if self.queue.send(Waiting { group, reply }).await.is_err() {
+        if self.queue.send(Waiting { group, reply, placed }).await.is_err() {
             return Err(ProposeError::NotLeader);
         }
         answer.await.unwrap_or_else(|_| Err(ProposeError::Unknown("the node is stopping".into())))
@@ -107,7 +195,8 @@ impl Proposer {
 }
 
 async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
-    let mut waiting = VecDeque::new();
+    let to = Arc::new(to);
+    let mut waiting = Backlog::default();
     let mut in_flight: FuturesUnordered<Proposal> = FuturesUnordered::new();
     let mut bytes_in_flight = 0;
     let mut is_busy = false;
@@ -115,7 +204,7 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
     loop {
         let room = if in_flight.is_empty() { usize::MAX } else { to.bytes_max.saturating_sub(bytes_in_flight) };
         let has_room = in_flight.len() < BATCHES_IN_FLIGHT_MAX
-            && waiting.front().is_none_or(|next: &Waiting| next.group.bytes() <= room);
+            && waiting.next.front().is_none_or(|next: &Waiting| next.group.bytes() <= room);
         let is_held = !in_flight.is_empty() && last_began.elapsed() < LONG && to.is_near();
         tokio::select! {
             biased;
@@ -128,11 +217,12 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
                 // Under load, let the requests that have already arrived run first, so that they share this batch.
                 if is_busy {
                     tokio::task::yield_now().await;
-                    receive(&mut queue, &mut waiting).await;
+                    take_queued(&mut queue, &mut waiting);
                 }
                 is_busy = waiting.len() > 1;
                 last_began = Instant::now();
-                if let Some((bytes, proposal)) = next_batch(&to, &mut waiting, room) {
+                waiting.admit_expensive();
+                if let Some((bytes, proposal)) = next_batch(&to, &mut waiting.next, room) {
                     bytes_in_flight += bytes;
                     in_flight.push(proposal);
                 }
@@ -144,39 +234,51 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
 
 /// Moves queued writes into `waiting`, blocking until there is at least one. Returns `false` once the queue is closed
 /// and no writes remain.
-async fn receive(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut VecDeque<Waiting>) -> bool {
-    if waiting.is_empty() {
+async fn receive(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut Backlog) -> bool {
+    if waiting.len() == 0 {
         match queue.recv().await {
-            Some(first) => waiting.push_back(first),
+            Some(first) => waiting.push(first),
             None => return false,
         }
     }
-    while waiting.len() < BATCH_COMMANDS_MAX {
+    if let Some(until) = waiting.pause().filter(|_| waiting.next.is_empty()) {
+        tokio::select! {
+            biased;
+            Some(next) = queue.recv() => waiting.push(next),
+            () = sleep_until(until) => {}
+        }
+    }
+    take_queued(queue, waiting);
+    true
+}
+
+fn take_queued(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut Backlog) {
+    while waiting.next.len() < BATCH_COMMANDS_MAX {
         match queue.try_recv() {
-            Ok(next) => waiting.push_back(next),
+            Ok(next) => waiting.push(next),
             Err(_) => break,
         }
     }
-    true
 }
 
 /// Builds the next batch from the writes in `waiting`. Returns the batch's size in bytes and a future that proposes it.
 ///
 /// Returns `None` if the first write does not fit in `room` bytes, or if all writes were cancelled.
-fn next_batch(to: &Proposing, waiting: &mut VecDeque<Waiting>, room: usize) -> Option<(usize, Proposal)> {
+fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize) -> Option<(usize, Proposal)> {
     let (mut bytes, mut commands) = (0, 0);
-    let (mut groups, mut replies) = (Vec::new(), Vec::new());
+    let (mut groups, mut replies, mut forwarded) = (Vec::new(), Vec::new(), Vec::new());
     while let Some(next) = waiting.front() {
         let (more_bytes, more_commands) = (next.group.bytes(), next.group.commands());
         let is_too_much = bytes + more_bytes > BATCH_BYTES_MAX || commands + more_commands > BATCH_COMMANDS_MAX;
         if bytes + more_bytes > room || (!groups.is_empty() && is_too_much) {
             break;
         }
-        let Some(Waiting { group, reply }) = waiting.pop_front() else { break };
+        let Some(Waiting { group, reply, placed }) = waiting.pop_front() else { break };
         // Skip a write whose caller has stopped waiting, so that it does not take effect unexpectedly later.
         if reply.is_closed() {
             continue;
         }
+        forwarded.extend(placed.map(|placed| (placed, commands)));
         bytes += more_bytes;
         commands += more_commands;
         groups.push(group);
@@ -187,7 +289,7 @@ fn next_batch(to: &Proposing, waiting: &mut VecDeque<Waiting>, room: usize) -> O
     }
     let to = to.clone();
     let proposal = async move {
-        let result = to.propose(groups).await;
+        let result = to.propose(groups, forwarded).await;
         answer(replies, result);
         bytes
     };
@@ -199,14 +301,25 @@ impl Proposing {
         self.raft.counters().nearest().is_none_or(|nearest| nearest <= NEAR)
     }
 
-    async fn propose(&self, groups: Vec<Group>) -> Result<Vec<Outcome>, ProposeError> {
+    /// Proposes `groups` as one batch. `forwarded` holds the writes that followers may commit early, each with its index
+    /// among the batch's commands.
+    async fn propose(&self, groups: Vec<Group>, forwarded: Vec<(Placed, usize)>) -> Result<Vec<Outcome>, ProposeError> {
         // A newly elected leader may not know the cluster time yet. In that case, use a timestamp of zero, which leaves
         // the store's clock unchanged.
         let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
         let stamp = self.clock.stamp();
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
         let batch = Batch::of_groups(&groups, cluster_time, millis(self.wall_clock.now()));
-        let outcomes = self.raft.propose(batch, stamp.map(|stamp| stamp.term)).await?;
+        let announcement = (!forwarded.is_empty()).then(|| self.raft.announcement(&batch));
+        let mut committed = pin!(self.raft.propose(batch, stamp.map(|stamp| stamp.term)));
+        let outcomes = tokio::select! {
+            biased;
+            outcomes = &mut committed => outcomes?,
+            Some(entry) = async { announcement?.await } => {
+                forwarded.into_iter().for_each(|(placed, command)| placed.tell(entry, command));
+                committed.await?
+            }
+        };
         proposed.applied();
         for outcome in &outcomes {
             if let Some(OutcomeResult::GrantLease(granted)) = &outcome.result {
@@ -233,5 +346,30 @@ fn answer(replies: Vec<(Reply, usize)>, result: Result<Vec<Outcome>, ProposeErro
                 drop(reply.send(Err(error.clone())));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_batch_takes_the_cheap_writes_and_a_few_expensive_ones() {
+        let (mut backlog, mut callers) = (Backlog::default(), Vec::new());
+        for visits in [90_000, 80_000, 1, 15_000, 4000, 9000, 2] {
+            let (reply, answer) = oneshot::channel();
+            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None });
+            callers.push(answer);
+        }
+        let mut batches = Vec::new();
+        let ((_sender, mut queue), began) = (mpsc::channel(1), Instant::now());
+        while backlog.len() > 0 {
+            receive(&mut queue, &mut backlog).await;
+            // A second call adds nothing while the first one's writes are still there.
+            (0..2).for_each(|_| backlog.admit_expensive());
+            batches.push(backlog.next.drain(..).map(|waiting| waiting.group.visits()).collect::<Vec<_>>());
+        }
+        assert_eq!(batches, [vec![1, 2, 4000, 9000], vec![15_000], vec![80_000], vec![90_000]]);
+        assert_eq!(began.elapsed(), Duration::from_millis(15 + 80), "each heavy write should be followed by a pause");
     }
 }

@@ -1,14 +1,19 @@
 //! Batches requests for the read index, which is the log index that a linearizable read must wait for.
 //!
-//! Only one request, called a round, is in flight at a time. On a follower, a round is one RPC to the leader.
+//! A request is called a round. A read cannot join a round that has already started, because the result could miss a
+//! recent write. Reads that arrive during a round share the next one.
 //!
-//! A read cannot join a round that has already started, because the result could miss a recent write. Reads that arrive
-//! during a round wait and share the next one.
+//! Between nodes that are close to each other, the next round starts when the last has ended. That keeps batches large.
+//! Between distant nodes, waiting would cost a second round trip, so rounds overlap.
 
 use std::future::Future;
+use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use mokv_proto::internal::LogId;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
 
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
@@ -17,6 +22,62 @@ use crate::raft::ReadIndexError;
 /// Maximum number of reads queued for a read index. When the queue is full, callers wait for a free slot until their
 /// deadline.
 const QUEUE_MAX: usize = 64 * 1024;
+
+/// Round-trip time above which rounds overlap.
+const DISTANT: Duration = Duration::from_micros(750);
+
+/// Number of overlapping rounds that may start within one round trip.
+const ROUNDS_PER_TRIP: u32 = 16;
+
+/// Minimum time between the starts of overlapping rounds.
+const GAP_MIN: Duration = Duration::from_micros(250);
+
+/// Maximum number of rounds in flight. It is reached only if answers stop coming.
+const ROUNDS_MAX: usize = 32;
+
+/// The round-trip time is the shortest round of the current and the previous period of this length.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// Whether a round may start before the last one has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Overlap {
+    /// One round at a time.
+    Never,
+    /// Rounds overlap if they take long because the nodes are far apart.
+    IfDistant,
+}
+
+/// Decides when the next round may start.
+struct Pace {
+    overlap: Overlap,
+    last_began: Instant,
+    period_began: Instant,
+    /// The shortest round of the current and of the previous period.
+    shortest: [Option<Duration>; 2],
+}
+
+impl Pace {
+    fn new(overlap: Overlap, now: Instant) -> Self {
+        Self { overlap, last_began: now, period_began: now, shortest: [None; 2] }
+    }
+
+    fn note_round(&mut self, began: Instant, now: Instant) {
+        if now - self.period_began >= PERIOD {
+            (self.period_began, self.shortest) = (now, [None, self.shortest[0]]);
+        }
+        self.shortest[0] = Some(self.shortest[0].map_or(now - began, |shortest| shortest.min(now - began)));
+    }
+
+    /// Returns when the next round may start, or `None` if it must wait for one of the rounds `in_flight` to end.
+    fn next_start(&self, in_flight: usize) -> Option<Instant> {
+        if in_flight == 0 {
+            return Some(self.last_began);
+        }
+        let round_trip = self.shortest.into_iter().flatten().min()?;
+        let overlaps = self.overlap == Overlap::IfDistant && round_trip > DISTANT && in_flight < ROUNDS_MAX;
+        overlaps.then(|| self.last_began + GAP_MIN.max(round_trip / ROUNDS_PER_TRIP))
+    }
+}
 
 type ReadIndexResult<T> = Result<T, ReadIndexError>;
 
@@ -35,13 +96,13 @@ impl<T> Clone for ReadIndexBatcher<T> {
 
 impl<T: Clone + Send + 'static> ReadIndexBatcher<T> {
     /// Spawns the batching task, which calls `round` to fetch one read index for each batch of reads.
-    pub fn start<F, R>(tasks: &Tasks, round: F) -> Self
+    pub fn start<F, R>(tasks: &Tasks, overlap: Overlap, round: F) -> Self
     where
         F: Fn() -> R + Send + 'static,
         R: Future<Output = ReadIndexResult<T>> + Send + 'static,
     {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
-        tasks.spawn(run(round, waiting));
+        tasks.spawn(run(overlap, round, waiting));
         Self { queue }
     }
 
@@ -59,26 +120,43 @@ impl<T: Clone + Send + 'static> ReadIndexBatcher<T> {
     }
 }
 
-async fn run<T, F, R>(round: F, mut queue: mpsc::Receiver<oneshot::Sender<ReadIndexResult<T>>>)
+async fn run<T, F, R>(overlap: Overlap, round: F, mut queue: mpsc::Receiver<oneshot::Sender<ReadIndexResult<T>>>)
 where
     T: Clone,
     F: Fn() -> R,
     R: Future<Output = ReadIndexResult<T>>,
 {
-    let mut readers = Vec::new();
-    while queue.recv_many(&mut readers, QUEUE_MAX).await > 0 {
-        readers.retain(|reader| !reader.is_closed());
-        if readers.is_empty() {
+    let mut pace = Pace::new(overlap, Instant::now());
+    let mut waiting: Vec<oneshot::Sender<_>> = Vec::new();
+    let mut rounds = FuturesUnordered::new();
+    loop {
+        let (next_start, now) = (pace.next_start(rounds.len()), Instant::now());
+        if !waiting.is_empty() && next_start.is_some_and(|start| start <= now) {
+            let mut readers = std::mem::take(&mut waiting);
+            readers.retain(|reader| !reader.is_closed());
+            if !readers.is_empty() {
+                pace.last_began = now;
+                let answer = round();
+                rounds.push(async move { (answer.await, readers, now) });
+            }
             continue;
         }
-        let answer = round().await;
-        if mutant!(ReadJoinsRunningRound) {
-            while let Ok(reader) = queue.try_recv() {
-                readers.push(reader);
+        let room = if next_start.is_some() { QUEUE_MAX - waiting.len() } else { 0 };
+        let is_paced = next_start.is_some() && !waiting.is_empty();
+        tokio::select! {
+            biased;
+            Some((answer, mut readers, began)) = rounds.next() => {
+                if answer.is_ok() {
+                    pace.note_round(began, Instant::now());
+                }
+                if mutant!(ReadJoinsRunningRound) {
+                    readers.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+                    readers.extend(rounds.is_empty().then(|| waiting.drain(..)).into_iter().flatten());
+                }
+                readers.into_iter().for_each(|reader| drop(reader.send(answer.clone())));
             }
-        }
-        for reader in readers.drain(..) {
-            drop(reader.send(answer.clone()));
+            received = queue.recv_many(&mut waiting, room), if room > 0 => if received == 0 { return },
+            () = async { sleep_until(next_start.unwrap_or(now)).await }, if is_paced => {}
         }
     }
 }
@@ -99,7 +177,7 @@ mod tests {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let rounds = Arc::new(AtomicU64::new(0));
         let finish = Arc::new(Semaphore::new(0));
-        let gate = ReadIndexBatcher::start(&tasks, {
+        let gate = ReadIndexBatcher::start(&tasks, Overlap::IfDistant, {
             let (rounds, finish) = (rounds.clone(), finish.clone());
             move || {
                 let index = rounds.fetch_add(1, Ordering::SeqCst) + 1;
@@ -128,5 +206,27 @@ mod tests {
             assert_eq!(read.await.expect("meanwhile"), 2);
         }
         assert_eq!(rounds.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_wait_for_one_round_trip_if_rounds_overlap() {
+        const TRIP: Duration = Duration::from_millis(32);
+        let tasks = Tasks::new(1, DiskTasks::Inline);
+        for (overlap, slowest) in [(Overlap::IfDistant, TRIP + TRIP / 32), (Overlap::Never, 2 * TRIP - TRIP / 32)] {
+            let batcher = ReadIndexBatcher::start(&tasks, overlap, || async {
+                let began = Instant::now();
+                tokio::time::sleep(TRIP).await;
+                Ok(began)
+            });
+            batcher.read_index().await.expect("the first round measures the distance");
+            let read = async |number: u32| {
+                tokio::time::sleep(TRIP / 32 * number).await;
+                let began = Instant::now();
+                assert!(batcher.read_index().await.expect("a round") >= began, "the round began before the read");
+                began.elapsed()
+            };
+            let took = futures_util::future::join_all((0..30).map(read)).await;
+            assert_eq!(took.into_iter().max(), Some(slowest));
+        }
     }
 }

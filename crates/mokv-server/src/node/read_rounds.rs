@@ -2,8 +2,8 @@
 //! must apply before it serves a linearizable read.
 //!
 //! Concurrent requests are combined by two batchers:
-//! - `leader` works only on the leader, and confirms its leadership with a quorum.
-//! - `any` works on every node. On a follower, it sends one request per batch to the leader.
+//! - `any` works on every node. It runs one confirmation round for each batch, and asks the leader if that fails.
+//! - `leader` works only on the leader, and confirms its leadership with openraft's heartbeats.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,8 +18,9 @@ use crate::environment::runtime::Tasks;
 use crate::node::LeaderClient;
 use crate::node::forward::ForwardFailure;
 use crate::node::freshness::FreshSince;
-use crate::node::read_index::ReadIndexBatcher;
+use crate::node::read_index::{Overlap, ReadIndexBatcher};
 use crate::raft::{Raft, ReadIndexError};
+use crate::store::Position;
 use crate::store::access::Asker;
 
 /// Batches requests for the read index, which is the log index that a linearizable read must wait for. Cheap to clone.
@@ -27,26 +28,34 @@ use crate::store::access::Asker;
 pub struct ReadIndexRounds {
     leader: ReadIndexBatcher,
     any: ReadIndexBatcher,
-    fresh: Arc<Mutex<FreshSince>>,
+    fresh: Arc<Mutex<FreshSince<Position>>>,
 }
 
 impl ReadIndexRounds {
     /// Spawns the batching tasks. `timeout` limits each read index request to the leader.
     pub fn start(tasks: &Tasks, raft: Raft, client: LeaderClient, timeout: Duration) -> Self {
-        let leader = ReadIndexBatcher::start(tasks, move || {
+        // Each of openraft's heartbeats waits for the one before, so overlapping rounds would gain nothing.
+        let leader = ReadIndexBatcher::start(tasks, Overlap::Never, {
             let raft = raft.clone();
-            async move { raft.read_index().await }
-        });
-        let fresh = Arc::<Mutex<FreshSince>>::default();
-        let any = ReadIndexBatcher::start(tasks, {
-            let (leader, fresh) = (leader.clone(), fresh.clone());
             move || {
-                let (client, leader, fresh) = (client.clone(), leader.clone(), fresh.clone());
+                let raft = raft.clone();
+                async move { raft.read_index().await }
+            }
+        });
+        let fresh = Arc::<Mutex<FreshSince<Position>>>::default();
+        let any = ReadIndexBatcher::start(tasks, Overlap::IfDistant, {
+            let parts = Arc::new((raft, client, leader.clone(), fresh.clone()));
+            move || {
+                let parts = parts.clone();
                 async move {
+                    let (raft, client, leader, fresh) = &*parts;
                     let began = Instant::now();
-                    let log_id = round(&client, &leader, began + timeout).await?;
-                    fresh.lock().unwrap_or_else(PoisonError::into_inner).note_round(began, log_id.index);
-                    Ok(log_id)
+                    let LogId { term, index } = match raft.confirmed_mark().await {
+                        Some(mark) => mark,
+                        None => Box::pin(ask_leader(client, leader, began + timeout)).await?,
+                    };
+                    fresh.lock().unwrap_or_else(PoisonError::into_inner).note_round(began, Position { term, index });
+                    Ok(LogId { term, index })
                 }
             }
         });
@@ -59,21 +68,24 @@ impl ReadIndexRounds {
         &self.leader
     }
 
-    /// Returns the batcher that asks the leader which log index a linearizable read must wait for. It works on both the
-    /// leader and followers.
+    /// Returns the batcher that finds the log index that a linearizable read must wait for. It works on every node.
     pub fn any(&self) -> &ReadIndexBatcher {
         &self.any
     }
 
     /// Returns whether the state at index `applied` is known to be at most `max_staleness` old.
-    pub fn is_fresh(&self, max_staleness: Duration, applied: u64) -> bool {
+    pub fn is_fresh(&self, max_staleness: Duration, applied: Position) -> bool {
         let mut fresh = self.fresh.lock().unwrap_or_else(PoisonError::into_inner);
         mutant!(StaleReadServed) || fresh.is_within(max_staleness, applied, Instant::now())
     }
 }
 
 /// Fetches one read index from the current leader, which may be this node.
-async fn round(client: &LeaderClient, leader: &ReadIndexBatcher, deadline: Instant) -> Result<LogId, ReadIndexError> {
+async fn ask_leader(
+    client: &LeaderClient,
+    leader: &ReadIndexBatcher,
+    deadline: Instant,
+) -> Result<LogId, ReadIndexError> {
     let own =
         || async { leader.read_index().await.map(LeaderAnswer::ReadIndex).map_err(|_| ForwardFailure::NotLeader) };
     match timeout_at(deadline, client.ask(&Asker::Plain, &Call::ReadIndex(ReadIndex {}), own, deadline)).await {

@@ -79,9 +79,7 @@ async fn publish_readiness(
         // Probe the leader, because a follower keeps reporting a dead leader until a new one is elected.
         if now == Readiness::Ready {
             now = match timeout(PROBE_TIMEOUT, reads.read_index()).await {
-                Ok(Ok(at))
-                    if !log.has_room() && store.stats().applied.is_none_or(|applied| applied.index < at.index) =>
-                {
+                Ok(Ok(at)) if !log.has_room() && !store.progress().borrow().covers(at) => {
                     Readiness::NotReady("the disk is full, so the node is missing recent writes".into())
                 }
                 Ok(Ok(_)) => now,
@@ -124,7 +122,7 @@ fn readiness(
     }
     if raft.members().is_empty() {
         let waits_for = waits_for.unwrap_or_else(|| "add it with `mokv member add`".into());
-        return not_ready(format!("the node is in no cluster: {waits_for}"));
+        return not_ready(format!("the node has not joined a cluster: {waits_for}"));
     }
     if leadership.leader.is_none() {
         return Readiness::NoLeader("no leader is known".into());

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use mokv_proto::internal::LogId;
 use tokio::time::{Instant, timeout_at};
 
+use super::read_lease::ReadLease;
 use super::{Consistency, Freshness, Node};
 use crate::environment::mutants::mutant;
 use crate::environment::traces;
 use crate::node::forward::ForwardFailure;
+use crate::store::Position;
 use crate::types::error::RequestError;
 
 /// Maximum time that a read waits for missing log entries on a node that is shutting down or out of disk space. Such a
@@ -25,6 +28,21 @@ impl Node {
         self.state_barrier(freshness, deadline).await
     }
 
+    /// Like [`Node::read_barrier`], for a client that reads keys. With [`leases_all_reads`], the lease may also serve a
+    /// linearizable read.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`].
+    ///
+    /// [`leases_all_reads`]: super::NodeOptions::leases_all_reads
+    pub async fn key_barrier(&self, mut freshness: Freshness, deadline: Instant) -> Result<Consistency, RequestError> {
+        if self.inner.options.leases_all_reads {
+            freshness.consistency = freshness.consistency.min(Consistency::Lease);
+        }
+        self.read_barrier(freshness, deadline).await
+    }
+
     /// Like [`Node::read_barrier`], but also works after the node has stopped serving clients. Used to export the whole
     /// state.
     ///
@@ -40,12 +58,18 @@ impl Node {
             }
             (wanted, _) => wanted,
         };
-        if wanted == Consistency::Linearizable && !mutant!(ReadWithoutIndex) {
+        let lease = self.inner.read_lease.as_ref().filter(|_| wanted == Consistency::Lease);
+        let leased = lease.and_then(ReadLease::mark);
+        let wanted = if wanted == Consistency::Lease && leased.is_none() { Consistency::Linearizable } else { wanted };
+        if wanted != Consistency::Local && !mutant!(ReadWithoutIndex) {
             let fresh = async {
                 traces::event("asked for the read index");
-                let read_index = self.read_index(deadline).await?;
+                let read_index = match leased {
+                    Some(mark) => mark,
+                    None => self.read_index(deadline).await?,
+                };
                 traces::event("got the read index");
-                if self.inner.store.progress().borrow().applied.is_some_and(|at| at.index >= read_index) {
+                if self.inner.store.progress().borrow().covers(read_index) {
                     return Ok(());
                 }
                 // Box this rarely needed future, to keep the future of every read small.
@@ -78,16 +102,15 @@ impl Node {
         }
     }
 
-    /// Returns the index of the last applied log entry.
-    fn applied(&self) -> u64 {
-        self.inner.store.stats().applied.map_or(0, |at| at.index)
+    /// Returns the position of the last applied log entry.
+    fn applied(&self) -> Position {
+        self.inner.store.stats().applied.unwrap_or(Position { term: 0, index: 0 })
     }
 
-    /// Waits until the log entry at `index` has been applied to the store.
-    async fn await_applied(&self, index: u64, began: Instant, deadline: Instant) -> Result<(), RequestError> {
+    /// Waits until the store includes everything that is committed up to `entry`.
+    async fn await_applied(&self, entry: LogId, began: Instant, deadline: Instant) -> Result<(), RequestError> {
         let mut progress = self.inner.store.progress();
-        let applied = progress
-            .wait_for(|progress| mutant!(ReadBeforeApply) || progress.applied.is_some_and(|at| at.index >= index));
+        let applied = progress.wait_for(|progress| mutant!(ReadBeforeApply) || progress.covers(entry));
         tokio::select! {
             biased;
             applied = timeout_at(deadline, applied) => match applied.is_ok_and(|applied| applied.is_ok()) {
@@ -125,11 +148,11 @@ impl Node {
     }
 
     /// Returns a log index that covers every write acknowledged before this call.
-    async fn read_index(&self, deadline: Instant) -> Result<u64, RequestError> {
+    async fn read_index(&self, deadline: Instant) -> Result<LogId, RequestError> {
         let round = async || {
             let round = self.inner.rounds.any().read_index().await;
             // Treat every error as retryable, because a leader that lost its quorum may already have been replaced.
-            round.map(|log_id| log_id.index).map_err(|_| ForwardFailure::NotLeader)
+            round.map_err(|_| ForwardFailure::NotLeader)
         };
         self.inner.leader.retry(deadline, |waited| RequestError::ReadTimeout { waited }, round).await
     }

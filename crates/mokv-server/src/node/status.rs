@@ -72,6 +72,10 @@ pub struct NodeStatus {
     pub feature_level: u32,
     /// Number of consistent read views currently open on the store.
     pub pins: u64,
+    /// The prefixes that have limits.
+    pub prefixes: Vec<crate::store::Prefix>,
+    /// The memory that clients use, by part of the account.
+    pub account: Vec<super::account::PartStats>,
     /// Statistics about the retained change history.
     pub history: HistoryStats,
     /// Statistics about the watches on this node.

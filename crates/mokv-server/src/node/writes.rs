@@ -5,18 +5,21 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::forward_result::Result as LeaderAnswer;
+use mokv_proto::internal::prefix_full::Limit;
 use mokv_proto::internal::txn_op::Op as TxnOperation;
-use mokv_proto::internal::{GrantLease, OpenSession, Txn};
+use mokv_proto::internal::{GrantLease, OpenSession, PrefixFull, Txn};
 use rand::RngExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::Node;
+use super::audited_write::AuditedWrite;
 use crate::environment::mutants::mutant;
 use crate::environment::traces;
-use crate::node::forward::ForwardFailure;
+use crate::node::forward::{ForwardFailure, has_effect};
+use crate::node::placed::Placed;
+use crate::node::proposer::CHEAP_VISITS_MAX;
 use crate::raft::ProposeError;
-use crate::store::KeyRange;
-use crate::store::access::{AUDIT, Asker, Needs};
+use crate::store::access::{Asker, Needs};
 use crate::store::command::{Command, Group, Op, Outcome, OutcomeResult, Rejection};
 use crate::store::features::{CHOSEN_SESSION_IDS, PERMISSIONS};
 use crate::types::error::RequestError;
@@ -45,10 +48,12 @@ impl Node {
         mut commands: Vec<Command>,
         deadline: Instant,
     ) -> Vec<Result<Outcome, RequestError>> {
-        // Batch the commands only if all of them pass the leader's checks. Otherwise, submit them separately so that
-        // one rejection does not fail the rest.
+        // Batch the commands only if all of them are cheap and pass the leader's checks. Otherwise, submit them
+        // separately so that one rejection does not fail the rest.
+        let is_cheap = |command: &Command| self.store().cost(command).is_ok_and(|cost| cost.work() <= CHEAP_VISITS_MAX);
         let is_taken = self.inner.raft.is_leader()
             && self.refusal().is_none()
+            && commands.iter().all(is_cheap)
             && commands.iter_mut().all(|command| match self.complete(asker, command) {
                 Ok(Some(complete)) => {
                     *command = complete;
@@ -65,30 +70,29 @@ impl Node {
         }
         let began = Instant::now();
         traces::event("proposed");
+        let audited: Vec<_> = commands.iter().map(|command| AuditedWrite::begin(self, asker, command)).collect();
         let proposed = timeout_at(deadline, self.propose(Group::new(&commands))).await;
         if matches!(proposed, Ok(Ok(_))) {
             traces::event("committed and applied");
         }
         match proposed {
             Ok(Ok(outcomes)) => {
+                for (audited, outcome) in audited.into_iter().zip(&outcomes) {
+                    if has_effect(outcome) { audited.end(outcome) } else { audited.cancel() }
+                }
                 let ends =
                     outcomes.into_iter().zip(&commands).map(async |(outcome, command)| match has_effect(&outcome) {
-                        true => {
-                            self.note_write(asker, command, Some(&outcome));
-                            accepted(outcome)
-                        }
+                        true => accepted(outcome),
                         false => one(None, command).await,
                     });
                 join_all(ends).await
             }
-            Ok(Err(failure)) => side_by_side(Some(failure)).await,
-            Err(_) => {
-                let ends = commands.iter().map(|command| {
-                    self.note_write(asker, command, None);
-                    Err(not_committed(began.elapsed()))
-                });
-                ends.collect()
+            Ok(Err(failure)) => {
+                let is_unknown = matches!(failure, ForwardFailure::Unknown(_));
+                audited.into_iter().filter(|_| !is_unknown).for_each(AuditedWrite::cancel);
+                side_by_side(Some(failure)).await
             }
+            Err(_) => commands.iter().map(|_| Err(not_committed(began.elapsed()))).collect(),
         }
     }
 
@@ -129,6 +133,19 @@ impl Node {
 
     /// Replicates and applies a command. Fails if this node is not the leader.
     pub(crate) async fn write_as_leader(&self, asker: &Asker, command: &Command) -> Result<Outcome, ForwardFailure> {
+        self.write_placed(asker, command, None).await
+    }
+
+    /// Like [`Node::write_as_leader`]. If a follower has forwarded the command, `placed` lets it commit the command early.
+    pub(super) async fn write_placed(
+        &self,
+        asker: &Asker,
+        command: &Command,
+        placed: Option<Placed>,
+    ) -> Result<Outcome, ForwardFailure> {
+        // The leader writes the audit record when it applies the command, which must happen before the acknowledgement.
+        let mut placed = placed
+            .filter(|_| changes_only_keys(command) && !self.options().audits_writes && self.raft().announces_syncs());
         loop {
             match self.refusal() {
                 Some(RequestError::QuotaExceeded { .. }) if !grows(command) => {}
@@ -136,8 +153,12 @@ impl Node {
                 None => {}
             }
             let complete = self.complete(asker, command).map_err(ForwardFailure::Refused)?;
+            let cost =
+                self.store().cost(command).map_err(|why| ForwardFailure::Refused(RequestError::Rejected(why)))?;
             traces::event("proposed");
-            let proposed = self.propose(Group::new([complete.as_ref().unwrap_or(command)])).await;
+            let group = Group::new([complete.as_ref().unwrap_or(command)]);
+            let audited = AuditedWrite::begin(self, asker, command);
+            let proposed = self.propose_placed(group.costing(cost.work()), placed.take()).await;
             if proposed.is_ok() {
                 traces::event("committed and applied");
             }
@@ -147,10 +168,14 @@ impl Node {
                     .next()
                     .ok_or_else(|| ForwardFailure::Unknown("the write returned no result".into()))
             });
-            if outcome.as_ref().is_ok_and(|outcome| !has_effect(outcome)) {
-                continue;
+            match &outcome {
+                Ok(outcome) if !has_effect(outcome) => {
+                    audited.cancel();
+                    continue;
+                }
+                Ok(outcome) => audited.end(outcome),
+                Err(_) => drop(audited),
             }
-            self.note_write(asker, command, outcome.as_ref().ok());
             return outcome;
         }
     }
@@ -182,23 +207,6 @@ impl Node {
         Ok(Some(Command { id: command.id, op, access_version }))
     }
 
-    /// Records the keys of a write in the audit log, if write auditing is enabled. `outcome` is `None` if the result of
-    /// the write is unknown.
-    fn note_write(&self, asker: &Asker, command: &Command, outcome: Option<&Outcome>) {
-        if !self.inner.options.audits_writes {
-            return;
-        }
-        let written: Vec<_> = Needs::of_command(command).write.iter().map(KeyRange::in_words).collect();
-        if !written.is_empty() {
-            let result = match outcome.map(|outcome| &outcome.result) {
-                None => "unknown",
-                Some(Some(OutcomeResult::Rejected(_))) => "refused",
-                Some(_) => "ok",
-            };
-            tracing::info!(target: AUDIT, user = %asker, call = "write", result, detail = written.join(", "));
-        }
-    }
-
     /// Returns an error if the leader must currently reject writes that would grow the store.
     fn refusal(&self) -> Option<RequestError> {
         if let Err(halted) = self.check_serves() {
@@ -222,21 +230,25 @@ impl Node {
 
     /// Replicates and applies commands without any admission check. Fails if this node is not the leader.
     pub(crate) async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.inner.proposer.propose(group).await.map_err(|error| match error {
+        self.propose_placed(group, None).await
+    }
+
+    async fn propose_placed(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ForwardFailure> {
+        self.inner.proposer.propose(group, placed).await.map_err(|error| match error {
             ProposeError::NotLeader => ForwardFailure::NotLeader,
             ProposeError::Unknown(reason) => ForwardFailure::Unknown(reason),
         })
     }
 }
 
-/// Returns `false` if the command was skipped because the access rules changed after it was authorized. Such a command
-/// must be authorized and proposed again.
-fn has_effect(outcome: &Outcome) -> bool {
-    !matches!(outcome.result, Some(OutcomeResult::Rejected(reason)) if reason == i32::from(Rejection::AccessChanged))
+/// Returns whether the command is an ordinary write of keys. Other commands, such as the grant of a lease, also change
+/// what the leader keeps outside the store.
+fn changes_only_keys(command: &Command) -> bool {
+    matches!(command.op, Some(Op::Set(_) | Op::Delete(_) | Op::DeleteRange(_) | Op::Increment(_) | Op::Txn(_)))
 }
 
-/// Returns whether the command can permanently grow the store. Sessions don't count, because they are small, limited in
-/// number, and needed by clients to delete keys.
+/// Returns whether the command can permanently grow the store. Sessions don't count, because their total size is
+/// limited, and clients need them to delete keys.
 fn grows(command: &Command) -> bool {
     match &command.op {
         Some(Op::Set(_) | Op::Increment(_) | Op::GrantLease(_)) => true,
@@ -264,6 +276,18 @@ fn accepted(outcome: Outcome) -> Result<Outcome, RequestError> {
         Some(OutcomeResult::Rejected(rejection)) => {
             let rejection = Rejection::try_from(rejection).unwrap_or_default();
             Err(RequestError::Rejected(rejection))
+        }
+        Some(OutcomeResult::PrefixFull(PrefixFull { prefix, limit })) => {
+            let limit = match limit {
+                Some(Limit::MaxKeys(keys)) => format!("{keys} keys"),
+                Some(Limit::MaxBytes(bytes)) => format!("{bytes} bytes"),
+                None => "unknown size".into(),
+            };
+            Err(RequestError::PrefixFull(format!(
+                "the prefix {:?} is full: the write would exceed its limit of {limit}. Delete keys under it, or raise \
+                 the limit with `mokv prefix set`",
+                String::from_utf8_lossy(&prefix)
+            )))
         }
         _ => Ok(outcome),
     }

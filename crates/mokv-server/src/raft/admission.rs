@@ -6,8 +6,9 @@
 //! Two limits ensure that admitted entries fit in the log's reserved disk space:
 //!
 //! - The bytes in flight on each stream never exceed the reserve.
-//! - Once the disk is full, only entries that a new leader needs are admitted: its first entry, and entries from
-//!   earlier terms. These count against a fixed allowance, unless they are already in the log.
+//! - Once the disk is full, only entries that reads must wait for are admitted: a new leader's first entry, entries from
+//!   earlier terms, and entries whose sync the leader has announced. These count against a fixed allowance, unless they
+//!   are already in the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,11 +19,13 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::raft::log::{ENTRY_OVERHEAD_BYTES, Log};
+use crate::raft::term_state::TermState;
 
 /// Admission control for one stream of append requests. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Admission {
     log: Log,
+    term_state: TermState,
     free: Arc<Semaphore>,
     bytes_max: u32,
     /// Semaphore permits held by in-flight requests, oldest first.
@@ -31,10 +34,10 @@ pub struct Admission {
 
 impl Admission {
     /// Creates the admission state for a new stream of append requests to `log`.
-    pub fn new(log: Log) -> Self {
+    pub fn new(log: Log, term_state: TermState) -> Self {
         let bytes_max = u32::try_from(log.reserve_bytes()).unwrap_or(u32::MAX);
         let free = Arc::new(Semaphore::new(bytes_max as usize));
-        Self { log, free, bytes_max, under_way: Arc::default() }
+        Self { log, term_state, free, bytes_max, under_way: Arc::default() }
     }
 
     /// Releases the permit of the oldest in-flight request. Call this once its entries are persisted or rejected.
@@ -64,8 +67,9 @@ impl Admission {
             // Entries that are already in the log need no disk space. A new leader resends such entries while probing
             // the follower's log.
             let is_there = entry.log_id.is_some_and(|at| self.log.has(at.term, at.index));
+            let is_announced = entry.log_id.is_some_and(|at| self.term_state.is_announced(at));
             is_there
-                || is_needed_to_lead(entry, term)
+                || (is_announced || is_needed_to_lead(entry, term))
                     && self.log.take_allowance(bytes_of(entry) + std::mem::take(&mut first))
         };
         let affordable = request.entries.iter().take_while(is_affordable).count();

@@ -104,8 +104,11 @@ impl ConsensusMetrics {
         self.snapshots.observe(took);
     }
 
-    pub(crate) fn heard(&self, from: NodeId, took: Duration) {
+    pub(crate) fn heard(&self, from: NodeId, took: Duration, votes: bool) {
         self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).insert(from, took);
+        if !votes {
+            return;
+        }
         let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1);
         let nearest = match self.nearest.load(Ordering::Relaxed) {
             0 => took,
@@ -115,7 +118,7 @@ impl ConsensusMetrics {
         self.nearest.store(nearest, Ordering::Relaxed);
     }
 
-    /// Returns the estimated round-trip time to the nearest member, or `None` before the first heartbeat response.
+    /// Returns the estimated round-trip time to the nearest voter, or `None` before the first heartbeat response.
     pub fn nearest(&self) -> Option<Duration> {
         Some(self.nearest.load(Ordering::Relaxed)).filter(|nearest| *nearest > 0).map(Duration::from_nanos)
     }

@@ -1,7 +1,7 @@
 //! Implements openraft's network traits on top of [`Peer`].
 //!
-//! Log entries, heartbeats and snapshots use separate connections. openraft requests a new stream for every heartbeat,
-//! including those that confirm linearizable reads. This module sends them over one long-lived stream instead.
+//! Log entries, heartbeats and snapshots use separate connections. openraft requests a new stream for every heartbeat.
+//! This module sends them over one long-lived stream instead.
 //!
 //! Every RPC has a timeout:
 //!
@@ -31,6 +31,7 @@ use tonic::Status;
 
 use super::commit_news;
 use super::confirmations::{Confirmations, Stamp};
+use super::term_state::TermState;
 use super::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
     stored_membership_to_proto, vote_from_proto, vote_to_proto,
@@ -71,6 +72,7 @@ pub struct Network {
     detours: Detours,
     counters: Arc<ConsensusMetrics>,
     confirmations: Confirmations,
+    term_state: TermState,
 }
 
 /// Tracks which of each member's addresses to try next. Index 0 is the address in the membership, and a failed RPC
@@ -94,6 +96,7 @@ impl Network {
         snapshots: Snapshots,
         options: NetworkOptions,
         counters: Arc<ConsensusMetrics>,
+        term_state: TermState,
     ) -> Self {
         Self {
             caller,
@@ -103,6 +106,7 @@ impl Network {
             detours: Detours::default(),
             counters,
             confirmations: Confirmations::default(),
+            term_state,
         }
     }
 
@@ -127,6 +131,7 @@ impl Network {
             options: self.options,
             counters: self.counters.clone(),
             confirmations: self.confirmations.clone(),
+            term_state: self.term_state.clone(),
         }
     }
 }
@@ -168,6 +173,7 @@ pub struct MemberClient {
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
     confirmations: Confirmations,
+    term_state: TermState,
 }
 
 /// A reusable stream for sending heartbeats, one at a time.
@@ -302,7 +308,7 @@ impl MemberClient {
             Err(_) => Err(self.timed_out(RPCTypes::AppendEntries, limit).into()),
         };
         let (heartbeats, answer) = answered?;
-        self.counters.heard(self.target, began.elapsed());
+        self.counters.heard(self.target, began.elapsed(), !self.term_state.is_learner(self.target));
         let result = self.note_answer(Ok(answer), Some(stamp))?;
         if result.is_ok() {
             *self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner) = Some(heartbeats);
@@ -418,6 +424,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                     Ok(None) => Err(unreachable(Status::unavailable("the append stream closed unexpectedly"))),
                     Err(AppendTimedOut) => Err(this.timed_out(RPCTypes::AppendEntries, limit).into()),
                 };
+                if let Ok(Ok(Some(matched))) = &result {
+                    if !mutant!(NewLeaderSkipsOwnHold) {
+                        this.term_state.hold_over().await;
+                    }
+                    this.term_state.count_acknowledgement(this.target, log_id_to_proto(matched));
+                }
                 // End the stream after an error or a rejection. openraft will open a new one.
                 let goes_on = matches!(result, Ok(Ok(_)));
                 Some((result, goes_on.then_some((answers, unanswered))))

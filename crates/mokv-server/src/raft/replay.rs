@@ -15,8 +15,8 @@ use super::log::Log;
 use super::state_machine::{apply_entry, position};
 use super::types::Entry;
 use crate::environment::runtime::Tasks;
-use crate::store::command::{Batch, Command};
-use crate::store::{ClusterTime, Position, Store, prefetch};
+use crate::store::command::Command;
+use crate::store::{ClusterTime, Position, Store};
 
 /// Maximum number of entries that are passed between the two threads at once.
 const CHUNK_ENTRIES_MAX: usize = 16;
@@ -26,8 +26,8 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// A log entry that is ready to be applied.
 enum Decoded {
-    /// An entry with decoded commands. Their keys and values point into the batch, which `apply_to` prefetches.
-    Commands(Position, ClusterTime, Vec<Command>, Batch),
+    /// An entry with decoded commands.
+    Commands(Position, ClusterTime, Vec<Command>),
     /// A blank entry or a membership change.
     Other(Entry),
 }
@@ -37,16 +37,12 @@ impl Decoded {
         let EntryPayload::Normal(batch) = entry.payload else { return Ok(Self::Other(entry)) };
         let damaged = |error| io::Error::other(format!("cannot decode log entry {}: {error}", entry.log_id.index));
         let (cluster_time, commands) = batch.decode().map_err(damaged)?;
-        Ok(Self::Commands(position(&entry.log_id), cluster_time, commands, batch))
+        Ok(Self::Commands(position(&entry.log_id), cluster_time, commands))
     }
 
     fn apply_to(self, store: &Store) -> io::Result<()> {
         match self {
-            Self::Commands(at, time, commands, batch) => {
-                // Load the batch into this core's CPU cache, because another thread decoded it.
-                prefetch(batch.encoded());
-                store.apply(at, time, &commands).map(drop).map_err(io::Error::other)
-            }
+            Self::Commands(at, time, commands) => store.apply(at, time, &commands).map(drop).map_err(io::Error::other),
             Self::Other(entry) => apply_entry(store, &entry, true).map(drop),
         }
     }
@@ -99,7 +95,7 @@ mod tests {
     use crate::environment::runtime::DiskTasks;
     use crate::raft::log::LogOptions;
     use crate::raft::types::log_id;
-    use crate::store::command;
+    use crate::store::command::{self, Batch};
 
     fn set(index: u64) -> Entry {
         let batch = Batch::new(&[command::set("key", index.to_string())], ClusterTime::default());

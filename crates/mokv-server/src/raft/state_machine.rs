@@ -3,8 +3,9 @@
 //! An entry that cannot be decoded stops the node, because skipping it would make this node diverge from the rest of
 //! the cluster.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -33,6 +34,27 @@ const APPLY_SLICE: Duration = Duration::from_millis(2);
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotInfo>;
 
+type Callback = Box<dyn FnOnce(&[Outcome]) + Send>;
+
+/// Callbacks that wait for the outcomes of entries which this node has not proposed. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct Awaited(Arc<Mutex<BTreeMap<Position, Vec<Callback>>>>);
+
+impl Awaited {
+    pub(super) fn add(&self, entry: Position, callback: Callback) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(entry).or_default().push(callback);
+    }
+
+    /// Removes the callbacks of all entries up to `applied`, and returns those of `applied` itself.
+    fn take(&self, applied: Position) -> Vec<Callback> {
+        let mut awaited = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(missed) = awaited.first_entry().filter(|first| *first.key() < applied) {
+            missed.remove();
+        }
+        awaited.remove(&applied).unwrap_or_default()
+    }
+}
+
 /// Adapter that exposes the store as an openraft state machine. Cheap to clone.
 #[derive(Clone)]
 pub struct StateMachine {
@@ -40,6 +62,7 @@ pub struct StateMachine {
     snapshots: Snapshots,
     cluster_id: watch::Receiver<Option<String>>,
     counters: Arc<ConsensusMetrics>,
+    awaited: Awaited,
 }
 
 impl StateMachine {
@@ -50,7 +73,11 @@ impl StateMachine {
         cluster_id: watch::Receiver<Option<String>>,
         counters: Arc<ConsensusMetrics>,
     ) -> Self {
-        Self { store, snapshots, cluster_id, counters }
+        Self { store, snapshots, cluster_id, counters, awaited: Awaited::default() }
+    }
+
+    pub(super) fn awaited(&self) -> Awaited {
+        self.awaited.clone()
     }
 
     async fn describe(&self, info: SnapshotInfo) -> io::Result<Snapshot> {
@@ -132,6 +159,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let began = Instant::now();
             let outcomes = apply_entry(&self.store, &entry, responder.is_none())?;
             self.counters.applied(began.elapsed());
+            self.awaited.take(position(&entry.log_id)).into_iter().for_each(|callback| callback(&outcomes));
             if let Some(responder) = responder {
                 responder.send(Outcomes(outcomes));
             }

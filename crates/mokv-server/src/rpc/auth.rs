@@ -121,6 +121,14 @@ impl Auth for AuthService {
         let change =
             change.ok_or_else(|| status::invalid("change", "missing, or not supported by this server version"))?;
         let detail = in_words(&change);
+        let changed = self.apply(asker, change, deadline).await;
+        client.note_change("change access", changed.as_ref().err(), detail);
+        changed.map(|()| Response::new(ChangeResponse {}))
+    }
+}
+
+impl AuthService {
+    async fn apply(&self, asker: Asker, change: Change, deadline: Instant) -> Result<(), Status> {
         match change {
             Change::SetMode(mode) => {
                 let mode = mode_from_proto(mode)?;
@@ -150,12 +158,9 @@ impl Auth for AuthService {
             Change::GrantPermission(change) => self.set_permission(&asker, deadline, &change, true).await?,
             Change::RevokePermission(change) => self.set_permission(&asker, deadline, &change, false).await?,
         }
-        client.note("change access", "ok", detail);
-        Ok(Response::new(ChangeResponse {}))
+        Ok(())
     }
-}
 
-impl AuthService {
     async fn set_permission(
         &self,
         asker: &Asker,

@@ -12,8 +12,8 @@ use mokv_proto::cluster::cluster_server::Cluster;
 use mokv_proto::cluster::{
     self as proto, AddMemberRequest, AddMemberResponse, LeaveRequest, LeaveResponse, ListMembersRequest,
     ListMembersResponse, PromoteMemberRequest, PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse,
-    SaveSnapshotRequest, SaveSnapshotResponse, StatusRequest, StatusResponse, TransferLeaderRequest,
-    TransferLeaderResponse,
+    RemovePrefixRequest, RemovePrefixResponse, SaveSnapshotRequest, SaveSnapshotResponse, SetPrefixRequest,
+    SetPrefixResponse, StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -30,6 +30,7 @@ use crate::node::freshness::Freshness;
 use crate::node::status::NodeStatus;
 use crate::node::{Node, Readiness};
 use crate::raft::snapshot::{SnapshotError, SnapshotStream};
+use crate::store::access::{Rules, RulesError};
 use crate::types::error::RequestError;
 
 /// Maximum timeout that a client can set for a membership change. The limit is high because a new member must first
@@ -63,6 +64,15 @@ impl ClusterService {
     /// Returns a warning about the node's TLS certificate, for example if it expires soon.
     fn certificate_warning(&self) -> Option<String> {
         self.tls.get()?.server().warning(WallClock::System.now().as_secs())
+    }
+
+    async fn change_prefixes<T>(
+        &self,
+        request: &Request<T>,
+        edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
+    ) -> Result<(), Status> {
+        let deadline = deadline::of_call(request.metadata(), self.node.limits().request_timeout);
+        self.node.change_prefixes(&asker_of(request.extensions()), edit, deadline).await.map_err(failed)
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Instant {
@@ -146,6 +156,20 @@ impl Cluster for ClusterService {
         }
         self.node.membership().leave_member(&member, deadline).await.map_err(failed)?;
         Ok(Response::new(LeaveResponse {}))
+    }
+
+    async fn set_prefix(&self, request: Request<SetPrefixRequest>) -> Result<Response<SetPrefixResponse>, Status> {
+        let SetPrefixRequest { prefix, max_keys, max_bytes } = request.get_ref();
+        self.change_prefixes(&request, |rules| rules.set_prefix(prefix, *max_keys, *max_bytes)).await?;
+        Ok(Response::new(SetPrefixResponse {}))
+    }
+
+    async fn remove_prefix(
+        &self,
+        request: Request<RemovePrefixRequest>,
+    ) -> Result<Response<RemovePrefixResponse>, Status> {
+        self.change_prefixes(&request, |rules| rules.remove_prefix(&request.get_ref().prefix)).await?;
+        Ok(Response::new(RemovePrefixResponse {}))
     }
 
     type SaveSnapshotStream = BoxStream<'static, Result<SaveSnapshotResponse, Status>>;

@@ -7,7 +7,6 @@
 mod auth;
 mod call;
 mod cluster;
-mod direct;
 mod edge;
 mod etcd;
 mod health;
@@ -17,6 +16,7 @@ pub mod metrics;
 pub mod peer;
 mod port;
 mod refused_nodes;
+mod routes;
 mod web;
 
 #[cfg(test)]
@@ -25,12 +25,6 @@ mod tests;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
-use mokv_proto::auth::auth_server::AuthServer;
-use mokv_proto::cluster::cluster_server::ClusterServer;
-use mokv_proto::etcd::etcdserverpb as etcdpb;
-use mokv_proto::etcd::v3electionpb::election_server::ElectionServer;
-use mokv_proto::etcd::v3lockpb::lock_server::LockServer;
-use mokv_proto::inspect::inspect_server::InspectServer;
 use mokv_proto::{ETCD_DESCRIPTORS, PUBLIC_DESCRIPTORS};
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -41,7 +35,6 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::call::audit;
 pub use self::call::status::DOMAIN;
-use self::direct::Direct;
 pub use self::edge::CLUSTER;
 pub use self::health::Health;
 pub use self::kv::{CONSISTENCY, REVISION};
@@ -52,22 +45,32 @@ pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 use self::port::protocol;
 pub use self::port::tls::Tls;
+use self::routes::Services;
+#[cfg(fuzzing)]
+pub use self::{
+    call::shape::fuzz_request_shape, port::authority::fuzz_headers, web::gateway::fuzz_gateway_json,
+    web::txn::fuzz_txn_json,
+};
 use crate::backup::Backup;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
 use crate::node::watches::Watches;
 use crate::rpc::metrics::GrpcMetrics;
 
-/// Enables gzip for a generated gRPC service. A response is compressed only if the request was compressed (see
+/// Maximum size of a request to the health and reflection services, which only ever names something.
+const NAME_REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// Configures the health service or a reflection service, which tonic serves.
+/// A response is compressed only if the request was compressed (see
 /// [`edge`]).
-macro_rules! compressible {
+macro_rules! standard {
     ($service:expr) => {
         $service
             .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
             .send_compressed(tonic::codec::CompressionEncoding::Gzip)
+            .max_decoding_message_size(NAME_REQUEST_BYTES_MAX)
     };
 }
-use compressible;
 
 /// A gRPC service that can be added to the server.
 pub trait Service:
@@ -95,7 +98,7 @@ impl<S> Service for S where
 pub struct Server {
     node: Node,
     routes: Routes,
-    direct: Direct,
+    services: Arc<Services>,
     watches: Watches,
     health: Health,
     metrics: Arc<GrpcMetrics>,
@@ -113,35 +116,24 @@ impl Server {
     /// Messages larger than [`Limits::request_bytes_max`](crate::node::Limits::request_bytes_max) are rejected with
     /// `RESOURCE_EXHAUSTED` before they are read.
     pub fn new(node: Node) -> Self {
-        let request_bytes_max = node.limits().request_bytes_max;
         let (health, watches) = (Health::new(node.readiness()), node.watches().clone());
-        let kv = kv::KvService::new(node.clone(), health.stopping());
         let own_cluster = edge::OwnCluster::new(node.data_dir().watch_cluster_id());
-        let tls = Arc::<OnceLock<Tls>>::default();
-        let cluster = ClusterServer::new(cluster::ClusterService::new(node.clone(), tls.clone()));
-        let backup = Arc::<OnceLock<Backup>>::default();
-        let inspect = InspectServer::new(inspect::InspectService::new(node.clone(), backup.clone()));
-        let auth = AuthServer::new(auth::AuthService::new(node.clone()));
-        let etcd = etcd::Etcd::new(node.clone(), health.stopping());
-        let direct = Direct::new(kv, etcd.clone(), request_bytes_max);
-        let routes = Routes::default()
-            .add_service(compressible!(etcdpb::watch_server::WatchServer::new(etcd.clone())))
-            .add_service(compressible!(etcdpb::lease_server::LeaseServer::new(etcd.clone())))
-            .add_service(compressible!(etcdpb::cluster_server::ClusterServer::new(etcd.clone())))
-            .add_service(compressible!(etcdpb::maintenance_server::MaintenanceServer::new(etcd.clone())))
-            .add_service(compressible!(etcdpb::auth_server::AuthServer::new(etcd.clone())))
-            .add_service(compressible!(LockServer::new(etcd.clone())))
-            .add_service(compressible!(ElectionServer::new(etcd)))
-            .add_service(compressible!(cluster))
-            .add_service(compressible!(auth))
-            .add_service(compressible!(inspect))
-            .add_service(compressible!(HealthServer::new(health.clone())));
+        let (tls, backup) = (Arc::<OnceLock<Tls>>::default(), Arc::<OnceLock<Backup>>::default());
+        let services = Arc::new(Services {
+            kv: kv::KvService::new(node.clone(), health.stopping()),
+            etcd: etcd::Etcd::new(node.clone(), health.stopping()),
+            auth: auth::AuthService::new(node.clone()),
+            cluster: cluster::ClusterService::new(node.clone(), tls.clone()),
+            inspect: inspect::InspectService::new(node.clone(), backup.clone()),
+            limits: *node.limits(),
+        });
+        let routes = Routes::default().add_service(standard!(HealthServer::new(health.clone())));
         let metrics = GrpcMetrics::new(&[PUBLIC_DESCRIPTORS, ETCD_DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET]);
         let connections = OpenConnections::default();
         Self {
             node,
             routes: add_reflection(routes),
-            direct,
+            services,
             watches,
             health,
             metrics: Arc::new(metrics),
@@ -215,7 +207,7 @@ impl Server {
     + Send
     + Sync
     + 'static {
-        edge::Edge::new(self.node, self.routes, self.direct, self.metrics, self.cluster)
+        edge::Edge::new(self.node, self.routes, self.services, self.metrics, self.cluster)
     }
 
     /// Serves requests until `shutdown` completes, then shuts down gracefully.
@@ -232,8 +224,9 @@ impl Server {
         listener: impl Listener,
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), transport::Error> {
-        let Self { node, routes, direct, watches, health, metrics, connections, connections_max, cluster, tls, .. } =
-            self;
+        let Self {
+            node, routes, services, watches, health, metrics, connections, connections_max, cluster, tls, ..
+        } = self;
         let is_stopping = health.stopping();
         let stopping = async move {
             shutdown.await;
@@ -246,10 +239,11 @@ impl Server {
         let tls = tls.get().cloned();
         tls.iter().for_each(|tls| metrics.show_tls(tls.clone()));
         let pages = http::Pages::of_node(node.clone(), metrics.clone(), WallClock::System);
-        let services = edge::Edge::new(node.clone(), routes, direct, metrics, cluster);
-        let (tasks, front) = (node.tasks().clone(), web::Front::new(services, node, pages));
+        let edge = edge::Edge::new(node.clone(), routes, services, metrics, cluster);
+        let (tasks, account) = (node.tasks().clone(), node.account().clone());
+        let front = web::Front::new(edge, node, pages);
         let connections = incoming::connections(listener, connections, places, tls);
-        protocol::serve(connections, tasks, front, is_stopping, stopping).await;
+        protocol::serve(connections, tasks, account, front, is_stopping, stopping).await;
         Ok(())
     }
 }
@@ -264,5 +258,5 @@ fn add_reflection(routes: Routes) -> Routes {
     };
     let v1 = builder().build_v1().expect("generated descriptors should be valid");
     let v1alpha = builder().build_v1alpha().expect("generated descriptors should be valid");
-    routes.add_service(compressible!(v1)).add_service(compressible!(v1alpha))
+    routes.add_service(standard!(v1)).add_service(standard!(v1alpha))
 }

@@ -21,7 +21,8 @@ use mokv_proto::internal::join_server::{Join, JoinServer};
 use mokv_proto::internal::peer_client::PeerClient;
 use mokv_proto::internal::peer_server::{Peer as PeerRpc, PeerServer};
 use mokv_proto::internal::{
-    self, AppendRequest, AppendResponse, ForwardRequest, ForwardResponse, SnapshotChunk, SnapshotResponse,
+    self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
+    SnapshotChunk, SnapshotResponse,
 };
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -218,6 +219,10 @@ impl Peer for GrpcPeer {
         Ok(self.answer(self.peer()?.forward(self.request(Outgoing(requests))?).await)?.boxed())
     }
 
+    async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status> {
+        Ok(self.answer(self.peer()?.confirm(self.request(Outgoing(requests))?).await)?.boxed())
+    }
+
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
         self.call(question).await
     }
@@ -248,6 +253,7 @@ macro_rules! over_grpc {
         impl PeerRpc for Answering {
             type AppendStream = AnswerStream<AppendResponse>;
             type ForwardStream = AnswerStream<ForwardResponse>;
+            type ConfirmStream = AnswerStream<ConfirmResponse>;
 
             async fn append(
                 &self,
@@ -270,6 +276,14 @@ macro_rules! over_grpc {
                 request: Request<Streaming<ForwardRequest>>,
             ) -> Result<Response<Self::ForwardStream>, Status> {
                 self.0.forward(messages(request.into_inner())).await.map(Response::new)
+            }
+
+            async fn confirm(
+                &self,
+                request: Request<Streaming<ConfirmRequest>>,
+            ) -> Result<Response<Self::ConfirmStream>, Status> {
+                do_not_wait_for(&request);
+                self.0.confirm(messages(request.into_inner())).await.map(Response::new)
             }
 
             $(async fn $ask(

@@ -1,4 +1,4 @@
-//! Startup and shutdown of a node. Build a [`Config`] and call [`run`].
+//! Startup and shutdown of a node. Build a [`Config`](config::Config) and call [`run`].
 //!
 //! A graceful shutdown runs these steps within a single grace period:
 //!
@@ -11,362 +11,45 @@
 
 pub mod config;
 mod default_name;
+mod error;
 mod listeners;
 mod open_files;
 mod own_address;
 mod permissions;
+mod restart;
 #[doc(hidden)]
 pub mod systemd;
 mod tls;
 
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use mokv_serf::agent::Transport;
 use mokv_tls::ServerTls;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::config::{Config, EncryptKey, KeySource};
+pub use self::error::RunError;
+use self::listeners::GossipPort;
 #[doc(hidden)]
 pub use self::listeners::Listeners;
-use self::listeners::{GossipPort, open_ports};
+pub use self::restart::{gossip_key, run};
 pub use self::tls::check as check_tls;
-use crate::backup::place::{self, Place, PlaceOptions};
 use crate::backup::target::Target;
 use crate::backup::{Backup, BackupOptions, revive};
 use crate::cluster::bootstrap::core::Mode;
-use crate::cluster::gossip::{self, Gossip, GossipOptions, GossipPublisher};
+use crate::cluster::gossip::{Gossip, GossipOptions, GossipPublisher};
 use crate::cluster::join_addrs::{self, Lookup};
 use crate::cluster::policy::Policy;
-use crate::environment::disk::{self, OsDisk};
 use crate::environment::runtime::{Tasks, WallClock};
-use crate::identity::{DataDir, IdentityError, etcd_data};
 use crate::node::diagnosis::observer;
-use crate::node::{Environment, Limits, Node, NodeError, NodeOptions};
-use crate::raft::RaftOptions;
-use crate::raft::log::LogOptions;
-use crate::raft::network::NetworkOptions;
+use crate::node::{Environment, Node, NodeError, NodeOptions};
 use crate::rpc;
 
 /// Limits the leadership transfer during shutdown to a third of the grace period. A transfer that takes longer has no
 /// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
-
-/// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
-const APPEND_TIMEOUT_PART: u32 = 2;
-
-/// Maximum time to wait for the old ports to be released after an in-process restart.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Name of the file in `tls-dir` that holds the gossip encryption key.
-const GOSSIP_KEY: &str = "gossip.key";
-
-/// An error that prevented the server from starting or forced it to stop.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// A port could not be opened.
-    #[error("can't listen on {address} for {what}: {source}")]
-    Listen {
-        /// The service that needs the port: gRPC, gossip or metrics.
-        what: &'static str,
-        /// The address that could not be bound.
-        address: String,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// An operating system facility, such as the random number generator, failed.
-    #[error("operating system error: {0}")]
-    System(#[from] io::Error),
-    /// The TLS certificates could not be loaded.
-    #[error("TLS: {0}")]
-    Tls(String),
-    /// Gossip could not be started with the given configuration.
-    #[error("gossip: {0}")]
-    Gossip(String),
-    /// The node failed to start.
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    /// Permission was denied, and the data directory contains files owned by another user.
-    #[error(
-        "{error}. {} belongs to user {owner}, but this process runs as user {user}. To fix this, run: chown -R {user} \
-         {}",
-        .path.display(),
-        .dir.display()
-    )]
-    Permission {
-        /// The underlying permission error.
-        error: Box<Self>,
-        /// The first file found that is owned by another user.
-        path: PathBuf,
-        /// User ID of the file's owner.
-        owner: u32,
-        /// Effective user ID of this process.
-        user: u32,
-        /// The data directory.
-        dir: PathBuf,
-    },
-    /// The node stopped because it could not continue safely, for example after a disk failure or an inconsistency in
-    /// its state.
-    #[error("the node stopped because it cannot continue safely: {0}")]
-    Failed(String),
-}
-
-impl RunError {
-    /// Returns true if the node can never start with this data directory again, so a supervisor should not restart it.
-    pub fn is_final(&self) -> bool {
-        matches!(
-            self,
-            Self::Node(NodeError::Identity(
-                IdentityError::Left(_) | IdentityError::Refused { .. } | IdentityError::EtcdData(_)
-            ))
-        )
-    }
-}
-
-/// Maximum time to wait for a previous pod to release the data directory. Kubernetes replaces a force-deleted pod
-/// immediately, even if its container is still shutting down.
-const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
-
-/// Runs a node until `shutdown` completes or the node leaves its cluster. Needs a tokio runtime with I/O and timers.
-///
-/// To stop the node, complete `shutdown` and wait for this function to return. Dropping the future skips the graceful
-/// shutdown, and may leave the node's tasks running.
-///
-/// # Errors
-///
-/// Returns a [`RunError`] if the server fails to start or has to stop unexpectedly.
-pub async fn run(config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<(), RunError> {
-    run_boxed(config, Box::pin(shutdown)).await
-}
-
-/// Boxes the server's future, so that it is compiled once in this crate instead of in every crate that awaits it.
-#[inline(never)]
-fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), RunError>> {
-    Box::pin(run_until(config, shutdown))
-}
-
-async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
-    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if config.lease_reads {
-        tracing::warn!(
-            "lease-reads has no effect and should be removed; leader-lease reads are served as linearizable reads"
-        );
-    }
-    etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
-    let connections_max = open_files::prepare();
-    let host_name = config.has_default_name.then(|| config.node_name.clone());
-    let (mut patience, stop_max) = (Duration::ZERO, config.shutdown_delay + config.shutdown_grace);
-    loop {
-        let (gossip_listener, listeners) = open_ports(&config, Instant::now() + patience).await?;
-        patience = CLOSE_TIMEOUT;
-        let tasks = Tasks::from_os()?;
-        if config.pod_uid.is_some() {
-            tokio::select! {
-                biased;
-                () = shutdown.as_mut() => return Ok(()),
-                () = tasks.scope(DataDir::released(&tasks, Arc::new(OsDisk), &config.data_dir, PREDECESSOR_MAX)) => {}
-            }
-        }
-        if let Some(host_name) = &host_name {
-            let known = tasks.scope(DataDir::name_in(&tasks, Arc::new(OsDisk), &config.data_dir)).await;
-            // Ignore read errors here. They are reported later, when the data directory is opened.
-            if let Some(name) = known.ok().flatten().filter(|name| default_name::is_with_id(name, host_name)) {
-                config.node_name = name;
-            }
-        }
-        let tls = match &config.tls {
-            Some(tls) => Some(tls::start(&tasks, tls).await?),
-            None => None,
-        };
-        let tls_of_pages = tls.as_ref().filter(|_| config.metrics_tls).map(rpc::Tls::server);
-        // Wait for the advertised address to resolve, because other nodes cannot reach this node until it does. Serve
-        // health probes in the meantime.
-        let waiting = rpc::http::Pages::starting(format!("{} does not resolve yet", config.advertise_gossip_addr));
-        let gossip = tokio::select! {
-            biased;
-            () = shutdown.as_mut() => return Ok(()),
-            options = gossip_options(&config) => options?,
-            () = rpc::http::serve(&listeners.metrics, &tasks, waiting, tls_of_pages.clone(), std::future::pending()) => {
-                return Ok(());
-            }
-        };
-        let mut waits_to_be_added = false;
-        if config.rejoin_after_leave {
-            let (dir, name, pod_uid) = (config.data_dir.clone(), &config.node_name, config.pod_uid.as_deref());
-            let beginning = DataDir::begin_again(&tasks, Arc::new(OsDisk), dir, name, pod_uid);
-            waits_to_be_added = tasks.scope(beginning).await.map_err(NodeError::Identity)?;
-        }
-        let (name, advertised) = (&config.advertise_gossip_addr, gossip.advertise.ip());
-        let (feed, surroundings) = gossip::feed();
-        let environment = Environment {
-            tasks: tasks.clone(),
-            disk: Arc::new(OsDisk),
-            peers: Arc::new(tls::network(tls.as_ref())),
-            surroundings: (!waits_to_be_added).then_some(surroundings),
-        };
-        if waits_to_be_added {
-            tracing::warn!(
-                "this node has left its cluster and will rejoin when its pod is replaced. To add it now, run: mokv \
-                 member add {}",
-                config.advertise_addr
-            );
-        }
-        // A node that has left its cluster must not gossip until an operator adds it again. If it did, the leader would
-        // discover the node and add it back automatically.
-        let gossip = (!waits_to_be_added).then(|| GossipSetup {
-            listener: gossip_listener,
-            options: gossip,
-            feed,
-            policy: policy(&config),
-        });
-        let serving = Server {
-            options: node_options(&config),
-            gossip,
-            waits_to_be_added,
-            host_name: host_name.clone().filter(|host_name| *host_name == config.node_name),
-            listeners,
-            tls,
-            tls_of_pages,
-            connections_max,
-            backup: config
-                .backup_to
-                .as_ref()
-                .map(|to| BackupSetup { target: Arc::new(backup_place(&tasks, &config, to)), options: config.backup }),
-            restore_from: config.restore_from.as_ref().map(|from| {
-                Arc::new(backup_place(&tasks, &config, from).allow_unencrypted(config.restore_unencrypted)) as _
-            }),
-            delay: config.shutdown_delay,
-            grace: config.shutdown_grace,
-        };
-        let mut moved_to = None;
-        let stop = async {
-            tokio::select! {
-                biased;
-                () = shutdown.as_mut() => systemd::stopping(stop_max),
-                now = own_address::changed(name, advertised, &config.retry_join) => moved_to = Some(now),
-            }
-        };
-        let ended = tasks.scope(serving.run(environment, stop)).await;
-        match ended.map_err(|error| permissions::explained(error, &config.data_dir))? {
-            ExitReason::Stopped if moved_to.is_some() => {
-                tracing::info!(now = ?moved_to, "the address of {name} has changed; restarting with the new address");
-            }
-            ExitReason::Stopped | ExitReason::Left => return Ok(()),
-            ExitReason::Dissolved => tracing::info!("restarting as a new node"),
-            ExitReason::Added => {
-                tracing::info!("this node was added to a cluster; restarting with gossip enabled")
-            }
-            ExitReason::Renamed(name) => {
-                tracing::info!(
-                    name,
-                    "another node already uses this hostname as its name; restarting with a unique name"
-                );
-                config.node_name = name;
-            }
-        }
-    }
-}
-
-fn node_options(config: &Config) -> NodeOptions {
-    NodeOptions {
-        mode: config.mode,
-        raft: RaftOptions {
-            heartbeat_interval: config.heartbeat_interval,
-            election_timeout_min: config.election_timeout_min,
-            election_timeout_max: config.election_timeout_max,
-            network: NetworkOptions {
-                append_timeout: APPEND_TIMEOUT_PART * config.election_timeout_max,
-                ..NetworkOptions::default()
-            },
-        },
-        log: LogOptions { segment_bytes: config.log_segment_bytes, cache_bytes_max: config.memory.log_cache },
-        limits: Limits {
-            key_bytes_max: config.max_key_bytes,
-            value_bytes_max: config.max_value_bytes,
-            request_bytes_max: config.max_request_bytes,
-            txn_operations_max: config.max_txn_ops,
-            request_timeout: config.request_timeout,
-        },
-        memory_quota: config.memory.quota,
-        memory_budget: config.memory_budget,
-        states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),
-        pod_uid: config.pod_uid.clone(),
-        snapshot_log_bytes: config.snapshot_log_bytes,
-        history_bytes: config.memory.history,
-        begins_with_permissions: config.auth,
-        begins_with_backup: config.restore_from.is_some(),
-        audits_writes: config.audit_writes,
-        http_origins: config.http_origins.clone(),
-        has_console: config.ui,
-        requires_tls: config.tls.as_ref().is_some_and(|tls| !tls.takes_plain),
-        ..NodeOptions::new(&config.node_name, &config.advertise_addr, &config.data_dir)
-    }
-}
-
-fn backup_place(tasks: &Tasks, config: &Config, to: &str) -> Place {
-    let secrets = config.backup_secrets.clone();
-    let place = PlaceOptions { to: to.to_owned(), secrets, variables: place::variables() };
-    Place::new(tasks.clone(), Arc::new(OsDisk), place)
-}
-
-fn policy(config: &Config) -> Policy {
-    Policy { max_voters: config.max_voters, failed_grace: config.failed_grace, ..Policy::default() }
-}
-
-async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
-    let advertise = &config.advertise_gossip_addr;
-    let name = advertise;
-    let advertise = own_address::look_up_patiently(name).await;
-    own_address::warn_of_loopback(name, advertise, &config.retry_join).await;
-    let key = gossip_key(config).await?;
-    if key.is_none() && config.tls.is_some() {
-        tracing::warn!(
-            "gossip is not encrypted, so an attacker could forge messages to get members removed: put the same \
-             {GOSSIP_KEY} in every node's tls-dir"
-        );
-    }
-    Ok(GossipOptions {
-        name: config.node_name.clone(),
-        advertise,
-        rpc_addr: config.advertise_addr.clone(),
-        join_addrs: config.retry_join.clone(),
-        keyring: key.map(EncryptKey::into_keyring),
-        takes_plain: config.tls.as_ref().is_some_and(|tls| tls.takes_plain),
-    })
-}
-
-/// Loads the gossip encryption key. Returns `None` if gossip is not encrypted.
-///
-/// # Errors
-///
-/// Fails if the configured key file is missing or does not contain a valid key.
-pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError> {
-    match &config.encrypt_key {
-        None => match config.tls.as_ref().and_then(|tls| tls.files.dir.as_ref()) {
-            Some(dir) => read_key(&dir.join(GOSSIP_KEY)).await,
-            None => Ok(None),
-        },
-        Some(KeySource::Given(key)) => Ok(Some(key.clone())),
-        Some(KeySource::File(path)) => {
-            let missing = || RunError::Gossip(format!("{}: no such file", path.display()));
-            read_key(path).await?.ok_or_else(missing).map(Some)
-        }
-    }
-}
-
-/// Reads the gossip encryption key from `path`. Returns `None` if the file does not exist.
-async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
-    let failed = |reason: String| RunError::Gossip(format!("{}: {reason}", path.display()));
-    match disk::read(&OsDisk, path).await {
-        Ok(text) => mokv_tls::decode_text(&text).parse().map(Some).map_err(failed),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(error.to_string())),
-    }
-}
 
 /// Exit reason of a server that shut down cleanly.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -389,11 +72,11 @@ pub enum ExitReason {
 impl ExitReason {
     fn in_words(&self) -> &'static str {
         match self {
-            Self::Stopped => "stops: it was told to",
-            Self::Left => "stops: it has left its cluster",
-            Self::Dissolved => "starts again, to join another cluster",
-            Self::Added => "starts again, as a member",
-            Self::Renamed(_) => "starts again under another name",
+            Self::Stopped => "shutting down on request",
+            Self::Left => "shutting down after leaving the cluster",
+            Self::Dissolved => "restarting to join another cluster",
+            Self::Added => "restarting as a cluster member",
+            Self::Renamed(_) => "restarting under a new name",
         }
     }
 }
@@ -504,42 +187,78 @@ impl Server {
             reason = node.failed() => Err(RunError::Failed(reason)),
             served = &mut serving => Err(RunError::Failed(format!("the gRPC server exited unexpectedly: {served:?}"))),
         };
+        let running = Running { node, backup, gossip, stop, page, delay: self.delay, grace: self.grace };
+        running.stop(&ended, clients_gone).await?;
+        ended
+    }
+}
+
+/// The parts of a server that have to be stopped in order.
+struct Running {
+    node: Node,
+    backup: Option<Backup>,
+    gossip: Option<Gossip>,
+    stop: watch::Sender<Stop>,
+    /// The task that serves the metrics port.
+    page: JoinHandle<()>,
+    delay: Duration,
+    grace: Duration,
+}
+
+impl Running {
+    async fn stop(
+        self,
+        ended: &Result<ExitReason, RunError>,
+        clients_gone: impl Future<Output = ()>,
+    ) -> Result<(), RunError> {
+        self.announce_stop(ended);
+        let delay = if matches!(ended, Ok(ExitReason::Stopped)) { self.delay } else { Duration::ZERO };
+        let begin = Instant::now() + delay;
+        let deadline = begin + self.grace;
+        if ended.is_ok() {
+            self.drain(begin, clients_gone).await;
+        }
+        self.stop.send_replace(Stop::Now);
+        // Wait for the metrics server to exit, so that its port is free for a restart.
+        drop(timeout_at(deadline, self.page).await);
+        if let (Some(gossip), Ok(ExitReason::Left)) = (&self.gossip, ended) {
+            drop(timeout_at(deadline, gossip.leave()).await);
+        }
+        if matches!(ended, Ok(ExitReason::Dissolved)) {
+            self.node.dissolve().await.map_err(NodeError::Identity)?;
+        } else if timeout_at(deadline, self.node.shutdown()).await.is_err() {
+            tracing::warn!("shutdown-grace has expired; dropping requests that are still in progress");
+        }
+        Ok(())
+    }
+
+    /// Tells the journal, the log and systemd why the server stops.
+    fn announce_stop(&self, ended: &Result<ExitReason, RunError>) {
         let why = ended.as_ref().map_or_else(ToString::to_string, |reason| reason.in_words().to_owned());
-        observer::note_end(&node, WallClock::System, &why);
-        match &ended {
+        observer::note_end(&self.node, WallClock::System, &why);
+        match ended {
             Ok(_) => tracing::info!(grace = ?self.grace, "stopping"),
             Err(error) => tracing::error!(%error, "stopping"),
         }
         if matches!(ended, Ok(ExitReason::Left) | Err(_)) {
             systemd::stopping(self.grace);
         }
-        let delay = if matches!(ended, Ok(ExitReason::Stopped)) { self.delay } else { Duration::ZERO };
-        let begin = Instant::now() + delay;
-        let deadline = begin + self.grace;
-        if ended.is_ok() {
-            node.hand_over(self.grace / HAND_OVER_PART).await;
-            sleep_until(begin).await;
-            stop.send_replace(Stop::Drain);
-            let drained = timeout_at(deadline.min(Instant::now() + self.grace / HAND_OVER_PART), clients_gone).await;
-            tracing::debug!(complete = drained.is_ok(), "requests drained");
-            // Flush the remaining changes to the backup. If leadership has been transferred, the new leader uploads
-            // them instead.
-            if let Some(backup) = &backup {
-                drop(timeout_at(deadline.min(Instant::now() + self.grace / HAND_OVER_PART), backup.flush()).await);
-            }
+    }
+
+    /// Transfers leadership, serves until `begin`, and then finishes the open requests and the backup.
+    async fn drain(&self, begin: Instant, clients_gone: impl Future<Output = ()>) {
+        let step = self.grace / HAND_OVER_PART;
+        let step_deadline = || (begin + self.grace).min(Instant::now() + step);
+        self.node.hand_over(step).await;
+        sleep_until(begin).await;
+        self.stop.send_replace(Stop::Drain);
+        let drained = timeout_at(step_deadline(), clients_gone).await;
+        tracing::debug!(complete = drained.is_ok(), "requests drained");
+        // Flush the remaining changes to the backup. If leadership has been transferred, the new leader uploads them
+        // instead.
+        if let Some(backup) = &self.backup {
+            drop(timeout_at(step_deadline(), backup.flush()).await);
         }
-        stop.send_replace(Stop::Now);
-        // Wait for the metrics server to exit, so that its port is free for a restart.
-        drop(timeout_at(deadline, page).await);
-        if let (Some(gossip), Ok(ExitReason::Left)) = (&gossip, &ended) {
-            drop(timeout_at(deadline, gossip.leave()).await);
-        }
-        if matches!(ended, Ok(ExitReason::Dissolved)) {
-            node.dissolve().await.map_err(NodeError::Identity)?;
-        } else if timeout_at(deadline, node.shutdown()).await.is_err() {
-            tracing::warn!("shutdown-grace has expired; dropping requests that are still in progress");
-        }
-        ended
     }
 }
 

@@ -7,6 +7,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::RunError;
@@ -18,7 +19,8 @@ const FILES_MAX: usize = 10_000;
 /// unchanged.
 pub(super) fn explained(error: RunError, data_dir: &Path) -> RunError {
     let user = geteuid().as_raw();
-    if user == 0 || !error.to_string().contains("Permission denied") {
+    // Some layers keep only the text of an I/O error, so look for the operating system's own words.
+    if user == 0 || !error.to_string().contains(&std::io::Error::from(Errno::ACCESS).to_string()) {
         return error;
     }
     match foreign_file(data_dir, user) {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, btree_set};
 use std::mem;
 
-use super::key::Key;
-use super::memory::{map_entry_bytes, map_node_bytes};
+use super::record::key::Key;
+use super::record::memory::{map_entry_bytes, map_node_bytes};
 use super::scan::KeyRange;
 
 const ENTRY_BYTES: usize = map_entry_bytes(size_of::<Key>());
@@ -32,6 +32,11 @@ impl AttachedKeys {
         self.keys.iter()
     }
 
+    /// Iterates over the keys in `range`, which must not be empty.
+    pub(super) fn range(&self, range: &KeyRange) -> btree_set::Range<'_, Key> {
+        self.keys.range::<[u8], _>(range.bounds())
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         if self.keys.is_empty() { 0 } else { SET_BYTES + self.len() * ENTRY_BYTES + self.heap_bytes }
     }
@@ -57,7 +62,7 @@ impl AttachedKeys {
         if range.contains(self.keys.first()?.as_slice()) && range.contains(self.keys.last()?.as_slice()) {
             return Some(mem::take(self));
         }
-        let inside = self.keys.range::<[u8], _>(range.bounds());
+        let inside = self.range(range);
         let (count, heap_bytes) =
             inside.clone().fold((0, 0), |(count, bytes), key| (count + 1, bytes + key.heap_bytes()));
         // Splitting the set costs time proportional to its whole size, so remove a small range key by key.

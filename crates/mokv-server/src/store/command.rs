@@ -22,6 +22,7 @@ pub use mokv_proto::internal::{Command, Outcome, Rejection, RequestId};
 pub struct Group {
     encoded: Bytes,
     len: usize,
+    visits: u64,
 }
 
 /// Protobuf tag that precedes each command in a batch (field 1, length-delimited).
@@ -39,7 +40,18 @@ impl Group {
             command.encode_length_delimited(&mut encoded).expect("encoding into a growable buffer cannot fail");
             len += 1;
         }
-        Self { encoded: encoded.freeze(), len }
+        Self { encoded: encoded.freeze(), len, visits: 0 }
+    }
+
+    /// Records how many keys the commands are expected to visit. See [`Cost`](super::Cost).
+    #[must_use]
+    pub fn costing(self, visits: u64) -> Self {
+        Self { visits, ..self }
+    }
+
+    /// Returns the number that was passed to [`Group::costing`], or 0.
+    pub fn visits(&self) -> u64 {
+        self.visits
     }
 
     /// Returns the encoded size of the group, in bytes.

@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -41,3 +41,10 @@ pub const LATER_BEGINNING: u32 = 7;
 
 /// Minimum feature level at which a new cluster can install the exact state of a backup.
 pub const INSTALL: u32 = 8;
+
+/// Minimum feature level for prefix limits, for each user's share of leases and sessions, and for evicting sessions by
+/// size.
+pub const TENANT_LIMITS: u32 = 9;
+
+/// Minimum feature level for confirmation rounds, read leases and early commit.
+pub const CONFIRMATION_ROUNDS: u32 = 10;

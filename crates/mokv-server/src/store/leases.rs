@@ -4,6 +4,7 @@
 //! leases (see [`lessor`](crate::node::leases::lessor)).
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +14,10 @@ use mokv_proto::internal;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::hash;
-use super::key::Key;
-use super::memory::{ALLOCATION_BYTES, map_entry_bytes};
+use super::record::key::Key;
+use super::record::memory::{ALLOCATION_BYTES, map_entry_bytes};
 use super::scan::KeyRange;
+use super::share::is_within_share;
 use crate::store::command::Rejection;
 
 /// Maximum number of leases. The limit affects the replicated state, so it must be the same on all nodes.
@@ -61,6 +63,8 @@ pub(super) fn owner_bytes(owner: Option<&Arc<str>>) -> usize {
 /// The table of all active leases.
 pub(super) struct Leases {
     by_id: BTreeMap<u64, Granted>,
+    /// Number of leases of each owner.
+    owned: BTreeMap<Arc<str>, usize>,
     /// The next ID to try when a client does not request a specific lease ID.
     next_id: u64,
     hash: u128,
@@ -71,7 +75,14 @@ pub(super) struct Leases {
 
 impl Default for Leases {
     fn default() -> Self {
-        Self { by_id: BTreeMap::new(), next_id: 1, hash: 0, memory_bytes: 0, discarded: Vec::new() }
+        Self {
+            by_id: BTreeMap::new(),
+            owned: BTreeMap::new(),
+            next_id: 1,
+            hash: 0,
+            memory_bytes: 0,
+            discarded: Vec::new(),
+        }
     }
 }
 
@@ -120,6 +131,11 @@ impl Leases {
         Ok(id)
     }
 
+    /// Returns whether `owner` has a lease left in its share.
+    pub(super) fn has_share(&self, owner: &str) -> bool {
+        is_within_share(self.owned.get(owner).copied().unwrap_or(0), self.len(), LEASES_MAX)
+    }
+
     /// Renews a lease for its full TTL, starting at `now`. Returns the TTL in milliseconds, or `None` if the lease does
     /// not exist.
     pub(super) fn renew(&mut self, id: u64, now: ClusterTime) -> Option<u64> {
@@ -150,6 +166,9 @@ impl Leases {
     fn insert(&mut self, id: u64, granted: Granted) {
         self.hash = self.hash.wrapping_add(granted.hash(id));
         self.memory_bytes += LEASE_BYTES + owner_bytes(granted.owner.as_ref());
+        if let Some(owner) = &granted.owner {
+            *self.owned.entry(owner.clone()).or_default() += 1;
+        }
         self.by_id.insert(id, granted);
     }
 
@@ -158,6 +177,12 @@ impl Leases {
         let granted = self.by_id.remove(&id)?;
         self.hash = self.hash.wrapping_sub(granted.hash(id));
         self.memory_bytes -= LEASE_BYTES + owner_bytes(granted.owner.as_ref()) + granted.keys.memory_bytes();
+        if let Some(Entry::Occupied(mut owned)) = granted.owner.map(|owner| self.owned.entry(owner)) {
+            *owned.get_mut() -= 1;
+            if *owned.get() == 0 {
+                owned.remove();
+            }
+        }
         Some(granted.keys)
     }
 
@@ -258,6 +283,7 @@ impl Leases {
                 assert!(anew.attach(*id, key));
             }
         }
+        assert_eq!(anew.owned, self.owned);
         (anew.hash, anew.memory_bytes)
     }
 }

@@ -22,37 +22,28 @@ pub mod access;
 mod attached_keys;
 mod cluster_time;
 pub mod command;
-mod deletions;
+mod cost;
 pub mod features;
-mod forgotten;
+mod growth;
 mod hash;
-mod hints;
 mod history;
 mod install;
-mod key;
 mod known;
 mod leases;
 mod load;
-mod memory;
-mod meta;
-mod page;
-mod page_index;
-mod pair_ref;
+mod map;
 mod pairs;
-mod pin;
-mod prefetch;
+mod prefixes;
+mod read;
 mod record;
-mod record_map;
-mod removed_pages;
 mod scan;
-mod segment;
 mod sessions;
 mod settled;
+mod share;
 mod starts;
 mod state;
 mod superseded;
 mod txn;
-mod view;
 mod writes;
 
 #[cfg(test)]
@@ -68,27 +59,30 @@ use mokv_proto::internal::{Txn, TxnOutcome};
 use tokio::sync::watch;
 
 pub use cluster_time::ClusterTime;
-pub use forgotten::Search;
+pub use cost::{Cost, VISITS_MAX};
 pub use hash::StateHash;
 pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStats};
 pub use leases::{LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
-pub use pair_ref::PairRef;
-pub use pin::{Checkpoint, ReadView};
-pub(crate) use prefetch::prefetch;
+pub use map::size::Size;
+pub use prefixes::Prefix;
+pub use read::forgotten::Search;
+pub use read::pin::{Checkpoint, ReadView};
+pub use read::view::{View, ViewError};
 pub use record::Record;
+pub use record::pair_ref::PairRef;
 pub use scan::{Chunk, ChunkLimit, KeyRange, Pair};
-pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, SESSIONS_MAX};
+pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, CACHED_BYTES_MAX, SESSIONS_MAX};
+pub use share::is_within_share;
 pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
-pub use view::{View, ViewError};
 pub use writes::EXPIRED_MAX;
 
 use crate::environment::runtime::Tasks;
 use crate::store::command::{Command, Op, Outcome, Rejection};
 use crate::types::NodeId;
 use crate::types::Start;
-use access::Access;
+use access::{Access, KeySet};
 use attached_keys::AttachedKeys;
 use state::{State, garbage_bytes};
 use superseded::Collected;
@@ -131,6 +125,16 @@ pub struct Progress {
     pub applied: Option<Position>,
     /// The store's revision after the last applied entry.
     pub revision: u64,
+}
+
+impl Progress {
+    /// Returns whether the store includes everything that is committed up to the read index `entry`.
+    ///
+    /// A read index may name an entry that is never committed. Any entry of a later term then shows that the index's
+    /// own term has nothing more to apply.
+    pub fn covers(&self, entry: mokv_proto::internal::LogId) -> bool {
+        self.applied >= Some(Position { term: entry.term, index: entry.index })
+    }
 }
 
 /// The result of reading a single key.
@@ -387,11 +391,48 @@ impl Store {
         self.shared.read().pairs.leases.get(id)
     }
 
-    /// Returns the keys attached to a lease in ascending order, or `None` if the lease does not exist.
-    pub fn lease_keys(&self, id: u64) -> Option<Vec<Bytes>> {
+    /// Returns the next chunk of a lease's keys, starting at `from`, or `None` if the lease does not exist. An empty
+    /// chunk means that no keys are left.
+    pub fn lease_keys(&self, id: u64, from: Bytes) -> Option<Vec<Bytes>> {
+        let (state, limit, mut bytes) = (self.shared.read(), ChunkLimit::default(), 0);
+        let keys = state.pairs.leases.keys(id)?.range(&KeyRange::all().starting_at(from)).take(limit.entries_max);
+        let keys = keys.map(record::key::Key::as_slice).take_while(|key| {
+            let has_room = limit.has_room(bytes, key.len());
+            bytes += key.len();
+            has_room
+        });
+        Some(keys.map(Bytes::copy_from_slice).collect())
+    }
+
+    /// Returns whether `set` contains every key of a lease. This takes one lookup per range of the set, however many
+    /// keys the lease has.
+    pub fn has_lease_within(&self, id: u64, set: &KeySet) -> bool {
         let state = self.shared.read();
-        let keys = state.pairs.leases.keys(id)?;
-        Some(keys.iter().map(|key| Bytes::copy_from_slice(key.as_slice())).collect())
+        let Some(keys) = state.pairs.leases.keys(id) else { return true };
+        set.gaps().all(|gap| keys.range(&gap).next().is_none())
+    }
+
+    /// Estimates what `command` would cost to apply now.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it would visit more than [`VISITS_MAX`] keys, or if its result would be too large.
+    pub fn cost(&self, command: &Command) -> Result<Cost, Rejection> {
+        match command.op.as_ref().filter(|op| cost::varies(op)) {
+            Some(op) => self.shared.read().pairs.cost(op),
+            None => Ok(Cost::default()),
+        }
+    }
+
+    /// Returns the prefixes that have limits, in ascending order.
+    pub fn prefixes(&self) -> Vec<Prefix> {
+        self.shared.read().pairs.prefixes.iter().cloned().collect()
+    }
+
+    /// Returns the memory taken by old records that are kept only for open read views.
+    pub fn retained_bytes(&self) -> usize {
+        let state = self.shared.read();
+        state.memory_bytes() - state.data_bytes()
     }
 
     /// Returns all leases in ascending ID order.
@@ -403,7 +444,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`Rejection::AnswerTooLarge`] if the results would exceed the size limit.
+    /// Fails if it would visit more than [`VISITS_MAX`] keys, or if its results would exceed the size limit.
     pub fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         self.shared.read().pairs.read_txn(txn)
     }

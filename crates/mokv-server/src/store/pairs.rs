@@ -12,16 +12,18 @@ use mokv_proto::internal::{self, CompactOutcome};
 
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
-use super::deletions::Deletions;
+use super::history::deletions::Deletions;
+use super::history::segment::Entry;
 use super::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats, Past};
-use super::key::Key;
 use super::leases::Leases;
-use super::meta::{Ends, Meta};
-use super::page::{Page, SharedPage};
+use super::map::page::{Page, SharedPage};
+use super::map::record_map::RecordMap;
+use super::map::size::Size;
+use super::prefixes::Prefixes;
 use super::record::Stored;
-use super::record_map::RecordMap;
+use super::record::key::Key;
+use super::record::meta::{Ends, Meta};
 use super::scan::{ChunkLimit, Found, KeyRange, Order};
-use super::segment::Entry;
 use super::superseded::{Collected, Superseded, Version};
 use crate::environment::mutants::mutant;
 
@@ -51,6 +53,7 @@ type KeyAtRevision<'a> = (&'a [u8], Option<&'a Stored>);
 pub(super) struct Pairs {
     live: RecordMap,
     pub(super) leases: Leases,
+    pub(super) prefixes: Prefixes,
     superseded: Superseded,
     history: History,
     revision: u64,
@@ -194,7 +197,7 @@ impl Pairs {
 
     /// Removes all keys in `range` as part of the write in progress. Returns the number of removed keys.
     pub(super) fn remove_range(&mut self, range: &KeyRange) -> usize {
-        let pages = self.live.remove_range(range);
+        let pages = self.remove_pages(range);
         let leased: usize = pages.iter().map(|page| page.totals().leased).sum();
         // Visit either every lease or every leased key, whichever is cheaper.
         if leased > self.leases.len() / 2 {
@@ -239,10 +242,25 @@ impl Pairs {
         let range = KeyRange::spanning(first.as_slice(), last.as_slice());
         let has_other_keys = self.live.range(&range).nth(count).is_some();
         if !has_other_keys {
-            let pages = self.live.remove_range(&range);
+            let pages = self.remove_pages(&range);
             self.pages_removed(pages);
         }
         !has_other_keys
+    }
+
+    fn remove_pages(&mut self, range: &KeyRange) -> Vec<SharedPage> {
+        self.prefixes.remove_range(range, &self.live);
+        self.live.remove_range(range)
+    }
+
+    /// Replaces the prefix rules, and measures the prefixes that are new.
+    pub(super) fn set_prefixes(&mut self, rules: Vec<internal::PrefixRule>) {
+        self.prefixes.replace(rules, &self.live);
+    }
+
+    /// Returns the size of the first `keys_max` live pairs in `range`.
+    pub(super) fn measure(&self, range: &KeyRange, keys_max: u64) -> Size {
+        self.live.measure(range, keys_max)
     }
 
     /// Updates the read views and the history after pages of keys were deleted. Returns the number of keys.
@@ -274,9 +292,10 @@ impl Pairs {
         self.revision
     }
 
-    /// Updates the leases, read views and history after a key was written or deleted.
+    /// Updates the prefixes, leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
         let entry = Entry { revision: self.revision + 1, new, old };
+        self.prefixes.note_change(entry.new.as_ref(), entry.old.as_ref());
         let [lease_id, old_lease_id] =
             [&entry.new, &entry.old].map(|record| record.as_ref().map_or(0, |record| record.ends().lease_id));
         if lease_id != old_lease_id {
@@ -485,7 +504,7 @@ impl Pairs {
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
         let leases = Leases::load(self.leases.next_id(), &self.leases.export()).expect("leases");
-        let mut copy = super::record_map::RecordMapBuilder::default();
+        let mut copy = super::map::record_map::RecordMapBuilder::default();
         self.range(&KeyRange::all()).for_each(|record| copy.push(record.clone()));
         let anew = Self::from_records(copy.finish(), self.revision, leases, self.deletions().clone());
         let anew = anew.expect("every referenced lease should exist");
@@ -493,6 +512,12 @@ impl Pairs {
         assert_eq!(anew.next_deadline(), self.next_deadline());
         assert!(anew.leases.iter().eq(self.leases.iter()));
         assert!(anew.leases.iter().all(|lease| anew.leases.keys(lease.id) == self.leases.keys(lease.id)));
+        for prefix in self.prefixes.iter() {
+            let mut size = Size::default();
+            self.range(&KeyRange::prefix(prefix.rule.prefix.clone()))
+                .for_each(|record| size += Size::of_record(record));
+            assert_eq!(prefix.used, size, "{:?}", prefix.rule);
+        }
         assert_eq!(self.history.recount(), self.history.stats());
         (anew.hash(), anew.memory_bytes() + self.superseded.recount())
     }

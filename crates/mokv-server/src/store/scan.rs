@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use mokv_proto::internal;
 
 use super::cluster_time::ClusterTime;
-use super::key::Key;
-use super::pair_ref::PairRef;
+use super::record::key::Key;
+use super::record::pair_ref::PairRef;
 use super::record::{Record, Stored};
 
 /// Maximum number of characters of a key to show in a message.
@@ -79,6 +79,16 @@ impl KeyRange {
             None => key,
         });
         self
+    }
+
+    /// Narrows the range to the keys that are also in `other`.
+    #[must_use]
+    pub fn within(self, other: &Self) -> Self {
+        let narrowed = self.starting_at(other.start.clone());
+        match &other.end {
+            Some(end) => narrowed.ending_before(end.clone()),
+            None => narrowed,
+        }
     }
 
     /// Returns the inclusive start of the range.

@@ -4,19 +4,20 @@
 //! A session caches the outcome of each write until the client acknowledges it. The LRU order of sessions depends only
 //! on the order of commands in the log, so all nodes evict the same session.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use itertools::Itertools;
 use mokv_proto::internal;
 use prost::Message;
 
 use super::hash;
 use super::leases::{owner, owner_bytes};
-use super::memory::{map_entry_bytes, outcome_bytes, vec_entry_bytes};
+use super::record::memory::{map_entry_bytes, outcome_bytes, vec_entry_bytes};
 use crate::store::command::{Outcome, Rejection, RequestId};
 
-/// Maximum number of sessions. Opening another session evicts the least recently used one. The limit must be the same
-/// on all nodes.
+/// Maximum number of sessions. Opening another session evicts one. The limit must be the same on all nodes.
 pub const SESSIONS_MAX: usize = 10_000;
 
 /// Maximum number of outcomes cached per session. At the limit, new writes are rejected until the client acknowledges
@@ -29,6 +30,14 @@ pub const ANSWERS_MAX: usize = 4096;
 /// A session is stored as a single snapshot item, so this must stay well below the item size limit. It must also be the
 /// same on all nodes.
 pub const ANSWERS_BYTES_MAX: usize = 4 << 20;
+
+/// Size limit for the outcomes cached in all sessions, in bytes. Beyond it, the largest sessions are evicted. The limit
+/// must be the same on all nodes.
+pub const CACHED_BYTES_MAX: usize = 16 << 20;
+
+/// What an outcome counts towards [`CACHED_BYTES_MAX`], apart from its pairs. This must be the same on all nodes, so it
+/// is not the real size of an outcome.
+const CACHED_OUTCOME_BYTES: usize = 128;
 
 /// Estimated memory used by an empty session, including its entries in the client map and the LRU index.
 const SESSION_BYTES: usize = map_entry_bytes(size_of::<(u64, Arc<Session>)>())
@@ -85,6 +94,8 @@ pub(super) enum Admission {
 pub(super) struct Sessions {
     by_client: Arc<ByClient>,
     by_use: BTreeMap<u64, u64>,
+    /// For each owner, the `last_used` of its sessions.
+    by_owner: BTreeMap<Arc<str>, BTreeSet<u64>>,
     next_client_id: u64,
     /// Total number of cached outcomes across all sessions.
     answers: usize,
@@ -98,6 +109,7 @@ impl Sessions {
         Self {
             by_client: Arc::default(),
             by_use: BTreeMap::new(),
+            by_owner: BTreeMap::new(),
             next_client_id,
             answers: 0,
             answers_bytes: 0,
@@ -110,13 +122,17 @@ impl Sessions {
         self.next_client_id += ids;
     }
 
-    /// Opens a session and returns its client ID. If the table is full, the least recently used session is evicted.
+    /// Opens a session and returns its client ID. If the table is full, the least recently used session is evicted. With
+    /// `has_shares`, only the sessions of the user who has the most are considered.
     ///
     /// The leader normally chooses the ID. If it did not, or if that ID is taken, the next free ID is used.
-    pub(super) fn open(&mut self, open: &internal::OpenSession) -> u64 {
+    pub(super) fn open(&mut self, open: &internal::OpenSession, has_shares: bool) -> u64 {
         let chosen = open.client_id;
         if self.by_client.len() >= SESSIONS_MAX {
-            self.evict();
+            let of_largest_owner = if has_shares { self.oldest_of_largest_owner() } else { None };
+            if let Some(last_used) = of_largest_owner.or_else(|| self.by_use.keys().next().copied()) {
+                self.evict(last_used);
+            }
         }
         let is_free = |id: &u64| !self.by_client.contains_key(id);
         let client_id = Some(chosen).filter(|id| *id != 0 && is_free(id)).unwrap_or_else(|| {
@@ -143,6 +159,10 @@ impl Sessions {
         };
         self.by_use.remove(&session.last_used);
         self.by_use.insert(use_number, id.client_id);
+        if let Some(uses) = session.owner.as_ref().and_then(|owner| self.by_owner.get_mut(owner)) {
+            uses.remove(&session.last_used);
+            uses.insert(use_number);
+        }
         self.hash = self.hash.wrapping_sub(session.hash(id.client_id));
         self.answers -= session.answers.len();
         self.answers_bytes -= session.answers_bytes;
@@ -172,6 +192,24 @@ impl Sessions {
             self.answers += 1;
             self.answers_bytes += bytes;
             self.hash = self.hash.wrapping_add(hash);
+        }
+    }
+
+    /// Evicts the largest sessions if the cached outcomes exceed [`CACHED_BYTES_MAX`]. It frees a quarter of the limit,
+    /// so that the sessions are rarely sorted.
+    pub(super) fn trim(&mut self) {
+        let cached = |sessions: &Self| sessions.answers * CACHED_OUTCOME_BYTES + sessions.answers_bytes;
+        if cached(self) <= CACHED_BYTES_MAX {
+            return;
+        }
+        let sizes = self.by_client.values().map(|session| {
+            (Reverse(session.answers.len() * CACHED_OUTCOME_BYTES + session.answers_bytes), session.last_used)
+        });
+        for (_, last_used) in sizes.sorted_unstable() {
+            if cached(self) <= CACHED_BYTES_MAX / 4 * 3 {
+                break;
+            }
+            self.evict(last_used);
         }
     }
 
@@ -222,23 +260,40 @@ impl Sessions {
         self.by_client.len() * SESSION_BYTES + self.answers * ANSWER_BYTES + self.answers_bytes
     }
 
-    /// Returns the next logical timestamp for the LRU order, which is the highest one in use plus 1. Timestamps never
-    /// repeat, because the session with the highest one is never evicted.
+    /// Returns the next logical timestamp for the LRU order, which is the highest one in use plus 1.
     fn next_use(&self) -> u64 {
         self.by_use.last_key_value().map_or(1, |(newest, _)| newest + 1)
     }
 
     fn insert(&mut self, client_id: u64, session: Session) {
         self.by_use.insert(session.last_used, client_id);
+        if let Some(owner) = &session.owner {
+            self.by_owner.entry(owner.clone()).or_default().insert(session.last_used);
+        }
         self.answers += session.answers.len();
         self.answers_bytes += session.answers_bytes;
         self.hash = self.hash.wrapping_add(session.hash(client_id));
         Arc::make_mut(&mut self.by_client).insert(client_id, Arc::new(session));
     }
 
-    fn evict(&mut self) {
-        let Some((_, client_id)) = self.by_use.pop_first() else { return };
+    /// Returns the `last_used` of the least recently used session of the owner with the most sessions. Returns `None` if
+    /// even more sessions have no owner.
+    fn oldest_of_largest_owner(&self) -> Option<u64> {
+        let owned: usize = self.by_owner.values().map(BTreeSet::len).sum();
+        let largest = self.by_owner.values().max_by_key(|uses| uses.len())?;
+        largest.first().copied().filter(|_| largest.len() >= self.len() - owned)
+    }
+
+    fn evict(&mut self, last_used: u64) {
+        let Some(client_id) = self.by_use.remove(&last_used) else { return };
         let Some(session) = Arc::make_mut(&mut self.by_client).remove(&client_id) else { return };
+        if let Some(owner) = &session.owner
+            && let Some(uses) = self.by_owner.get_mut(owner)
+            && uses.remove(&last_used)
+            && uses.is_empty()
+        {
+            self.by_owner.remove(owner);
+        }
         self.answers -= session.answers.len();
         self.answers_bytes -= session.answers_bytes;
         self.hash = self.hash.wrapping_sub(session.hash(client_id));
@@ -251,7 +306,7 @@ impl Sessions {
         for (client_id, session) in &*self.by_client {
             anew.load(session.export(*client_id)).expect("an exported session should load");
         }
-        assert_eq!(anew.by_use, self.by_use);
+        assert_eq!((&anew.by_use, &anew.by_owner), (&self.by_use, &self.by_owner));
         (anew.hash, anew.memory_bytes())
     }
 }

@@ -12,7 +12,7 @@ use mokv_proto::internal::{
 use super::Position;
 use super::access::AccessState;
 use super::cluster_time::ClusterTime;
-use super::features::{LOGGED_RENEWALS, OMITTED_VALUES_MARKED};
+use super::features::{LOGGED_RENEWALS, OMITTED_VALUES_MARKED, TENANT_LIMITS};
 use super::load::Loaded;
 use super::pairs::Pairs;
 use super::sessions::{Admission, Sessions};
@@ -86,6 +86,7 @@ impl State {
                 if !mutant!(SessionForgets) {
                     self.sessions.remember(id, outcome.clone());
                 }
+                self.trim_sessions();
                 outcome
             }
             Admission::Repeated(outcome) => outcome,
@@ -94,6 +95,10 @@ impl State {
     }
 
     fn perform(&mut self, op: &Op, term: u64) -> Outcome {
+        if let Some(full) = self.pairs.full_prefix(op) {
+            return Outcome { result: Some(OutcomeResult::PrefixFull(full)) };
+        }
+        let has_shares = self.feature_level >= TENANT_LIMITS && self.access.is_enforced();
         let (pairs, now) = (&mut self.pairs, self.cluster_time);
         let result = match op {
             Op::Set(set) => pairs.set(set, now).map(OutcomeResult::Set),
@@ -101,6 +106,9 @@ impl State {
             Op::DeleteRange(range) => Ok(OutcomeResult::DeleteRange(pairs.delete_range(range))),
             Op::Increment(increment) => pairs.increment(increment, now).map(OutcomeResult::Increment),
             Op::Txn(txn) => pairs.txn(txn, now, self.feature_level >= OMITTED_VALUES_MARKED).map(OutcomeResult::Txn),
+            Op::GrantLease(grant) if has_shares && !pairs.leases.has_share(&grant.owner) => {
+                Err(Rejection::TooManyLeases)
+            }
             Op::GrantLease(grant) => pairs.grant_lease(grant, now).map(OutcomeResult::GrantLease),
             Op::RevokeLease(revoke) => pairs.revoke_lease(revoke.lease_id).map(OutcomeResult::RevokeLease),
             Op::ExpireKeys(_) => Ok(OutcomeResult::Expire(pairs.expire_keys(now))),
@@ -111,7 +119,7 @@ impl State {
             }
             Op::ExpireLeases(expire) => Ok(OutcomeResult::Expire(pairs.expire_leases(&expire.lease_ids, now))),
             Op::OpenSession(open) => {
-                let client_id = self.sessions.open(open);
+                let client_id = self.sessions.open(open, has_shares);
                 Ok(OutcomeResult::OpenSession(OpenSessionOutcome { client_id }))
             }
             Op::RecordStart(record) => {
@@ -131,10 +139,27 @@ impl State {
                     pairs.leases.note_renewals_in_memory();
                 }
                 self.feature_level = self.feature_level.max(raise.level);
+                self.trim_sessions();
                 Ok(OutcomeResult::RaiseLevel(RaiseLevelOutcome {}))
             }
         };
+        if matches!(op, Op::SetAccess(_) | Op::Install(_) | Op::RaiseLevel(_)) {
+            self.load_prefixes();
+        }
         Outcome { result: Some(result.unwrap_or_else(|reason| OutcomeResult::Rejected(reason.into()))) }
+    }
+
+    fn trim_sessions(&mut self) {
+        if self.feature_level >= TENANT_LIMITS {
+            self.sessions.trim();
+        }
+    }
+
+    /// Puts the prefix rules into force. They are stored with the access rules.
+    fn load_prefixes(&mut self) {
+        if self.feature_level >= TENANT_LIMITS && !self.access.is_restoring() {
+            self.pairs.set_prefixes(self.access.prefixes());
+        }
     }
 
     /// Marks the log entry at `at` as fully applied and refreshes the statistics.
@@ -171,6 +196,7 @@ impl State {
         self.access = loaded.access;
         self.cluster_time = loaded.cluster_time;
         self.feature_level = loaded.feature_level;
+        self.load_prefixes();
         self.settled = self.figures(Some(loaded.applied));
         garbage
     }

@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
 
-use super::key::Key;
-use super::memory::{map_entry_bytes, vec_entry_bytes};
-use super::page::SharedPage;
+use super::map::page::SharedPage;
+use super::map::removed_pages::RemovedPages;
 use super::record::Stored;
-use super::removed_pages::RemovedPages;
+use super::record::key::Key;
+use super::record::memory::{map_entry_bytes, vec_entry_bytes};
 
 /// Data that no read view needs any more. The caller frees it after releasing the store lock.
 pub(super) type Collected = (Vec<Stored>, Vec<SharedPage>);

@@ -6,6 +6,7 @@ mod history;
 mod model;
 mod range_deletes;
 mod rules;
+mod tenants;
 mod threads;
 
 use super::*;

@@ -13,9 +13,9 @@ use mokv_proto::internal::{
 };
 
 use super::cluster_time::ClusterTime;
-use super::memory::outcome_pair_bytes;
 use super::pairs::Pairs;
 use super::record::Stored;
+use super::record::memory::outcome_pair_bytes;
 use super::scan::KeyRange;
 use crate::environment::mutants::mutant;
 use crate::store::command::Rejection;
@@ -104,6 +104,7 @@ impl Pairs {
 
     /// Executes a read-only transaction with etcd semantics. Any write operation is skipped and gets an empty result.
     pub(super) fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
+        self.cost_of_txn(txn)?;
         let plan = self.plan(txn, Rules::Etcd);
         if self.check(&plan)? > PLANNED_RESULT_BYTES_MAX {
             return Err(Rejection::AnswerTooLarge);
@@ -136,6 +137,12 @@ impl Pairs {
             None => Step::Nothing,
         });
         Plan { succeeded, steps: steps.collect() }
+    }
+
+    /// Evaluates the comparisons and returns the operations that they select.
+    pub(super) fn branch<'a>(&self, txn: &'a Txn, is_planned: bool) -> &'a [TxnOp] {
+        let rules = if is_planned { Rules::Etcd } else { Rules::Kv };
+        operations(txn, txn.compare.iter().all(|compare| self.holds(compare, rules)))
     }
 
     fn holds(&self, compare: &Compare, rules: Rules) -> bool {
@@ -248,7 +255,7 @@ impl Pairs {
     fn scan_in_txn(&self, scan: &internal::Scan, budget: &mut Budget) -> txn_result::Result {
         let range = KeyRange::of_bounds(&scan.start, &scan.end);
         let limit = if scan.limit == 0 { u64::MAX } else { scan.limit };
-        let count = if scan.count { self.range(&range).count() as u64 } else { 0 };
+        let count = if scan.count { self.measure(&range, u64::MAX).keys } else { 0 };
         let mut found = ScanOutcome { count, ..ScanOutcome::default() };
         let mut add = |stored: &Stored| {
             found.more = found.pairs.len() as u64 >= limit || !budget.has_room();

@@ -9,9 +9,9 @@ use mokv_proto::internal::{
 };
 
 use super::cluster_time::ClusterTime;
-use super::meta::Ends;
 use super::pairs::Pairs;
 use super::record::Stored;
+use super::record::meta::Ends;
 use super::scan::KeyRange;
 use super::txn::Budget;
 use crate::environment::mutants::mutant;
@@ -95,22 +95,26 @@ impl Pairs {
         increment: &internal::Increment,
         now: ClusterTime,
     ) -> Result<IncrementOutcome, Rejection> {
-        let current = self.get(&increment.key).cloned();
-        let before: i64 = match &current {
-            None => 0,
-            Some(current) => {
-                let text = std::str::from_utf8(current.value()).map_err(|_| Rejection::NotANumber)?;
-                text.parse().map_err(|_| Rejection::NotANumber)?
-            }
-        };
-        let value = before.checked_add(increment.delta).ok_or(Rejection::NotANumber)?;
-        let ends = match &current {
+        let value = self.incremented(increment)?;
+        let ends = match self.get(&increment.key) {
             Some(current) => current.ends(),
             None => Ends { lease_id: 0, deadline_ms: deadline_ms(increment.ttl_ms, now) },
         };
         let meta = self.put(&increment.key, value.to_string().as_bytes(), ends);
         let revision = self.commit();
         Ok(IncrementOutcome { value, revision, create_revision: meta.create_revision, version: meta.version })
+    }
+
+    /// Returns the value that an increment would store.
+    pub(super) fn incremented(&self, increment: &internal::Increment) -> Result<i64, Rejection> {
+        let before: i64 = match self.get(&increment.key) {
+            None => 0,
+            Some(current) => {
+                let text = std::str::from_utf8(current.value()).map_err(|_| Rejection::NotANumber)?;
+                text.parse().map_err(|_| Rejection::NotANumber)?
+            }
+        };
+        before.checked_add(increment.delta).ok_or(Rejection::NotANumber)
     }
 
     pub(super) fn grant_lease(
@@ -178,7 +182,7 @@ fn deadline_ms(ttl_ms: u64, now: ClusterTime) -> u64 {
 }
 
 /// Returns `true` if the write has no condition, or if the key's current record satisfies the condition.
-fn holds(condition: Option<&Condition>, current: Option<&Stored>) -> bool {
+pub(super) fn holds(condition: Option<&Condition>, current: Option<&Stored>) -> bool {
     if mutant!(ConditionIgnored) {
         return true;
     }

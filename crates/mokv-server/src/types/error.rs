@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mokv_proto::internal::Rejection;
+use mokv_proto::phrases::{DISK_FULL, QUOTA};
 
 /// Error returned when a read or write request fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -25,12 +26,12 @@ pub enum RequestError {
 
     /// The leader or a majority of voters is out of disk space. The write had no effect. Reads still work, and writes
     /// resume once space is freed.
-    #[error("the leader or a majority of voters is out of disk space: writes resume automatically once space is freed")]
+    #[error("the leader or a majority of voters is {DISK_FULL}: writes resume automatically once space is freed")]
     DiskFull,
 
     /// The store has reached its memory quota. The write had no effect. Deletes are still accepted.
     #[error(
-        "memory quota exceeded on a voter ({used} of {quota} bytes used): delete keys, or raise memory-quota or the memory limit"
+        "{QUOTA} exceeded on a voter ({used} of {quota} bytes used): delete keys, or raise memory-quota or the memory limit"
     )]
     QuotaExceeded {
         /// Current size of the store, in bytes.
@@ -38,6 +39,10 @@ pub enum RequestError {
         /// The memory quota, in bytes.
         quota: u64,
     },
+
+    /// The write would exceed a limit of a prefix, and had no effect. The message names the prefix.
+    #[error("{0}")]
+    PrefixFull(String),
 
     /// The node is shutting down or overloaded. The request had no effect and can be retried later or on another node.
     #[error("the node is temporarily unavailable: {reason}")]

@@ -53,7 +53,11 @@ pub(crate) fn write_duration(duration: Duration) -> String {
 /// Parses a size in bytes, with an optional case-insensitive unit.
 ///
 /// As in Kubernetes, units like `Ki` and `KiB` are powers of 1024, and units like `K` and `KB` are powers of 1000.
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+///
+/// # Errors
+///
+/// Returns a message that shows valid sizes.
+pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong =
         || format!("invalid size {text:?}: use a number of bytes, or one with a unit, such as 512MiB, 512M or 2GiB");
     let (number, unit) = split_number(text.trim()).ok_or_else(wrong)?;
@@ -69,7 +73,11 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "t" | "tb" => 1_000_000_000_000,
         _ => return Err(wrong()),
     };
-    number.times(unit_bytes).ok_or_else(|| format!("size {text:?} is too large"))
+    match number.times(unit_bytes) {
+        // 0 often means "no limit", which is the opposite of a tiny one.
+        Some(0) if number.digits > 0 => Err(format!("size {text:?} is less than one byte: add a unit, such as MiB")),
+        bytes => bytes.ok_or_else(|| format!("size {text:?} is too large")),
+    }
 }
 
 /// Parses a boolean, accepting common spellings such as `true`, `yes`, `on` and `1`. Case is ignored.
@@ -235,6 +243,7 @@ mod tests {
         for text in ["", "MiB", "-1", "1MiBs", "1Mi2", "99999999999TiB"] {
             assert!(parse_size(text).is_err(), "{text:?} should be rejected");
         }
+        assert!(parse_size("0.5").is_err() && parse_size("0.0") == Ok(0));
     }
 
     #[test]

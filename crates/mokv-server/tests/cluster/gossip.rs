@@ -129,6 +129,7 @@ impl World {
             rpc_addr: host.addr.to_string(),
             version: "test".into(),
             has_keys: false,
+            role: Default::default(),
         };
         let peer =
             Peer { name: name.to_owned(), gossip_addr: host.addr, state, since: Instant::now(), tags: Some(tags) };

@@ -4,7 +4,6 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use mokv_proto::api::kv_client::KvClient;
@@ -312,16 +311,9 @@ pub(crate) fn cluster_client(addr: SocketAddr) -> ClusterClient<Channel> {
     ClusterClient::new(Endpoint::from_shared(format!("http://{addr}")).expect("address").connect_lazy())
 }
 
-/// Returns an unused loopback address. The port is below the ephemeral range, so outgoing connections cannot take it.
+/// Returns an unused loopback address.
 pub(crate) fn free_addr() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let base = 10_000 + u16::try_from(std::process::id() % 200).unwrap_or(0) * 100;
-    loop {
-        let addr = SocketAddr::from(([127, 0, 0, 1], base + NEXT.fetch_add(1, Ordering::Relaxed) % 1000));
-        if std::net::TcpListener::bind(addr).is_ok() {
-            return addr;
-        }
-    }
+    SocketAddr::from(([127, 0, 0, 1], crate::ports::free_port()))
 }
 
 fn with_timeout<T>(message: T) -> Request<T> {

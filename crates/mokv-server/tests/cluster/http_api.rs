@@ -305,3 +305,133 @@ async fn shutdown_closes_keep_alive_connection_gracefully() {
     };
     tokio::join!(stopping, asking);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_write_takes_effect_once_under_one_request_number() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let session = send(node, "POST sessions", JSON, "").await.json();
+    let lease = send(node, "POST leases?ttl=1h", NO_HEADERS, "").await.json();
+    let revoke = format!("DELETE leases/{}", lease["lease_id"].as_str().expect("an id"));
+    let writes = [
+        ("POST txn", r#"{"then": [{"set": {"key": "t", "value": "v"}}]}"#),
+        ("DELETE kv?prefix=p/", ""),
+        ("POST increment/n?by=-2", ""),
+        ("POST leases?ttl=1h", ""),
+        (&revoke, ""),
+    ];
+    for (number, (call, body)) in (1..).zip(writes) {
+        let id = format!("{}/{number}/{number}", session["client_id"].as_str().expect("an id"));
+        let headers = [JSON[0], ("mokv-request", &id)];
+        let first = send(node, call, &headers, body).await;
+        put(node, "kv/p/new", "v").await;
+        let again = send(node, call, &headers, body).await;
+        assert_eq!((first.status, first.text()), (200, again.text()), "{call}");
+        assert_eq!(get(node, "kv/p/new").await.status, 200, "{call}");
+    }
+    assert_eq!(get(node, "kv/n").await.text(), "-2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_is_refused_if_a_part_of_it_would_be_ignored() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    put(node, "kv/k", "v").await;
+    let (txn, date) = (r#"{"then": [{"delete": {"key": "k"}}]}"#, "Sat, 29 Oct 1994 19:43:31 GMT");
+    let table = [
+        ("DELETE kv?prefix=k", ("if-match", "\"99\""), "", 400),
+        ("POST txn", ("if-none-match", "*"), txn, 400),
+        ("POST increment/n", ("if-match", "*"), "", 400),
+        ("POST /v3/kv/deleterange", ("mokv-request", "1/1/1"), r#"{"key": "aw=="}"#, 400),
+        ("DELETE kv/k", ("if-unmodified-since", date), "", 400),
+        ("PUT kv/k", ("content-range", "bytes 0-0/9"), "x", 400),
+        ("PUT kv/k", ("content-encoding", "gzip"), "x", 415),
+        ("PUT kv/k", ("expect", "more"), "x", 417),
+        ("POST increment/n", ("accept", "*/*"), "5", 400),
+        ("DELETE kv?prefix=k", ("transfer-encoding", "chunked"), "dry_run=1", 400),
+        ("POST locks/l?lease=1&wait=1s", ("mokv-request", "1/1/1"), "", 400),
+        ("POST txn?dry_run=1", ("accept", "*/*"), txn, 400),
+        ("DELETE kv/k?key=other", ("accept", "*/*"), "", 400),
+        ("DELETE kv?prefix=k", ("accept", "*/*"), r#"{"dry_run": true}"#, 400),
+    ];
+    for (call, header, body, status) in table {
+        let refused = send(node, call, &[JSON[0], header], body).await;
+        assert_eq!(refused.status, status, "{call} {header:?}: {}", refused.text());
+    }
+    assert_eq!(get(node, "kv?values=1").await.json()["revision"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_passes_from_lease_to_lease_with_growing_tokens() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let call = async |call: String| send(node, &call, NO_HEADERS, "").await;
+    let grant = async || call("POST leases?ttl=1h".into()).await.json()["lease_id"].as_str().expect("an id").to_owned();
+    let (one, other) = (grant().await, grant().await);
+    let queued = async || get(node, "kv?prefix=jobs/a/").await.json()["items"].as_array().map(Vec::len);
+
+    let held = call(format!("POST locks/jobs/a?lease={one}&holder=me")).await.json();
+    assert_eq!(call(format!("POST locks/jobs/a?lease={one}")).await.json(), held, "a retry");
+    assert_eq!(get(node, "locks").await.json()["locks"][0]["places"][0]["token"], held["token"]);
+    for wait in ["", "&wait=1s"] {
+        let refused = call(format!("POST locks/jobs/a?lease={other}{wait}")).await;
+        assert_eq!((refused.status, &refused.json()["reason"], queued().await), (409, &json!("LOCK_HELD"), Some(1)));
+    }
+    let release = async {
+        let waits = async || get(node, "/metrics").await.text().contains("\nmokv_watch_watchers 1\n");
+        eventually("the other lease waits", async || {
+            if waits().await { Ok(()) } else { Err(Status::unavailable("it does not")) }
+        })
+        .await;
+        assert_eq!(queued().await, Some(1), "an abandoned wait must leave nothing to clean up");
+        assert_eq!(call(format!("DELETE locks/jobs/a?lease={one}")).await.json()["released"], true);
+    };
+    let (next, ()) = tokio::join!(call(format!("POST locks/jobs/a?lease={other}&wait=1h")), release);
+    assert!(next.json()["token"].as_u64() > held["token"].as_u64(), "{}", next.text());
+
+    assert_eq!(call(format!("POST leases/{other}/renew")).await.json()["ttl_ms"], 3_600_000);
+    assert_eq!(call(format!("DELETE leases/{other}")).await.json()["deleted"], 1);
+    for ended in ["POST leases/ID/renew", "GET leases/ID", "POST locks/jobs/a?lease=ID"] {
+        assert_eq!(call(ended.replace("ID", &other)).await.status, 404, "{ended}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_that_sends_a_large_body_before_it_reads_gets_413() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let cluster = Cluster::start(1).await;
+    let table = [
+        ("PUT /v1/kv/k", 4 << 20),
+        ("PUT /v1/kv/k", 40 << 20),
+        ("POST /v1/txn", 40 << 20),
+        ("POST /v3/kv/put", 40 << 20),
+    ];
+    for (call, length) in table {
+        let mut tcp = TcpStream::connect(cluster.nodes[0].addr).await.expect("a connection");
+        let head = format!(
+            "{call} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nconnection: close\r\n\
+             content-length: {length}\r\n\r\n"
+        );
+        tcp.write_all(&[head.into_bytes(), vec![b' '; length]].concat()).await.expect(call);
+        let mut answer = String::new();
+        tcp.read_to_string(&mut answer).await.expect(call);
+        assert!(answer.starts_with("HTTP/1.1 413 "), "{call}: {answer}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn head_has_no_body_over_http2() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.nodes[0].addr;
+    let tcp = TokioIo::new(TcpStream::connect(address).await.expect("a connection"));
+    let (mut connection, driver) =
+        hyper::client::conn::http2::handshake(hyper_util::rt::TokioExecutor::new(), tcp).await.expect("HTTP/2");
+    tokio::spawn(driver);
+    for path in ["/", "/readyz", "/ui/", "/ui/app.js", "/v1/status", "/version", "/health", "/metrics"] {
+        let request =
+            Request::head(format!("http://{address}{path}")).body(Full::<Bytes>::default()).expect("a request");
+        let response = connection.send_request(request).await.expect(path);
+        assert_eq!(response.status(), 200, "{path}");
+        assert_eq!(response.into_body().collect().await.expect(path).to_bytes(), "", "{path}");
+    }
+}

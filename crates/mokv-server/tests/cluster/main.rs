@@ -18,6 +18,8 @@ mod gossip;
 mod large;
 mod membership;
 mod permissions;
+#[path = "../../../mokv/tests/support/ports.rs"]
+mod ports;
 mod reads;
 mod runtimes;
 mod sessions;

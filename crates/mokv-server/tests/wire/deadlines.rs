@@ -8,6 +8,7 @@ use mokv_client::{Client, Error, KeyRange};
 use mokv_proto::internal;
 use mokv_server::raft::network::{MemberClient, Network, NetworkOptions};
 use mokv_server::raft::types::{MemberInfo, Vote, vote_from_proto};
+use mokv_server::raft::{LeaseOptions, TermState};
 use mokv_server::rpc::peer::GrpcNetwork;
 use openraft::errors::RPCError;
 use openraft::network::RPCOption;
@@ -37,7 +38,9 @@ async fn member(world: &World, index: usize) -> MemberClient {
     let options = NetworkOptions { append_timeout: APPEND_TIMEOUT, snapshot_idle_timeout: Duration::from_secs(60) };
     let peers = Arc::new(GrpcNetwork::new(sockets::connect));
     let node = world.node(index);
-    let mut network = Network::new(world.impostor(STRANGER), peers, node.snapshots().clone(), options, Arc::default());
+    let (caller, snapshots) = (world.impostor(STRANGER), node.snapshots().clone());
+    let term_state = TermState::new(STRANGER, 0, LeaseOptions::default(), Duration::ZERO);
+    let mut network = Network::new(caller, peers, snapshots, options, Arc::default(), term_state);
     let info = MemberInfo::new(name(index), address(index));
     network.new_client(node.node_id(), &info).await
 }

@@ -251,6 +251,7 @@ impl Host {
             rpc_addr: self.options.rpc_addr.clone(),
             version: "1".into(),
             has_keys: false,
+            role: Default::default(),
         };
         Some(Peer {
             name: self.options.name.clone(),

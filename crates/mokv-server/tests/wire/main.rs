@@ -10,6 +10,7 @@ mod harness;
 mod sockets;
 
 mod bootstrap;
+mod cache;
 mod client;
 mod cluster;
 mod crashes;

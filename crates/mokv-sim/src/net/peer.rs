@@ -1,29 +1,19 @@
-//! The simulated network between nodes, with latency, packet loss and partitions. It models gRPC over TCP:
-//!
-//! - RPCs of the same class between two nodes share a connection.
-//! - Lost messages are retransmitted, so they arrive late. Each stream stays in order, but separate RPCs may be
-//!   reordered.
-//! - A cut link delays all messages until it is healed, or until the keepalive times out and the connection fails.
-//! - A process crash resets connections immediately. A machine failure is only detected by the keepalive.
-//!
-//! Unlike TCP, the network occasionally delivers a late duplicate of a vote or append request, which Raft must
-//! tolerate.
+//! Carries the RPCs between nodes over the simulated links.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{
-    AppendRequest, AppendResponse, ForwardRequest, ForwardResponse, SnapshotChunk, SnapshotResponse, VoteRequest,
+    AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, SnapshotChunk,
+    SnapshotResponse, VoteRequest,
 };
 use mokv_server::environment::runtime::Tasks;
 use mokv_server::node::peer_service::PeerService;
@@ -32,321 +22,19 @@ use mokv_server::peer::{
 };
 use mokv_server::raft::types::NodeId;
 use prost::Message;
-use rand::RngExt;
-use rand::rngs::SmallRng;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
+use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, broken, gossip, harness};
 use crate::describe;
-use crate::observer::Observer;
-use crate::trace::Trace;
-
-mod gossip;
-
-pub use gossip::gossip_addr;
-
-/// Maximum number of messages in flight per stream and direction.
-const WINDOW: usize = 64;
-
-/// Timeout for establishing a connection. Matches the production setting.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Time it takes to detect a dead connection. Keepalive pings are sent every 2 s and time out after 3 s.
-const KEEP_ALIVE: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(5);
-
-/// Initial TCP retransmission timeout. It doubles with each consecutive loss.
-const RETRANSMISSION: Duration = Duration::from_millis(200);
-
-/// Maximum delay between a message and its duplicate.
-const DUPLICATE_LAG_MAX: Duration = Duration::from_millis(2000);
-
-/// Network conditions that apply to all messages: latency, loss, duplication and resets.
-#[derive(Debug, Clone)]
-pub struct Weather {
-    /// Minimum one-way latency.
-    pub latency_min: Duration,
-    /// Maximum one-way latency, not counting retransmissions.
-    pub latency_max: Duration,
-    /// Probability that a message is lost and has to be retransmitted.
-    pub loss: f64,
-    /// Probability that a vote request, append request or gossip datagram is delivered twice.
-    pub duplicate: f64,
-    /// Probability that the connection is reset when a message is sent.
-    pub reset: f64,
-}
-
-impl Default for Weather {
-    fn default() -> Self {
-        Self {
-            latency_min: Duration::from_micros(50),
-            latency_max: Duration::from_micros(800),
-            loss: 0.0,
-            duplicate: 0.0,
-            reset: 0.0,
-        }
-    }
-}
-
-/// A handle to the simulated network. Cloning is cheap, and clones share the same state.
-#[derive(Clone)]
-pub struct Net {
-    state: Arc<Mutex<State>>,
-    /// Wakes waiting tasks whenever a link is healed or a connection breaks.
-    changed: Arc<watch::Sender<u64>>,
-    trace: Trace,
-    observer: Observer,
-}
-
-struct State {
-    rng: SmallRng,
-    weather: Weather,
-    hosts: Vec<Host>,
-    /// Links that currently block all traffic, as `(from, to)` pairs of hosts.
-    cut: BTreeSet<(usize, usize)>,
-    /// Whether hostnames can be resolved.
-    has_names: bool,
-    /// Additional latency for each slow `(from, to)` link.
-    slow: BTreeMap<(usize, usize), Duration>,
-    connections: BTreeMap<(usize, usize, ConnectionClass), Connection>,
-    /// Queues for incoming gossip traffic, by host.
-    mailboxes: BTreeMap<usize, gossip::Mailbox>,
-    /// If set, the next snapshot transfer is interrupted after this many chunks.
-    snapshot_chunks_max: Option<u64>,
-    /// Bandwidth of each link in bytes per second, or `None` if unlimited.
-    bandwidth: Option<u64>,
-    /// For each `(from, to)` link, the time at which all queued data will have been transmitted.
-    sent_at: BTreeMap<(usize, usize), Instant>,
-}
-
-struct Host {
-    addr: String,
-    service: Option<PeerService>,
-    /// Whether the whole machine is down, so that connection attempts time out instead of being refused.
-    is_silent: bool,
-}
-
-#[derive(Clone)]
-struct Connection {
-    broken: Arc<AtomicBool>,
-}
-
-impl Net {
-    /// Creates a network with no hosts.
-    pub fn new(rng: SmallRng, trace: Trace, observer: Observer) -> Self {
-        let state = State {
-            rng,
-            weather: Weather::default(),
-            hosts: Vec::new(),
-            cut: BTreeSet::new(),
-            has_names: true,
-            slow: BTreeMap::new(),
-            connections: BTreeMap::new(),
-            mailboxes: BTreeMap::new(),
-            snapshot_chunks_max: None,
-            bandwidth: None,
-            sent_at: BTreeMap::new(),
-        };
-        Self { state: Arc::new(Mutex::new(state)), changed: Arc::default(), trace, observer }
-    }
-
-    /// Adds a host with the given address and returns its index.
-    pub fn add_host(&self, addr: String) -> usize {
-        let mut state = self.state();
-        state.hosts.push(Host { addr, service: None, is_silent: false });
-        state.hosts.len() - 1
-    }
-
-    /// Returns the peer transport for the node on `host`. Outgoing streams run on the node's `tasks`.
-    pub fn of_node(&self, host: usize, tasks: Tasks) -> Arc<dyn PeerNetwork> {
-        Arc::new(NodeNetwork { net: self.clone(), host, tasks })
-    }
-
-    /// Marks `host` as up and routes its incoming requests to `service`.
-    pub fn up(&self, host: usize, service: PeerService) {
-        let mut state = self.state();
-        state.hosts[host].service = Some(service);
-        state.hosts[host].is_silent = false;
-        // Reset the host's existing connections, because they belonged to the previous process.
-        self.break_of(&mut state, host);
-    }
-
-    /// Marks `host` as down. If `silently` is `true`, its connections are not reset, and peers only notice when their
-    /// keepalive times out.
-    pub fn down(&self, host: usize, silently: bool) {
-        let mut state = self.state();
-        state.hosts[host].service = None;
-        state.mailboxes.remove(&host);
-        state.hosts[host].is_silent = silently;
-        if !silently {
-            return self.break_of(&mut state, host);
-        }
-        let after = random_duration(&mut state.rng, KEEP_ALIVE);
-        drop(state);
-        let (net, old) = (self.clone(), self.connections_of(host));
-        harness(async move {
-            sleep(after).await;
-            net.break_all(&old);
-        });
-    }
-
-    /// Limits the bandwidth of each link for log replication and snapshot transfers.
-    pub fn set_bandwidth(&self, bytes_per_second: u64) {
-        self.state().bandwidth = Some(bytes_per_second);
-    }
-
-    /// Sets the network-wide latency and failure rates.
-    pub fn set_weather(&self, weather: Weather) {
-        self.state().weather = weather;
-    }
-
-    /// Blocks all traffic from one host to another. The reverse direction stays open.
-    pub fn cut(&self, from: usize, to: usize) {
-        let mut state = self.state();
-        if !state.cut.insert((from, to)) {
-            return;
-        }
-        let after = random_duration(&mut state.rng, KEEP_ALIVE);
-        let is_between =
-            |key: &(usize, usize, ConnectionClass)| (key.0, key.1) == (from, to) || (key.1, key.0) == (from, to);
-        let held: Vec<Connection> = connections(&state, is_between);
-        drop(state);
-        let net = self.clone();
-        harness(async move {
-            sleep(after).await;
-            if net.state().cut.contains(&(from, to)) {
-                net.break_all(&held);
-            }
-        });
-    }
-
-    /// Makes hosts unreachable by hostname, to simulate stale DNS records. IP addresses keep working.
-    pub fn forget_names(&self) {
-        self.state().has_names = false;
-    }
-
-    /// Restores all cut and slow links, as well as name resolution.
-    pub fn heal(&self) {
-        let mut state = self.state();
-        state.cut.clear();
-        state.has_names = true;
-        state.slow.clear();
-        drop(state);
-        self.notify();
-    }
-
-    /// Adds latency to all traffic from one host to another.
-    pub fn slow_down(&self, from: usize, to: usize, by: Duration) {
-        self.state().slow.insert((from, to), by);
-    }
-
-    /// Resets all connections to and from `host`, as a firewall or NAT device might.
-    pub fn reset(&self, host: usize) {
-        let mut state = self.state();
-        self.break_of(&mut state, host);
-    }
-
-    /// Interrupts snapshot transfers until one completes. The first transfer fails at chunk 1, the second at chunk 2,
-    /// and so on.
-    pub fn break_snapshots(&self) {
-        self.state().snapshot_chunks_max = Some(1);
-    }
-
-    /// Returns the number of chunks after which to interrupt this snapshot transfer. Each call raises the limit by one,
-    /// so that the next transfer gets further.
-    fn take_snapshot_chunks_max(&self) -> Option<u64> {
-        let mut state = self.state();
-        let now = state.snapshot_chunks_max;
-        state.snapshot_chunks_max = now.map(|chunks| chunks + 1);
-        now
-    }
-
-    fn connections_of(&self, host: usize) -> Vec<Connection> {
-        connections(&self.state(), |key| key.0 == host || key.1 == host)
-    }
-
-    fn break_of(&self, state: &mut State, host: usize) {
-        let broken = connections(state, |key| key.0 == host || key.1 == host);
-        broken.iter().for_each(|connection| connection.broken.store(true, Ordering::Relaxed));
-        self.notify();
-    }
-
-    fn break_all(&self, connections: &[Connection]) {
-        connections.iter().for_each(|connection| connection.broken.store(true, Ordering::Relaxed));
-        self.notify();
-    }
-
-    fn notify(&self) {
-        self.changed.send_modify(|changes| *changes += 1);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns a random latency for one message, or `None` if the connection should be reset instead.
-    fn travel_time(&self, from: usize, to: usize) -> Option<Duration> {
-        let mut state = self.state();
-        let State { rng, weather, slow, .. } = &mut *state;
-        if weather.reset > 0.0 && rng.random_bool(weather.reset) {
-            return None;
-        }
-        // Skew the distribution so that most latencies are close to the minimum.
-        let mut time =
-            weather.latency_min + (weather.latency_max - weather.latency_min).mul_f64(rng.random::<f64>().powi(4));
-        let mut wait = RETRANSMISSION;
-        while weather.loss > 0.0 && wait < Duration::from_secs(5) && rng.random_bool(weather.loss) {
-            time += wait;
-            wait *= 2;
-        }
-        Some(time + slow.get(&(from, to)).copied().unwrap_or_default())
-    }
-
-    /// Queues `bytes` on a link and returns the time at which they will have been transmitted. Returns `None` if
-    /// bandwidth is unlimited.
-    fn transmit(&self, from: usize, to: usize, bytes: usize) -> Option<Instant> {
-        let (now, mut state) = (Instant::now(), self.state());
-        let bandwidth = state.bandwidth?;
-        let sent_at = state.sent_at.entry((from, to)).or_insert(now);
-        *sent_at = now.max(*sent_at) + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
-        Some(*sent_at)
-    }
-
-    fn draw(&self, chance: impl FnOnce(&Weather) -> f64) -> bool {
-        let mut state = self.state();
-        let chance = chance(&state.weather);
-        chance > 0.0 && state.rng.random_bool(chance)
-    }
-
-    fn draw_duration(&self, max: Duration) -> Duration {
-        random_duration(&mut self.state().rng, Duration::ZERO..max)
-    }
-
-    fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.state().cut.contains(&(from, to))
-    }
-}
-
-fn connections(state: &State, which: impl Fn(&(usize, usize, ConnectionClass)) -> bool) -> Vec<Connection> {
-    state.connections.iter().filter(|(key, _)| which(key)).map(|(_, connection)| connection.clone()).collect()
-}
-
-fn random_duration(rng: &mut SmallRng, range: std::ops::Range<Duration>) -> Duration {
-    range.start + (range.end - range.start).mul_f64(rng.random())
-}
-
-/// Spawns a task that belongs to the simulator, so that killing or pausing a node doesn't affect it.
-#[allow(clippy::disallowed_methods)]
-pub(crate) fn harness(task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-    tokio::spawn(task).abort_handle()
-}
 
 /// One node's `PeerNetwork` implementation, backed by the simulated network.
-struct NodeNetwork {
-    net: Net,
-    host: usize,
-    tasks: Tasks,
+pub(super) struct NodeNetwork {
+    pub(super) net: Net,
+    pub(super) host: usize,
+    pub(super) tasks: Tasks,
 }
 
 impl PeerNetwork for NodeNetwork {
@@ -370,108 +58,6 @@ struct SimPeer {
     caller: Caller,
     target: Target,
     class: ConnectionClass,
-}
-
-/// One direction of a simulated connection.
-#[derive(Clone)]
-struct Way {
-    net: Net,
-    connection: Connection,
-    from: usize,
-    to: usize,
-}
-
-fn broken() -> Status {
-    Status::unavailable("the connection broke")
-}
-
-impl Way {
-    fn back(&self) -> Self {
-        Self { from: self.to, to: self.from, ..self.clone() }
-    }
-
-    fn is_broken(&self) -> bool {
-        self.connection.broken.load(Ordering::Relaxed)
-    }
-
-    /// Waits until the connection breaks.
-    async fn broken(&self) {
-        let mut changed = self.net.changed.subscribe();
-        // `wait_for` can't fail, because `self` keeps the sender alive.
-        drop(changed.wait_for(|_| self.is_broken()).await);
-    }
-
-    fn break_now(&self) {
-        self.connection.broken.store(true, Ordering::Relaxed);
-        self.net.notify();
-    }
-
-    /// Returns the earliest arrival time of a message sent now, or `None` if sending it resets the connection.
-    fn arrival(&self) -> Option<Instant> {
-        let Some(time) = self.net.travel_time(self.from, self.to) else {
-            self.break_now();
-            return None;
-        };
-        Some(Instant::now() + time)
-    }
-
-    /// Waits until the time `at` has passed and the link is not cut. Returns `false` if the connection breaks first.
-    async fn arrive(&self, at: Instant) -> bool {
-        let mut changed = self.net.changed.subscribe();
-        let arrived = async {
-            sleep_until(at).await;
-            drop(changed.wait_for(|_| self.is_broken() || !self.net.is_cut(self.from, self.to)).await);
-        };
-        tokio::select! {
-            biased;
-            () = self.broken() => false,
-            () = arrived => !self.is_broken(),
-        }
-    }
-
-    /// Waits for one message to cross the link. Fails if the connection breaks.
-    async fn travel(&self) -> Result<(), Status> {
-        let at = self.arrival().ok_or_else(broken)?;
-        if self.arrive(at).await { Ok(()) } else { Err(broken()) }
-    }
-
-    /// Sends the messages from `input` over the link in order, and returns the receiving end of the stream. The stream
-    /// ends when `input` ends or the connection breaks.
-    ///
-    /// `on_send` is called for each message and returns its size in bytes.
-    fn stream<T: Send + 'static>(
-        &self,
-        sender: &Tasks,
-        mut input: MessageStream<T>,
-        on_send: impl Fn(&T) -> usize + Send + 'static,
-    ) -> (MessageStream<T>, AbortHandle) {
-        let (sent, received) = mpsc::channel(WINDOW);
-        let way = self.clone();
-        let pump = sender.spawn(async move {
-            let mut last = Instant::now();
-            loop {
-                let next = tokio::select! {
-                    biased;
-                    () = way.broken() => None,
-                    next = input.next() => next,
-                };
-                let Some(message) = next else { return };
-                if let Some(sent_at) = way.net.transmit(way.from, way.to, on_send(&message)) {
-                    sleep_until(sent_at).await;
-                }
-                let Some(at) = way.arrival() else { return };
-                last = last.max(at);
-                if sent.send((last, message)).await.is_err() {
-                    return;
-                }
-            }
-        });
-        let arriving = stream::unfold((received, self.clone()), |(mut received, way)| async move {
-            let (at, message) = received.recv().await?;
-            way.arrive(at).await.then_some((message, (received, way)))
-        });
-        (arriving.boxed(), pump.abort_handle())
-    }
 }
 
 /// Guard that cancels an RPC when dropped. The remote handler is aborted after one network delay.
@@ -547,7 +133,11 @@ impl SimPeer {
             reached = reaching => reached?,
             () = sleep_until(begin + CONNECT_TIMEOUT) => return Err(refused("timed out")),
         }
-        if net.state().hosts[to].service.is_none() {
+        let is_refused = {
+            let state = net.state();
+            state.hosts[to].service.is_none() || state.refusing.contains(&(self.from, to))
+        };
+        if is_refused {
             let mut status = refused("connection refused");
             status.set_source(Arc::new(io::Error::from(io::ErrorKind::ConnectionRefused)));
             return Err(status);
@@ -837,11 +427,30 @@ impl Peer for SimPeer {
         };
         let on_answer = move |way: &Way, answer: &ForwardResponse| {
             trace.note(format_args!("{}>{} forwarded {}", way.from, way.to, answer.results.len()));
+            if !answer.placements.is_empty() {
+                trace.count("forward placed");
+            }
         };
         self.streaming("Forward", requests, on_request, on_answer, |service, requests| async move {
             service.forward(requests).await
         })
         .await
+    }
+
+    async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status> {
+        if !self.net.state().carries_rounds {
+            return Err(Status::unimplemented("this run has no confirmation rounds"));
+        }
+        let trace = self.net.trace.clone();
+        let on_answer = move |way: &Way, answer: &ConfirmResponse| {
+            let ConfirmResponse { number, confirmed, promised, leader, .. } = answer;
+            let mark = leader.as_ref().and_then(|leader| leader.mark).map(|mark| (mark.term, mark.index));
+            let (from, to) = (way.from, way.to);
+            trace
+                .note(format_args!("{from}>{to} round {number}: confirmed {confirmed}, promised {promised}, {mark:?}"));
+        };
+        let serve = |service: PeerService, requests| async move { service.confirm(requests).await };
+        self.streaming("Confirm", requests, |_, _| 0, on_answer, serve).await
     }
 
     async fn ask(&self, question: Question) -> Result<Answer, Status> {

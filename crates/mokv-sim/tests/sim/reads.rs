@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::calls::{SessionWrite, open_session, reason, transfer};
 use crate::scenario::{
-    Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, get, leader, node_id, progress, set, three,
-    until,
+    Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, get, leader, node_id, planted, progress, set,
+    three, until,
 };
 
 /// Time for which the test keeps sending reads to a deposed leader.
@@ -116,14 +116,8 @@ fn s01_late_acknowledgements_confirm_no_read() {
     });
 }
 
-/// Checks that a targeted scenario detects the `LateAnswerConfirmsRead` mutant, which random seeds rarely trigger.
-#[cfg(mokv_mutants)]
-#[test]
-#[should_panic(expected = "on the old leader gets")]
-fn planted_late_answer_confirms_read() {
-    use mokv_server::environment::mutants::{Mutant, activate};
-    activate(Some(Mutant::LateAnswerConfirmsRead));
-    s01_late_acknowledgements_confirm_no_read();
+planted! {
+    planted_late_answer_confirms_read: LateAnswerConfirmsRead by s01_late_acknowledgements_confirm_no_read, "on the old leader gets";
 }
 
 /// Returns the node's term if it is the leader and hasn't applied an entry from that term yet.

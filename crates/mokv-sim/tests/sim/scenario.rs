@@ -172,3 +172,18 @@ pub(crate) async fn join_instead_of(world: &World, host: usize, lost: NodeId) ->
     ensure(world.cluster.remove(lost, deadline).await, "the lost node can't be removed")?;
     ensure(world.cluster.join(host, deadline).await, "the new node can't join")
 }
+
+/// Defines tests that plant a bug, and expect a scenario to catch it. Each failure names the first seed that did.
+macro_rules! planted {
+    ($($test:ident: $mutant:ident by $scenario:ident, $expected:literal;)*) => {$(
+        #[cfg(mokv_mutants)]
+        #[test]
+        #[should_panic(expected = $expected)]
+        fn $test() {
+            use mokv_server::environment::mutants::{Mutant, activate};
+            activate(Some(Mutant::$mutant));
+            $scenario();
+        }
+    )*};
+}
+pub(crate) use planted;

@@ -18,7 +18,7 @@ const SEEDS: u64 = 100;
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
 /// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
-const EXPECTED: [&str; 34] = [
+const EXPECTED: [&str; 37] = [
     "rpc.Get",
     "rpc.Set",
     "rpc.Delete",
@@ -32,6 +32,9 @@ const EXPECTED: [&str; 34] = [
     "peer.PreVote",
     "peer.Snapshot",
     "peer.Forward",
+    "peer.Confirm",
+    "forward placed",
+    "check.read lease",
     "peer.Admin",
     "peer.Identify",
     "peer.Adopt",

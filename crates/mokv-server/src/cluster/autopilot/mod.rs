@@ -9,6 +9,7 @@
 mod plan;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,9 +19,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, foreign_clusters, plan};
-use crate::cluster::membership::Membership;
+use crate::cluster::members::membership::Membership;
+use crate::cluster::members::quorum::NoQuorum;
 use crate::cluster::policy::AutopilotConfig;
-use crate::cluster::quorum::NoQuorum;
 use crate::environment::runtime::Tasks;
 use crate::raft::log::Log;
 use crate::raft::types::{MemberInfo, NodeId};
@@ -47,6 +48,7 @@ pub(crate) fn start(tasks: &Tasks, membership: &Membership, log: Log) {
         log,
         following: membership.following.subscribe(),
         last_seen: LastSeen::default(),
+        leading: None,
         deferred: BTreeMap::new(),
         waiting: BTreeSet::new(),
     };
@@ -58,6 +60,8 @@ struct Reconciler {
     log: Log,
     following: watch::Receiver<Option<AutopilotConfig>>,
     last_seen: LastSeen,
+    /// The last term in which this node led, and when it was first seen leading.
+    leading: Option<(u64, Instant)>,
     deferred: BTreeMap<NodeId, Deferred>,
     /// Blocked changes that have already been logged.
     waiting: BTreeSet<BlockedChange>,
@@ -118,7 +122,10 @@ impl Reconciler {
         }
         let cluster_id = self.membership.data_dir.identity().cluster_id.unwrap_or_default();
         let deferred = self.deferred.iter().filter(|(_, deferred)| deferred.until > now).map(|(id, _)| *id).collect();
+        let term = self.membership.raft.term();
+        self.leading.take_if(|(led, _)| *led != term);
         let view = View {
+            leads_since: self.leading.get_or_insert((term, now)).1,
             node_id: self.membership.node_id(),
             cluster_id: &cluster_id,
             members: &members,
@@ -206,10 +213,11 @@ impl Reconciler {
                 MembersChange::AddLearner(node_id, info)
             }
             Change::HandOver => {
-                let may_lead = |to: &Member| self.membership.is_reachable(to);
-                raft.hand_over(may_lead, CHANGE_TIMEOUT).await;
+                let may_vote = |to: &Member| !self.membership.role_of(to.node_id).never_votes;
+                raft.hand_over(|to| self.membership.is_reachable(to) && may_vote(to), CHANGE_TIMEOUT).await;
                 return Err(Failure::Overtaken("a leadership transfer was attempted first".into()));
             }
+            Change::MoveLeader(node_id) => return self.move_leader(members, node_id).await,
         };
         match raft.change_members(members, change).await {
             Ok(_) => Ok(()),
@@ -220,6 +228,22 @@ impl Reconciler {
                 tracing::error!(why, "Raft rejected the membership change");
                 Err(Failure::Overtaken(why))
             }
+        }
+    }
+
+    /// Transfers the leadership to a voter. A transfer that fails stops all writes until the next election, so this
+    /// first checks that the voter can take over.
+    async fn move_leader(&self, members: &Members, node_id: NodeId) -> Result<(), Failure> {
+        let raft = &self.membership.raft;
+        let heir = members.get(node_id).ok_or_else(|| Failure::Overtaken("the voter is no longer a member".into()))?;
+        let node = self.identify(node_id, &heir.info).await?;
+        if node.stopping || node.leaving || node.disk_full || !raft.is_answering(node_id).await {
+            return Err(Failure::Node(node_id, "it cannot lead now".into()));
+        }
+        raft.hand_over(|to| to.node_id == node_id, CHANGE_TIMEOUT).await;
+        match raft.is_leader() {
+            true => Err(Failure::Node(node_id, "it did not take over the leadership".into())),
+            false => Ok(()),
         }
     }
 
@@ -256,7 +280,7 @@ async fn peers_changed(following: &mut Option<AutopilotConfig>) {
 /// Returns the node to back off from if `change` fails, or `None` if the change does not depend on a single node.
 fn subject(change: &Change) -> Option<NodeId> {
     match change {
-        Change::UpdateInfo(node_id, _) | Change::AddLearner(node_id, _) => Some(*node_id),
+        Change::UpdateInfo(node_id, _) | Change::AddLearner(node_id, _) | Change::MoveLeader(node_id) => Some(*node_id),
         Change::FinishJoint { .. } | Change::HandOver | Change::Voters { .. } | Change::RemoveLearner(_) => None,
     }
 }
@@ -271,6 +295,7 @@ fn describe(change: &Change, members: &Members) -> String {
             format!("update {} to name {} and address {}", name(id), info.name, info.rpc_addr)
         }
         Change::HandOver => "transfer leadership".into(),
+        Change::MoveLeader(id) => format!("transfer leadership to {}, which is in the leader-zone", name(id)),
         Change::RemoveLearner(id) => format!("remove {}", name(id)),
         Change::AddLearner(id, info) => format!("add {} (node {id}, at {}) as a learner", info.name, info.rpc_addr),
         Change::Voters { promote, demote, remove } => {

@@ -14,6 +14,10 @@
 //!    The leader is never demoted, and healthy voters are the last to be demoted.
 //! 5. A member that has never appeared in gossip, such as one added manually, is never promoted, demoted or removed. It
 //!    counts as healthy while it responds to the leader.
+//! 6. A read replica is never promoted. A voter that restarts as a read replica is demoted, unless fewer than
+//!    [`Policy::voters_min`] voters would remain.
+//! 7. A voter swaps places with a learner if that spreads the voters more evenly over the zones.
+//! 8. The leadership moves to [`Policy::leader_zone`] once nothing else is left to do.
 //!
 //! For a fixed gossip state, repeated planning converges and never cycles.
 
@@ -23,9 +27,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::discovery::{Peer, PeerState, PeerTags, Peers};
+use super::zones::spread;
+use crate::cluster::discovery::{Peer, PeerState, PeerTags, Peers, role_in};
+use crate::cluster::members::quorum::Quorum;
 use crate::cluster::policy::Policy;
-use crate::cluster::quorum::Quorum;
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{Member, Members, MembersState};
 
@@ -33,6 +38,8 @@ use crate::raft::{Member, Members, MembersState};
 pub struct View<'a> {
     /// Node ID of the leader.
     pub node_id: NodeId,
+    /// The time since which this node has been the leader.
+    pub leads_since: Instant,
     /// ID of the leader's cluster.
     pub cluster_id: &'a str,
     /// The current Raft membership.
@@ -57,8 +64,10 @@ pub enum Change {
     },
     /// Update a member's name or address.
     UpdateInfo(NodeId, MemberInfo),
-    /// Transfer leadership to another voter, because the leader has left the gossip pool.
+    /// Transfer leadership to another voter, because the leader has left the gossip pool or is a read replica.
     HandOver,
+    /// Transfer leadership to this voter, which is in the preferred zone.
+    MoveLeader(NodeId),
     /// Change the set of voters atomically, using joint consensus.
     Voters {
         /// Learners to promote to voters.
@@ -84,6 +93,10 @@ pub enum BlockedChange {
     NoAnswer(Vec<String>),
     /// Removing these failed voters would leave fewer than the minimum number of voters.
     TooFewWithout(Vec<String>),
+    /// These read replicas keep their vote, because fewer than the minimum number of voters would remain.
+    ReplicasVote(Vec<String>),
+    /// No voter is in the zone in which the leader should be.
+    NoVoterIn(String),
     /// A node cannot join because a live member already has its name.
     NameTaken(String),
     /// A node cannot join because it belongs to a different cluster.
@@ -116,6 +129,15 @@ impl fmt::Display for BlockedChange {
                 f,
                 "keeping failed voter {}: fewer than 3 voters would remain. Start a replacement, or run `mokv member remove`",
                 names.join(", ")
+            ),
+            Self::ReplicasVote(names) => write!(
+                f,
+                "keeping {} as a voter despite `voter: false`: fewer than 3 voters would remain. Start another node that may vote",
+                names.join(", ")
+            ),
+            Self::NoVoterIn(zone) => write!(
+                f,
+                "the leader stays where it is: no voter is in the leader-zone {zone}. Check the zones with `mokv member list`"
             ),
             Self::NameTaken(name) => write!(
                 f,
@@ -196,7 +218,8 @@ pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
             .or_else(|| cluster.hand_over())
             .or_else(|| cluster.change_voters(&mut plan.waiting))
             .or_else(|| cluster.remove_learner())
-            .or_else(|| cluster.add_learner(&mut plan.waiting)),
+            .or_else(|| cluster.add_learner(&mut plan.waiting))
+            .or_else(|| cluster.move_leader(&mut plan.waiting, now)),
     };
     plan
 }
@@ -252,6 +275,8 @@ struct Standing<'a> {
     /// Whether the member is a learner that is ready for promotion.
     is_ready: bool,
     going: Option<Reason>,
+    zone: Option<&'a str>,
+    never_votes: bool,
 }
 
 impl Standing<'_> {
@@ -279,13 +304,17 @@ impl<'a> Cluster<'a> {
             let is_reachable = is_leader || is_heard(member, presence, view.heard_within, now);
             let is_alive = matches!(presence, Presence::Alive { .. });
             let is_stable = matches!(presence, Presence::Alive { since } if since + policy.stable_for <= now);
+            let role = role_in(peers, member.node_id);
+            let never_votes = role.is_some_and(|role| role.never_votes);
             let standing = Standing {
                 member,
                 presence,
                 is_reachable,
                 is_healthy: is_leader || is_reachable && (is_alive || presence == Presence::Unknown),
-                is_ready: !member.is_voter && is_reachable && is_stable && member.has_caught_up(),
+                is_ready: !member.is_voter && !never_votes && is_reachable && is_stable && member.has_caught_up(),
                 going: None,
+                zone: role.and_then(|role| role.zone.as_deref()),
+                never_votes,
             };
             (member.node_id, standing)
         });
@@ -415,26 +444,57 @@ impl<'a> Cluster<'a> {
 
     fn hand_over(&self) -> Option<Change> {
         let leader = self.standings.get(&self.view.node_id)?;
-        let has_heir = self.voters().any(|of| of.is_healthy && of.id() != leader.id());
-        (matches!(leader.presence, Presence::Left { .. }) && has_heir).then_some(Change::HandOver)
+        let has_heir = self.voters().any(|of| of.is_healthy && !of.never_votes && of.id() != leader.id());
+        let must_go = matches!(leader.presence, Presence::Left { .. }) || leader.never_votes;
+        (must_go && has_heir).then_some(Change::HandOver)
+    }
+
+    fn move_leader(&self, waiting: &mut BTreeSet<BlockedChange>, now: Instant) -> Option<Change> {
+        let zone = self.policy.leader_zone.as_deref()?;
+        let is_settled = |since: Instant| since + self.policy.move_leader_after <= now;
+        let there = || self.voters().filter(|of| of.zone == Some(zone) && !of.never_votes);
+        if !is_settled(self.view.leads_since) || there().any(|of| of.id() == self.view.node_id) {
+            return None;
+        }
+        if there().next().is_none() {
+            waiting.insert(BlockedChange::NoVoterIn(zone.to_owned()));
+        }
+        let is_stable = |of: &&Standing<'_>| matches!(of.presence, Presence::Alive { since } if is_settled(since));
+        let is_fit = |of: &&Standing<'_>| of.is_healthy && of.member.has_caught_up();
+        let heir = there().filter(is_stable).filter(is_fit).find(|of| !self.view.deferred.contains(&of.id()))?;
+        Some(Change::MoveLeader(heir.id()))
     }
 
     fn change_voters(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<Change> {
         let is_ready = |id: &NodeId| self.standings.get(id).is_some_and(|of| of.is_ready);
+        let is_replica = |id: &NodeId| self.standings.get(id).is_some_and(|of| of.never_votes);
         let goes = |of: &Standing<'_>| match of.going {
             // Never remove the leader. It must transfer leadership first.
             _ if of.id() == self.view.node_id => false,
-            Some(Reason::Replaced(successor)) => is_ready(&successor),
+            Some(Reason::Replaced(successor)) => is_ready(&successor) || is_replica(&successor),
             Some(Reason::Left | Reason::Failed) => true,
             None => false,
         };
         let mut going: BTreeSet<NodeId> = self.voters().filter(|of| goes(of)).map(Standing::id).collect();
         let mut voters = self.voters_without(&going);
-        let failed = |id: &NodeId| self.standings.get(id).is_some_and(|of| of.going == Some(Reason::Failed));
+        // A voter that a read replica replaces leaves a gap, like a failed one.
+        let failed = |id: &NodeId| match self.standings.get(id).and_then(|of| of.going) {
+            Some(Reason::Replaced(successor)) => is_replica(&successor),
+            reason => reason == Some(Reason::Failed),
+        };
         if voters.len() < self.policy.voters_min && going.iter().any(failed) {
             waiting.insert(BlockedChange::TooFewWithout(self.names(going.iter().filter(|id| failed(id)))));
             going.retain(|id| !failed(id));
             voters = self.voters_without(&going);
+        }
+        let replicas = voters.iter().copied().filter(|id| is_replica(id) && *id != self.view.node_id);
+        for replica in replicas.collect::<Vec<_>>() {
+            let others = self.voters().map(Standing::id).filter(|id| !voters.contains(id));
+            let without = self.voters_without(&others.chain([replica]).collect());
+            match without.len() >= self.policy.voters_min.min(voters.len()) {
+                true => voters = without,
+                false => drop(waiting.insert(BlockedChange::ReplicasVote(self.names([replica].iter())))),
+            }
         }
         let before: BTreeSet<NodeId> = self.voters().map(Standing::id).collect();
         if voters == before {
@@ -457,7 +517,7 @@ impl<'a> Cluster<'a> {
     fn voters_without(&self, going: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let fixed = |of: &Standing<'_>| of.id() == self.view.node_id || of.presence == Presence::Unknown;
         let mut stay: Vec<&Standing<'_>> = self.voters().filter(|of| !going.contains(&of.id())).collect();
-        stay.sort_by_key(|of| (!fixed(of), !of.is_healthy, of.name(), of.id()));
+        stay.sort_by_key(|of| (!fixed(of), of.never_votes, !of.is_healthy, of.name(), of.id()));
         let mut ready: Vec<&Standing<'_>> = self.learners().filter(|of| of.is_ready).collect();
         // Promote a learner that replaces an outgoing voter before any other learner.
         let succeeds = |id: NodeId| self.voters().any(|of| of.going == Some(Reason::Replaced(id)));
@@ -465,7 +525,10 @@ impl<'a> Cluster<'a> {
         let fixed = stay.iter().filter(|of| fixed(of)).count();
         let possible = self.policy.max_voters.min(stay.len() + ready.len());
         let odd = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
-        stay.into_iter().chain(ready).take(odd.max(fixed).max(1)).map(Standing::id).collect()
+        let mut ranked: Vec<&Standing<'_>> = stay.into_iter().chain(ready).collect();
+        let seats = odd.max(fixed).max(1).min(ranked.len());
+        spread(&mut ranked, fixed..seats, |of| of.zone, |of| of.is_healthy && !of.never_votes);
+        ranked[..seats].iter().map(|of| of.id()).collect()
     }
 
     fn is_safe(&self, voters: &BTreeSet<NodeId>) -> bool {

@@ -283,7 +283,7 @@ impl View<'_> {
         }
         match self.me.mode {
             Mode::Join => {
-                Step::Wait("no cluster was found, and this node is not configured to form one: set --retry-join".into())
+                Step::Wait("no cluster was found, and this node is not configured to form one: set --retry-join, or look in the log for why its addresses fail".into())
             }
             Mode::Alone => self.decide_alone(answers, fresh_id),
             Mode::Expect(nodes) => self.decide_together(nodes, answers, fresh_id),
@@ -330,7 +330,7 @@ impl View<'_> {
         }
         if candidates.len() < nodes {
             let others: Vec<&str> = candidates.keys().copied().collect();
-            return Step::Wait(format!("{} of {nodes} nodes are here: {}", candidates.len(), others.join(", ")));
+            return Step::Wait(format!("found {} of {nodes} nodes: {}", candidates.len(), others.join(", ")));
         }
         // A leader without restore-from would let clients write to the empty store, which cancels the restore.
         let one_that = |restores: bool| candidates.values().find(|candidate| candidate.restores == restores);

@@ -8,6 +8,8 @@
 //! dead. A slow, paused or partitioned leader does not refuse connections, so it is replaced after the normal election
 //! timeout.
 
+mod favourite;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use crate::cluster::favourite::Favourite;
+use self::favourite::Favourite;
 use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;
 use crate::peer::{ConnectionClass, Peer, Target, is_refused};

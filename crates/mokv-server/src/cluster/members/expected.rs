@@ -10,7 +10,7 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use crate::cluster::members::Step;
-use crate::cluster::membership::Membership;
+use crate::cluster::members::membership::Membership;
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{Members, MembersChange};
 use crate::types::error::RequestError;
@@ -42,7 +42,7 @@ impl Membership {
         self.change(Change::Expect(ExpectMember { rpc_addr, node_id }), deadline).await
     }
 
-    pub(super) async fn expect(&self, request: ExpectMember) -> Result<cluster::Member, RequestError> {
+    pub(in crate::cluster) async fn expect(&self, request: ExpectMember) -> Result<cluster::Member, RequestError> {
         match request.node_id {
             0 => self.expect_new(request.rpc_addr).await,
             node_id => self.expect_elsewhere(node_id, request.rpc_addr).await,
@@ -83,7 +83,7 @@ impl Membership {
     }
 
     /// Removes any placeholder members for `rpc_addr` after the real node has joined.
-    pub(super) async fn forget_expected(&self, rpc_addr: &str) -> Result<(), RequestError> {
+    pub(in crate::cluster) async fn forget_expected(&self, rpc_addr: &str) -> Result<(), RequestError> {
         let remove = |members: &Members| {
             let mut expected = members.members.iter().filter(|member| !member.has_started());
             Ok(match expected.find(|member| member.info.rpc_addr == rpc_addr) {

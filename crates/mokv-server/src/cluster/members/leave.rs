@@ -15,9 +15,8 @@ use mokv_proto::internal::{AdminRequest, LeaveNotice};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::members::find;
-use crate::cluster::membership::Membership;
+use crate::cluster::members::membership::Membership;
 use crate::peer::{Target, admin_error, millis};
-use crate::raft::Member;
 use crate::types::error::RequestError;
 
 /// Delay before retrying a failed request to remove this node.
@@ -87,7 +86,7 @@ impl Membership {
 
     /// Records that this node is no longer a member, which triggers its shutdown.
     pub(crate) async fn note_left(&self) {
-        tracing::warn!("this node has left the cluster or was removed from it; shutting down");
+        tracing::warn!(target: "mokv_server::cluster::leave", "this node has left the cluster or was removed from it; shutting down");
         self.leave_state.finish().await;
     }
 
@@ -125,18 +124,14 @@ impl Membership {
             if others().any(|member| member.is_voter && self.is_reachable(member)) {
                 let grace = self.election_timeout_max;
                 self.raft.hand_over(|to| self.is_reachable(to), grace).await;
-            } else if let Some(heir) = others().find(|member| !member.is_voter && self.may_succeed(member)) {
+            } else if let Some(heir) = others().find(|member| self.may_succeed(member)) {
                 self.promote(heir.node_id).await?;
             } else {
                 return Err(RequestError::Refused(
-                    "no other member has caught up enough to lead, so leaving would make the data unavailable".into(),
+                    "no other member may vote and has caught up enough to lead, so leaving would make the data unavailable".into(),
                 ));
             }
         }
-    }
-
-    fn may_succeed(&self, member: &Member) -> bool {
-        self.is_reachable(member) && member.has_caught_up()
     }
 }
 

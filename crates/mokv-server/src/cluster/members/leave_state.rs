@@ -85,7 +85,7 @@ impl LeaveState {
         let finishing = self.tasks.spawn(async move {
             if let Err(error) = this.data_dir.note_left(this.pod_uid.as_deref()).await {
                 // Only log the error, because the node has already been removed and must shut down anyway.
-                tracing::error!(
+                tracing::error!(target: "mokv_server::cluster::leave_state", 
                     %error,
                     "left the cluster, but could not write the marker file: move the data directory away before restarting"
                 );

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 
 use crate::cluster::addresses::Addresses;
 use crate::cluster::bootstrap::BootstrapStatus;
-use crate::cluster::discovery::{PeerState, Peers};
-use crate::cluster::leave_state::LeaveState;
+use crate::cluster::discovery::{NodeRole, PeerState, Peers, role_in};
+use crate::cluster::members::leave_state::LeaveState;
 use crate::cluster::policy::{AutopilotConfig, Policy};
 use crate::environment::runtime::Tasks;
 use crate::identity::DataDir;
@@ -60,6 +60,11 @@ impl Membership {
         let peers = self.peers()?;
         let claims = peers.values().filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == node_id));
         claims.map(|peer| peer.state).min()
+    }
+
+    /// Returns a node's zone and whether it may vote, as far as gossip tells.
+    pub(crate) fn role_of(&self, node_id: NodeId) -> NodeRole {
+        self.peers().and_then(|peers| role_in(&peers, node_id).cloned()).unwrap_or_default()
     }
 
     /// Updates the known node addresses from gossip.

@@ -3,6 +3,12 @@
 //! A new node joins as a learner and is promoted only after catching up, so quorum never depends on an empty node.
 //! Every step is idempotent, so an interrupted request can simply be retried.
 
+mod expected;
+pub mod leave;
+pub mod leave_state;
+pub mod membership;
+pub(super) mod quorum;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -12,9 +18,9 @@ use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyRequest, IdentifyResponse, RemovedNotice};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::cluster::discovery::PeerState;
-use crate::cluster::membership::Membership;
-use crate::cluster::quorum::NoQuorum;
+use self::membership::Membership;
+use self::quorum::NoQuorum;
+use crate::cluster::discovery::{NodeRole, PeerState};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
@@ -62,8 +68,8 @@ impl Membership {
         members
     }
 
-    /// Adds the node at `rpc_addr` to the cluster. Unless `learner` is set, the node is promoted to voter once it has
-    /// caught up.
+    /// Adds the node at `rpc_addr` to the cluster. Unless `learner` is set or the node is a read replica, it is
+    /// promoted to voter once it has caught up.
     ///
     /// # Errors
     ///
@@ -134,6 +140,7 @@ impl Membership {
                 Change::Add(request) => self.add(request).await,
                 Change::Promote(request) => {
                     let member = find(&self.settled().await?.members, &request.member)?;
+                    self.check_may_vote(&member).await?;
                     self.promote(member.node_id).await
                 }
                 Change::Remove(request) => self.remove(request).await,
@@ -229,7 +236,7 @@ impl Membership {
         };
         let is_new = self.change_settled(add).await?.is_some();
         self.forget_expected(&rpc_addr).await?;
-        if request.learner {
+        if request.learner || newcomer.never_votes {
             return self.view(node_id);
         }
         self.promote(node_id).await.map_err(|error| match error {
@@ -314,6 +321,21 @@ impl Membership {
         adopted.map(drop).map_err(|status| admin_error(&status))
     }
 
+    /// Refuses to promote a read replica. Also asks the node itself, because it may be missing from gossip.
+    async fn check_may_vote(&self, member: &Member) -> Result<(), RequestError> {
+        let never_votes = async || match self.identify(&member.info.rpc_addr).await {
+            Ok(node) if node.node_id == member.node_id => node.never_votes,
+            _ => self.role_of(member.node_id).never_votes,
+        };
+        match !member.is_voter && never_votes().await {
+            true => Err(RequestError::Refused(format!(
+                "{} is a read replica: to let it vote, restart it without the setting `voter: false`",
+                member.info.name
+            ))),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) async fn promote(&self, node_id: NodeId) -> Result<cluster::Member, RequestError> {
         let promote = |members: &Members| {
             let member = members.get(node_id).ok_or_else(|| no_member_any_more(node_id))?;
@@ -343,13 +365,11 @@ impl Membership {
             let mut add = BTreeSet::new();
             if members.voters().count() == 1 {
                 // The only voter is being removed, so promote an up-to-date learner to replace it.
-                let can_vote =
-                    |member: &&Member| !member.is_voter && member.has_caught_up() && self.is_reachable(member);
-                let heir = members.members.iter().find(can_vote);
+                let heir = members.members.iter().find(|member| self.may_succeed(member));
                 add.extend(heir.map(|heir| heir.node_id));
                 if add.is_empty() {
                     return Err(RequestError::Refused(format!(
-                        "{} is the only member that has the data. To end the cluster, stop the node and delete its data directory",
+                        "{} is the only member that has the data and may vote. To end the cluster, stop the node and delete its data directory",
                         member.info.name
                     )));
                 }
@@ -361,6 +381,12 @@ impl Membership {
             self.tell_removed(&leaving, index).await;
         }
         Ok(view)
+    }
+
+    /// Returns whether `member` is a learner that can become a voter at once.
+    fn may_succeed(&self, member: &Member) -> bool {
+        let is_fit = !member.is_voter && self.is_reachable(member) && member.has_caught_up();
+        is_fit && !self.role_of(member.node_id).never_votes
     }
 
     /// Returns how recently a member must have responded to count as reachable.
@@ -435,7 +461,10 @@ impl Membership {
     fn view_of(&self, member: &Member) -> cluster::Member {
         let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
         let role = if member.is_voter { cluster::Role::Voter } else { cluster::Role::Learner };
+        let NodeRole { zone, never_votes } = self.role_of(member.node_id);
         cluster::Member {
+            zone: zone.unwrap_or_default(),
+            never_votes,
             node_id: member.node_id,
             name: member.info.name.clone(),
             rpc_addr: member.info.rpc_addr.clone(),
@@ -469,7 +498,7 @@ fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) 
     let names: Vec<&str> = leaving.iter().filter_map(|id| members.get(*id)).map(|of| of.info.name.as_str()).collect();
     let NoQuorum { quorum, silent } = no_quorum;
     RequestError::Refused(format!(
-        "without {}, only {} of {} voters would be up, fewer than a majority: no answer from {}. Start the others first, or force it",
+        "without {}, only {} of {} voters would be up, fewer than a majority: no answer from {}. Start the others first, or use `mokv member remove --force`",
         names.join(", "),
         quorum.healthy,
         quorum.voters,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::membership::Membership;
+use crate::cluster::members::membership::Membership;
 use crate::raft::types::NodeId;
 use crate::raft::{Members, MembersChange};
 

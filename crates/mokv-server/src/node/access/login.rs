@@ -20,8 +20,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Node;
 use super::login_turns::LoginTurns;
+use crate::node::Node;
 use crate::store::ClusterTime;
 use crate::store::access::{Asker, password_mark};
 use crate::types::error::RequestError;
@@ -44,7 +44,7 @@ const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// Limits the CPU time and memory that password checks use. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(super) struct Logins {
+pub(in crate::node) struct Logins {
     checks: Arc<Semaphore>,
     turns: LoginTurns,
 }

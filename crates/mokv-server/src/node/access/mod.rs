@@ -3,6 +3,9 @@
 //! The leader authorizes writes. A read is authorized by the node that serves it, once that node's state is fresh
 //! enough. See [`access`](crate::store::access) for why this is safe while the rules are changing.
 
+pub(super) mod login;
+mod login_turns;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +13,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use mokv_proto::internal;
 use mokv_proto::internal::access_rules::{Mode, Restore};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use super::watches::{TooManyWatchers, Watcher};
 use super::{Freshness, Node};
 use crate::environment::mutants::mutant;
 use crate::store::access::{AUDIT, Access, Asker, BACKUP, Denied, Needs, Rights, Rules, RulesError, is_of_client};
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection};
-use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS};
+use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS, TENANT_LIMITS};
 use crate::store::{KeyRange, Store};
 use crate::types::error::RequestError;
 
@@ -26,6 +30,9 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to enable permissions. An attempt fails if any member is down or accepts non-TLS
 /// connections.
 const BEGIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a change waits for the feature level that it needs.
+const LEVEL_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Warning that is logged and shown in the node status when `auth: true` is set but the cluster has permissions
 /// disabled.
@@ -128,6 +135,13 @@ impl Node {
         Err(denied)
     }
 
+    /// Returns whether the caller has what `needs` asks for. Unlike [`Node::let_in`], this logs nothing, so it suits
+    /// leaving things out of a report.
+    pub fn may(&self, asker: &Asker, needs: &Needs) -> bool {
+        let access = self.store().access();
+        access.rules().mode() != Mode::On || self.look(&access, asker, needs).is_ok()
+    }
+
     fn restoring(&self) -> RequestError {
         RequestError::Unavailable { reason: self.inner.backup.restore_reason() }
     }
@@ -179,11 +193,10 @@ impl Node {
             return Ok(());
         }
         // Keep the lease's keys out of error messages, because the caller may not be allowed to read them.
-        let may_write_keys_of = |lease_id| {
-            let keys = self.store().lease_keys(lease_id).unwrap_or_default();
-            let write = keys.into_iter().map(KeyRange::key).collect();
-            rights.missing(&Needs { write, ..Needs::default() }).is_none()
-        };
+        if !needs.read_leases.iter().all(|lease_id| self.store().has_lease_within(*lease_id, &rights.read)) {
+            return forbidden("read all keys of the lease".into());
+        }
+        let may_write_keys_of = |lease_id| self.store().has_lease_within(lease_id, &rights.write);
         for lease_id in &needs.leases {
             match self.store().lease_owner(*lease_id) {
                 Some(owner) if *owner == *name => {}
@@ -209,6 +222,33 @@ impl Node {
             Some((_, None)) => Err(RequestError::Rejected(Rejection::SessionExpired)),
             None => Ok(()),
         }
+    }
+
+    /// Starts a watch for `asker`, whose permission to read `range` must be checked separately.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node has no watches left, or the user has none left in its share.
+    pub fn watch(&self, asker: &Asker, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
+        let mut watcher = self.watches().watch(range, after)?;
+        if let Some(user) = asker.user().filter(|_| self.store().access().rules().mode() == Mode::On) {
+            self.watches().assign(&mut watcher, user, self.account().watches_max())?;
+        }
+        Ok(watcher)
+    }
+
+    /// Returns the next chunk of a lease's keys, if the caller may read all of its keys. See [`Store::lease_keys`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lease does not exist, or as [`Node::let_in`] does.
+    pub fn lease_keys(&self, asker: &Asker, lease_id: u64, from: Bytes) -> Result<Vec<Bytes>, RequestError> {
+        let mut keys =
+            self.store().lease_keys(lease_id, from).ok_or(RequestError::Rejected(Rejection::LeaseNotFound))?;
+        self.let_in(asker, || Needs { read_leases: vec![lease_id], ..Needs::default() })?;
+        // A key may have left the lease between the read and the check.
+        keys.retain(|key| self.let_read(asker, key).is_ok());
+        Ok(keys)
     }
 
     /// Returns whether the caller may see hashes of the whole store, such as the state hash. These hashes are
@@ -257,6 +297,30 @@ impl Node {
                 return Ok(());
             }
         }
+    }
+
+    /// Like [`Node::change_rules`], for the rules of prefixes.
+    ///
+    /// # Errors
+    ///
+    /// Also fails while a member runs a release that would not enforce them.
+    pub async fn change_prefixes(
+        &self,
+        asker: &Asker,
+        edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        // A cluster that has just formed or been upgraded needs a moment to raise its level.
+        let (mut progress, until) = (self.store().progress(), deadline.min(Instant::now() + LEVEL_PATIENCE));
+        self.read_barrier(Freshness::LINEARIZABLE, deadline).await?;
+        drop(timeout_at(until, progress.wait_for(|_| self.store().feature_level() >= TENANT_LIMITS)).await);
+        if self.store().feature_level() < TENANT_LIMITS {
+            return Err(RequestError::Refused(
+                "a member is down or its release does not support prefix limits: upgrade all members, then retry"
+                    .into(),
+            ));
+        }
+        self.change_rules(asker, edit, deadline).await
     }
 
     /// Returns the latest access rules, using a linearizable read.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use mokv_proto::inspect::finding::Severity;
-use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport};
+use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
+use mokv_proto::phrases::{NEW_CLUSTER, PROCESS_ENDED};
 
 /// Maximum replication lag of a healthy member, in log entries. A member that is further behind cannot acknowledge new
 /// writes promptly.
@@ -13,12 +14,15 @@ const LAG_MAX: u64 = 10_000;
 /// certificates appear invalid.
 const CLOCK_MS: i64 = 5_000;
 
-/// Usage percentage at which a disk or the memory quota is reported as nearly full.
-const NEARLY_FULL: u64 = 90;
+/// Usage percentage at which a disk, a prefix or the memory quota is reported as nearly full.
+pub(super) const NEARLY_FULL: u64 = 90;
 
 /// The p99 sync latency, in microseconds, at which a disk is reported as slow. Slow syncs delay every write and can
 /// trigger elections.
 const SLOW_SYNC_US: u64 = 100_000;
+
+/// Maximum number of clients and calls that the finding about expensive requests lists.
+const OFFENDERS_MAX: usize = 10;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -72,8 +76,11 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
     found.extend(no_leader(view));
     found.extend(no_redundancy(view));
+    found.extend(crowded_zone(view));
     found.extend(different_states(view));
     found.extend(backup(view));
+    found.extend(full_prefixes(view));
+    found.extend(offenders(view));
     found.extend(versions(view));
     found.extend(elections(view));
     for node in view.nodes {
@@ -119,13 +126,12 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     if view.leader().is_some() || view.nodes.is_empty() {
         return None;
     }
-    let is_restoring =
-        |node: &&NodeReport| node.state == "leader" && node.not_ready_reason.starts_with("this new cluster");
+    let is_restoring = |node: &&NodeReport| node.state == "leader" && node.not_ready_reason.starts_with(NEW_CLUSTER);
     if let Some(leader) = view.answering().find(is_restoring) {
         return Some(finding(
             "restore",
             Severity::Critical,
-            format!("No client is served: {}", leader.not_ready_reason),
+            format!("The cluster is not serving clients: {}", leader.not_ready_reason),
         ));
     }
     let (voters, needed) = (view.voters().count(), majority(view.voters().count()));
@@ -160,8 +166,49 @@ fn backup(view: &View<'_>) -> Option<Finding> {
     Some(finding("backup", severity, format!("{verdict}: {}", node.backup_problem)).helped_by("mokv backup status"))
 }
 
+/// Reports the prefixes that are nearly full. All nodes hold the same data, so one node's report is enough.
+fn full_prefixes(view: &View<'_>) -> Vec<Finding> {
+    let prefixes = view.leader().or_else(|| view.answering().next()).into_iter().flat_map(|node| &node.full_prefixes);
+    let findings = prefixes.map(|full| {
+        let name = String::from_utf8_lossy(&full.prefix);
+        let limits = [(full.keys, full.max_keys, "keys"), (full.bytes, full.max_bytes, "bytes")];
+        let fullest = limits.iter().filter_map(|(used, max, _)| percent(*used, *max)).max().unwrap_or(0);
+        let summary =
+            format!("The prefix {name:?} is {fullest} % full. Writes that would exceed its limit are refused");
+        let figures =
+            limits.iter().filter(|(_, max, _)| *max > 0).map(|(used, max, unit)| format!("{used} of {max} {unit}"));
+        finding("prefix_full", Severity::Warning, summary).because(figures).helped_by("mokv prefix list")
+    });
+    findings.collect()
+}
+
+/// Names the clients behind refused and very expensive requests. The limits have protected the cluster, so this is only
+/// information.
+fn offenders(view: &View<'_>) -> Option<Finding> {
+    let mut all: Vec<_> =
+        view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one))).collect();
+    all.sort_by_key(|(_, offender)| std::cmp::Reverse(offender.count));
+    let count = all.iter().map(|(_, offender)| offender.count).reduce(u64::saturating_add)?;
+    let requests = if count == 1 { "1 request was".to_owned() } else { format!("{count} requests were") };
+    let evidence =
+        all.iter().take(OFFENDERS_MAX).map(|(node, Offender { user, address, call, what, count, last_ms_ago })| {
+            let client = if user.is_empty() { "a client".to_owned() } else { format!("user {user:?}") };
+            let when = time_of_day(view.now_ms.saturating_sub(*last_ms_ago));
+            let times = if *count == 1 { format!("at {when}") } else { format!("{count} times, last at {when}") };
+            format!("{client} at {address} called {call} on {} ({times}), {what}", node.name)
+        });
+    let summary = format!("{requests} refused or very expensive in the last hour");
+    let nodes = view.nodes.iter().filter(|node| !node.offenders.is_empty());
+    Some(finding("expensive_requests", Severity::Info, summary).because(evidence).on(nodes))
+}
+
 fn no_redundancy(view: &View<'_>) -> Option<Finding> {
     let voters = view.voters().count();
+    // A cluster of one node has no redundancy by choice. With a second node, the operator may believe that it has.
+    if voters == 1 && view.nodes.len() > 1 && view.leader().is_some() {
+        let summary = "Only one node votes, so a write is acknowledged when it is on one disk. Three voters are needed to survive a failure".into();
+        return Some(finding("one_voter", Severity::Warning, summary).on(view.voters()));
+    }
     if voters < 3 || view.tolerates() > 0 || view.leader().is_none() {
         return None;
     }
@@ -172,6 +219,23 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
     });
     let summary = "If one more voter fails, writes stop".to_owned();
     Some(finding("no_redundancy", Severity::Warning, summary).because(reasons).on(weak()))
+}
+
+/// Reports a zone whose loss would leave the other voters without a majority.
+fn crowded_zone(view: &View<'_>) -> Option<Finding> {
+    let voters = view.voters().count();
+    let voters_in = |zone: &str| view.voters().filter(|node| node.zone == zone).collect::<Vec<_>>();
+    let zones = view.voters().map(|node| node.zone.as_str()).filter(|zone| !zone.is_empty());
+    let zone = zones.max_by_key(|zone| voters_in(zone).len())?;
+    let there = voters_in(zone);
+    if voters < 3 || voters - there.len() >= majority(voters) {
+        return None;
+    }
+    // A cluster that lies in one zone as a whole was probably meant to.
+    let severity = if view.nodes.iter().all(|node| node.zone == zone) { Severity::Info } else { Severity::Warning };
+    let summary = format!("Zone {zone} holds {} of the {voters} voters. If it fails, the cluster stops", there.len());
+    let advice = "to survive the loss of a zone, run nodes that may vote in three zones";
+    Some(finding("zone_majority", severity, summary).because([advice.into()]).on(there))
 }
 
 fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
@@ -243,7 +307,7 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     }
     if node.sync_p99_us >= SLOW_SYNC_US {
         let summary = format!(
-            "The disk of {name} is slow: 1 of 100 syncs took {} ms or more in the last minute. Each write waits for a majority of the disks",
+            "The disk of {name} is slow: its p99 sync latency was {} ms in the last minute. Each write waits until a majority of the voters have synced it",
             node.sync_p99_us / 1000
         );
         let advice = "look for other programs that write to this disk, or move the data directory to a faster one";
@@ -288,7 +352,7 @@ fn different_states(view: &View<'_>) -> Option<Finding> {
     // to see a state hash.
     let (same, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state_hash == nodes[0].state_hash);
     let difference = format!("{} differ from {}", names(others), names(same));
-    let summary = format!("{} have different data after the same log entry", names(nodes.iter().copied()));
+    let summary = format!("{} applied the same log entries but hold different data", names(nodes.iter().copied()));
     let advice = "Stop the node that differs from the majority, keep its data, and report a bug".to_owned();
     Some(
         finding("different_states", Severity::Critical, summary)
@@ -352,7 +416,7 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     let ended = view
         .events
         .iter()
-        .find(|event| event.kind == "no_leader" && event.text.contains("has ended") && is_about(event, after));
+        .find(|event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED) && is_about(event, after));
     let restarted = of_old.clone().find(|event| event.kind == "started" && is_about(event, after));
     let is_silent = view.nodes.iter().any(|node| node.name == old && !node.answers);
     let reason = if let Some(stall) = stall {
@@ -360,11 +424,11 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     } else if let Some(ended) = ended {
         ended.text.clone()
     } else if let Some(restarted) = restarted {
-        format!("the process of {old} had ended. It started again at {}", time_of_day(restarted.time_ms))
+        format!("the process of {old} had ended and was restarted at {}", time_of_day(restarted.time_ms))
     } else if is_silent {
         format!("{old} is no longer responding")
     } else {
-        format!("the other nodes lost contact with {old}, but it recorded no stall: check the network")
+        format!("the other nodes lost contact with {old}, although it kept running: check the network")
     };
     let new = after.text.trim_end_matches(" leads");
     let summary = format!("{new} took over from {old} at {}: {reason}", time_of_day(after.time_ms));
@@ -470,12 +534,12 @@ mod tests {
 
     #[test]
     fn a_node_without_a_cluster_only_says_what_it_waits_for() {
-        let (state, not_ready_reason) = ("learner".into(), "1 of 3 nodes are here".into());
+        let (state, not_ready_reason) = ("learner".into(), "found 1 of 3 nodes".into());
         let nodes =
             [NodeReport { ready: false, votes: false, reaches: Vec::new(), state, not_ready_reason, ..node(1) }];
         let found = findings(&View { nodes: &nodes, events: &[], now_ms: NOW });
         assert_eq!(found[0].summary, "No cluster has formed yet");
-        assert_eq!(found[0].evidence, ["node-1: 1 of 3 nodes are here"]);
+        assert_eq!(found[0].evidence, ["node-1: found 1 of 3 nodes"]);
         assert!(found.iter().all(|finding| finding.kind != "unreachable"), "{found:?}");
     }
 
@@ -509,5 +573,20 @@ mod tests {
 
         events[0] = event("node-3", "hand_over", "handed leadership over to node-1", 5, 61_000);
         assert_eq!(kinds(&nodes, &events), [""; 0], "a planned transfer is not reported");
+    }
+
+    #[test]
+    fn one_voter_beside_a_learner_is_reported() {
+        assert_eq!(kinds(&[node(1), NodeReport { votes: false, ..node(2) }], &[]), ["one_voter"]);
+    }
+
+    #[test]
+    fn a_zone_that_holds_a_majority_is_reported() {
+        let severity = |zones: [&str; 3]| {
+            let nodes = [1, 2, 3].map(|id| NodeReport { zone: zones[id as usize - 1].into(), ..node(id) });
+            crowded_zone(&View { nodes: &nodes, events: &[], now_ms: 0 }).map(|found| found.severity())
+        };
+        assert_eq!([["a", "b", "c"], ["", "", "a"]].map(severity), [None, None]);
+        assert_eq!([["a", "b", "b"], ["a", "a", "a"]].map(severity), [Some(Severity::Warning), Some(Severity::Info)]);
     }
 }

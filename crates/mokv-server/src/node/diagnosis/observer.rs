@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use mokv_proto::inspect::Event;
+use mokv_proto::phrases::PROCESS_ENDED;
 use tokio::time::{Instant, sleep_until};
 
 use super::recent::Sample;
@@ -111,7 +112,7 @@ impl Observer {
                 self.is_leaderless = true;
                 let name = self.leader.as_ref().map(|(_, name, _)| name.clone()).unwrap_or_default();
                 let why = match self.node.failover().is_leader_gone() {
-                    true => format!("the process of {name}, the leader, has ended"),
+                    true => format!("the process of leader {name} {PROCESS_ENDED}"),
                     false => format!("no leader: the previous leader was {name}"),
                 };
                 self.note("no_leader", why, Duration::ZERO);
@@ -125,7 +126,7 @@ impl Observer {
             return;
         }
         let (kind, text) = match now {
-            Readiness::Ready => ("ready", "serves requests".to_owned()),
+            Readiness::Ready => ("ready", "ready to serve requests".to_owned()),
             Readiness::NotReady(reason) | Readiness::NoLeader(reason) => ("not_ready", reason.clone()),
         };
         self.readiness = now.clone();

@@ -13,7 +13,7 @@ use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::findings::{View, findings};
+use super::findings::{NEARLY_FULL, View, findings};
 use super::recent::Sample;
 use crate::environment::process::ProcessStats;
 use crate::environment::runtime::WallClock;
@@ -21,6 +21,8 @@ use crate::node::{Node, Readiness};
 use crate::peer::Target;
 use crate::raft::Member;
 use crate::raft::types::NodeId;
+use crate::store::KeyRange;
+use crate::store::access::{Asker, Needs, ROOT};
 use crate::types::units::millis;
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
@@ -97,7 +99,10 @@ impl Node {
             Readiness::NotReady(reason) | Readiness::NoLeader(reason) => reason.clone(),
         };
         let backup = self.backup_state().unwrap_or_default();
+        let full_prefixes = status.prefixes.into_iter().filter(|prefix| prefix.percent() >= NEARLY_FULL);
         NodeReport {
+            full_prefixes: full_prefixes.map(Into::into).collect(),
+            offenders: self.account().offenders().list(),
             backup_health: backup.health,
             backup_problem: backup.problem,
             backup_warning: backup.warning,
@@ -132,8 +137,9 @@ impl Node {
         }
     }
 
-    /// Collects health reports from all members and analyzes them for problems.
-    pub async fn diagnose(&self) -> Diagnosis {
+    /// Collects health reports from all members and analyzes them for problems. Leaves out the prefixes and clients
+    /// that `asker` may not see.
+    pub async fn diagnose(&self, asker: &Asker) -> Diagnosis {
         let members = self.raft().members();
         let others = members.iter().filter(|member| member.node_id != self.node_id());
         let answers = join_all(others.map(async |member| (member.node_id, self.report_of(member).await)));
@@ -152,6 +158,12 @@ impl Node {
             nodes.extend(reports.into_values().filter_map(|report| report.report));
         }
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        let sees_clients = self.may(asker, &Needs::role(ROOT));
+        for node in &mut nodes {
+            node.zone = self.membership().role_of(node.node_id).zone.unwrap_or_default();
+            node.full_prefixes.retain(|full| self.may(asker, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
+            node.offenders.retain(|_| sees_clients);
+        }
         let view = View { nodes: &nodes, events: &events, now_ms: own_time(&nodes, self.node_id()) };
         let (findings, voters, tolerates) = (findings(&view), view.voters().count(), view.tolerates());
         Diagnosis { findings, nodes, events, voters, tolerates }

@@ -11,6 +11,7 @@
 mod hub;
 mod ranges;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use self::hub::{Closed, Hub};
 use crate::environment::runtime::Tasks;
-use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Store};
+use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
 
 /// Maximum number of concurrent watchers. Each uses a few kilobytes of memory, mostly for its stream.
 pub const WATCHERS_MAX: usize = 100_000;
@@ -50,10 +51,18 @@ pub enum WatchError {
     Stopping,
 }
 
-/// Error returned when this node has reached its limit on concurrent watchers.
+/// Error returned when a watch would exceed a limit on concurrent watchers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this node has reached its limit of {WATCHERS_MAX} watches")]
-pub struct TooManyWatchers;
+pub enum TooManyWatchers {
+    /// The node has no watches left.
+    #[error("this node has reached its limit of {WATCHERS_MAX} watches")]
+    OnNode,
+    /// The remaining watches are kept for other users.
+    #[error(
+        "your user's share of the watches on this node is used up: close some, or watch a prefix instead of many keys"
+    )]
+    OfUser,
+}
 
 /// Statistics about the watchers on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -77,6 +86,8 @@ pub struct Watches {
 struct Shared {
     store: Store,
     hub: Mutex<Hub>,
+    /// Number of watchers of each user, counted while permissions are on.
+    by_user: Mutex<BTreeMap<Arc<str>, usize>>,
     events: AtomicU64,
     compacted: AtomicU64,
 }
@@ -86,7 +97,8 @@ impl Watches {
     /// shutdown.
     pub fn start(tasks: &Tasks, store: Store) -> Self {
         let hub = Mutex::new(Hub::new(store.revision(), tasks.rng()));
-        let shared = Arc::new(Shared { store, hub, events: AtomicU64::new(0), compacted: AtomicU64::new(0) });
+        let (by_user, events, compacted) = Default::default();
+        let shared = Arc::new(Shared { store, hub, by_user, events, compacted });
         let watches = Self { shared };
         watches.shared.store.hold_large();
         tasks.spawn(release_large(tasks.clone(), watches.shared.clone()));
@@ -115,12 +127,24 @@ impl Watches {
     pub fn watch(&self, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
         let mut hub = self.shared.hub();
         if hub.watchers() >= WATCHERS_MAX {
-            return Err(TooManyWatchers);
+            return Err(TooManyWatchers::OnNode);
         }
         let id = hub.join(&range, Instant::now());
         drop(hub);
         let (shared, cursor) = (self.shared.clone(), Cursor::after(after));
-        Ok(Watcher { shared, id, range, cursor, is_within: false, search: None })
+        Ok(Watcher { shared, id, user: None, range, cursor, is_within: false, search: None })
+    }
+
+    /// Counts a new watcher towards the share of `user`. `max` is the number of watchers that all users share.
+    pub(super) fn assign(&self, watcher: &mut Watcher, user: &Arc<str>, max: usize) -> Result<(), TooManyWatchers> {
+        let others = self.shared.hub().watchers() - 1;
+        let mut by_user = self.shared.by_user();
+        if !is_within_share(by_user.get(user).copied().unwrap_or(0), others, max.min(WATCHERS_MAX)) {
+            return Err(TooManyWatchers::OfUser);
+        }
+        *by_user.entry(user.clone()).or_default() += 1;
+        watcher.user = Some(user.clone());
+        Ok(())
     }
 
     /// Ends all current and future watches.
@@ -159,6 +183,10 @@ impl Shared {
         self.hub.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn by_user(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, usize>> {
+        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Runs `act` with the hub locked, then wakes the collected wakers after releasing the lock.
     fn wake(&self, act: impl FnOnce(&mut Hub, &mut Vec<Waker>)) {
         let mut wakers = Vec::new();
@@ -190,6 +218,8 @@ async fn pass(store: &Store, range: &KeyRange, after: u64, search: &mut Option<S
 pub struct Watcher {
     shared: Arc<Shared>,
     id: u64,
+    /// The user whose share this watcher counts towards.
+    user: Option<Arc<str>>,
     range: KeyRange,
     cursor: Cursor,
     /// Whether the last batch of changes ended in the middle of a revision.
@@ -230,6 +260,23 @@ impl Watcher {
                 false => yield_now().await,
             }
         }
+    }
+
+    /// Measures the changes that are left of a partly delivered revision. Each counts with its old and its new value.
+    pub async fn rest_of_revision(&self) -> Size {
+        let (mut size, mut cursor, revision) = (Size::default(), self.cursor, self.cursor.revision() + 1);
+        while cursor.is_within()
+            && cursor.revision() < revision
+            && let Ok(changes) = self.shared.store.changes(cursor, &self.range, ChunkLimit::default())
+        {
+            for change in changes.changes.iter().filter(|change| change.revision == revision) {
+                let values = change.new.iter().chain(&change.old).map(|record| record.value.len());
+                size += Size::of_pair(&change.key, values.sum());
+            }
+            cursor = changes.next;
+            yield_now().await;
+        }
+        size
     }
 
     /// Moves the cursor past compacted revisions. Fails if any of them may have affected the watched range.
@@ -279,6 +326,12 @@ impl fmt::Debug for Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.shared.hub().leave(self.id, &self.range);
+        if let Some(user) = &self.user {
+            let mut by_user = self.shared.by_user();
+            if let Some(count) = by_user.remove(user).filter(|count| *count > 1) {
+                by_user.insert(user.clone(), count - 1);
+            }
+        }
     }
 }
 

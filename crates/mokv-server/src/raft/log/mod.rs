@@ -25,14 +25,17 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft::term_state::TermState;
+use crate::raft::types::{Entry, LogId, TypeConfig, Vote, log_id_to_proto};
 use crate::store::ClusterTime;
+use crate::store::command::Batch;
 
+mod awaited;
 mod error;
 mod mark;
 mod metrics;
@@ -47,8 +50,11 @@ mod writer;
 
 pub use error::{LogError, LogFailure};
 pub use metrics::LogMetrics;
+#[cfg(fuzzing)]
+pub use record::fuzz_record;
 pub use tail::ENTRY_OVERHEAD_BYTES;
 
+use awaited::AwaitedBatches;
 use reader::ReadRequest;
 use tail::Tail;
 use writer::{FlushDone, Request, Shared, UNDER_WAY_SHARE, Writer};
@@ -104,6 +110,9 @@ pub struct Log {
     reader: LogReader,
     requests: mpsc::Sender<Request>,
     reserve_bytes: u64,
+    awaited: AwaitedBatches,
+    /// Learns of each vote and membership entry before it takes effect. Only openraft's handle has it.
+    term_state: Option<TermState>,
 }
 
 /// Read-only handle to the Raft log. Cheap to clone.
@@ -160,7 +169,19 @@ impl Log {
         let writer = Writer::new(shared.clone(), tasks, disk, dir.clone(), options, requested, recovered);
         tasks.spawn_disk("log", writer.run().boxed()).map_err(LogError::io("open", &dir))?;
         tasks.spawn_disk("log-read", reader::run(asked).boxed()).map_err(LogError::io("open", &dir))?;
-        Ok(Self { reader: LogReader { shared, reads, batch_bytes_max }, requests, reserve_bytes })
+        let reader = LogReader { shared, reads, batch_bytes_max };
+        Ok(Self { reader, requests, reserve_bytes, awaited: AwaitedBatches::default(), term_state: None })
+    }
+
+    /// Returns a handle that tells `term_state` of each vote and membership entry that it writes.
+    pub(super) fn reporting_to(&self, term_state: TermState) -> Self {
+        Self { term_state: Some(term_state), ..self.clone() }
+    }
+
+    /// Returns a channel that receives the ID of the entry with `batch` once it is synced. Call this before the entry is
+    /// appended.
+    pub(super) fn when_synced(&self, batch: &Batch) -> oneshot::Receiver<LogId> {
+        self.awaited.add(batch)
     }
 
     /// Subscribes to the log's status. The process should exit if the status reports a failure.
@@ -288,6 +309,9 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
+        if let Some(term_state) = &self.term_state {
+            term_state.enter(vote.leader_id.term);
+        }
         self.ask(|done| Request::Vote { vote, done }).await?;
         self.tail().vote = Some(vote);
         Ok(())
@@ -311,6 +335,11 @@ impl RaftLogStorage<TypeConfig> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let queue = self.requests.reserve().await.map_err(|_| self.ended())?;
+        let change = entries.iter().rfind(|entry| matches!(entry.payload, EntryPayload::Membership(_)));
+        if let (Some(change), Some(term_state)) = (change, &self.term_state) {
+            term_state.begin_change(log_id_to_proto(&change.log_id));
+        }
+        let awaited = self.awaited.take(&entries);
         let mut tail = self.tail();
         for entry in &entries {
             tail.append(entry.clone()).map_err(io::Error::other)?;
@@ -318,7 +347,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         // Unlock before waking the writer, which needs the lock right away. Entries still arrive in log order, because
         // only one task appends.
         drop(tail);
-        queue.send(Request::Append { entries, flushed: callback });
+        queue.send(Request::Append { entries, flushed: callback, awaited });
         Ok(())
     }
 

@@ -362,6 +362,24 @@ fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
+/// Decodes `data` as a segment, and as one record whose checksums are right.
+#[cfg(fuzzing)]
+pub fn fuzz_record(data: &[u8]) {
+    let salt = decode_segment_header(data, 1).unwrap_or_else(|_| Salt::new(0));
+    headers(data, &salt).for_each(drop);
+    let mut record = data.to_vec();
+    if record.len() < RECORD_HEADER_BYTES {
+        return;
+    }
+    if let Some(payload) = record.get(RECORD_HEADER_BYTES..record_bytes(read_u32(data, 4) as usize)) {
+        let crc = salt.crc(payload);
+        record[8..12].copy_from_slice(&crc.to_le_bytes());
+    }
+    let crc = salt.crc(&record[4..RECORD_HEADER_BYTES]);
+    record[..4].copy_from_slice(&crc.to_le_bytes());
+    drop(decode(&record, &salt));
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};

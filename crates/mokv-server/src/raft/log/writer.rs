@@ -25,6 +25,7 @@ use rand::rngs::SmallRng;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use super::awaited::Synced;
 use super::error::{LogFailure, is_full};
 use super::mark::{Mark, MarkFile};
 use super::metrics::LogMetrics;
@@ -77,6 +78,8 @@ pub(super) enum Request {
     Append {
         entries: Vec<Entry>,
         flushed: IOFlushed<TypeConfig>,
+        /// The entries whose proposers also wait for the sync.
+        awaited: Vec<(LogId, Synced)>,
     },
     Vote {
         vote: Vote,
@@ -176,6 +179,7 @@ impl Shared {
 enum Waiting {
     Append(IOFlushed<TypeConfig>),
     FlushDone(FlushDone),
+    Proposer(LogId, Synced),
 }
 
 impl Waiting {
@@ -184,6 +188,7 @@ impl Waiting {
             Self::Append(flushed) => flushed.io_completed(result),
             // Ignore a send error, because the caller may have stopped waiting.
             Self::FlushDone(done) => drop(done.send(result)),
+            Self::Proposer(entry, synced) => drop(result.map(|()| synced.send(entry))),
         }
     }
 }
@@ -312,13 +317,14 @@ impl Writer {
 
     async fn take(&mut self, request: Request) -> Result<(), LogFailure> {
         match request {
-            Request::Append { entries, flushed } => {
+            Request::Append { entries, flushed, awaited } => {
                 // Register the callback before writing, so that the caller is also notified if the write fails.
                 let is_early = mutant!(FlushedOutOfOrder) && !self.group.waiting.is_empty();
                 match is_early || mutant!(AcknowledgeBeforeSync) {
                     true => Waiting::Append(flushed).complete(Ok(())),
                     false => self.group.waiting.push(Waiting::Append(flushed)),
                 }
+                self.group.waiting.extend(awaited.into_iter().map(|(entry, synced)| Waiting::Proposer(entry, synced)));
                 self.append(entries).await
             }
             Request::Vote { vote, done } => {

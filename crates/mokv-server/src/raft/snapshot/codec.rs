@@ -437,7 +437,8 @@ impl Decoder {
     /// Consumes `len` bytes and verifies the checksum that follows them.
     fn take_checked(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         let sum = checksum(self.checksum, &self.buffer[..len]);
-        if sum != u32_at(&self.buffer, len) {
+        // A fuzzer cannot guess checksums, and would never get past them.
+        if sum != u32_at(&self.buffer, len) && !cfg!(fuzzing) {
             return Err(self.error(Problem::Checksum));
         }
         let taken = self.buffer.split_to(len).freeze();

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::codec::Encoder;
 use super::load::load_file;
 use super::reader::CheckedFile;
-use super::{SnapshotError, SnapshotReader, SnapshotReceiver};
+use super::{SnapshotError, SnapshotReader, SnapshotReceiver, run};
 use crate::environment::disk::{Disk, OpenMode};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
@@ -347,14 +347,4 @@ pub(super) async fn encode(
     // write.
     drop(checkpoint);
     sink.write(encoder.finish().into()).await
-}
-
-/// Runs `job` on a task that may block on disk I/O. `path` is only used in error messages.
-pub(super) async fn run<T, F>(tasks: &Tasks, name: &str, path: &Path, job: F) -> Result<T, SnapshotError>
-where
-    T: Send + 'static,
-    F: Future<Output = Result<T, SnapshotError>> + Send + 'static,
-{
-    let done = tasks.run_disk(name, async move { Ok(job.await) }).await;
-    done.map_err(|source| SnapshotError::Io { path: path.into(), source })?
 }

@@ -9,10 +9,9 @@ use futures_util::FutureExt;
 use mokv_proto::internal::{Session, SnapshotHead};
 use tokio::sync::mpsc;
 
-use super::SnapshotError;
 use super::codec::{Block, DecodeError};
-use super::files::run;
 use super::reader::CheckedFile;
+use super::{SnapshotError, run};
 use crate::environment::runtime::Tasks;
 use crate::store::{LoadError, Loaded, Loader, PairBatch};
 
@@ -104,4 +103,19 @@ pub(crate) enum BlockError {
 /// Decodes the sessions or key-value pairs in `block` and adds them to `loader`.
 pub(crate) fn push_block(loader: &mut Loader, block: Block) -> Result<(), BlockError> {
     Decoded::new(block).map_err(BlockError::Damaged)?.push_to(loader).map_err(BlockError::WrongState)
+}
+
+/// Loads `data` as a snapshot file.
+#[cfg(fuzzing)]
+pub fn fuzz_snapshot(data: &[u8]) {
+    let mut decoder = super::codec::Decoder::new();
+    decoder.push(data);
+    let Ok(Some(Block::Head(head))) = decoder.next_block() else { return };
+    let Ok(mut loader) = Loader::new(*head) else { return };
+    while let Ok(Some(block)) = decoder.next_block() {
+        if push_block(&mut loader, block).is_err() {
+            return;
+        }
+    }
+    drop((decoder.finish(), loader.finish()));
 }

@@ -25,11 +25,14 @@ use std::time::Duration;
 
 use codec::{DecodeError, ItemTooLarge};
 pub use files::{Backup, SnapshotInfo, Snapshots};
+#[cfg(fuzzing)]
+pub use load::fuzz_snapshot;
 pub(crate) use load::push_block;
 pub use reader::SnapshotReader;
 pub use receiver::SnapshotReceiver;
 pub use stream::SnapshotStream;
 
+use crate::environment::runtime::Tasks;
 use crate::store::LoadError;
 
 /// Recovery advice appended to errors about an unusable snapshot.
@@ -121,4 +124,14 @@ impl SnapshotError {
             _ => Self::Io { path: path.into(), source },
         }
     }
+}
+
+/// Runs `job` on a task that may block on disk I/O. `path` is only used in error messages.
+async fn run<T, F>(tasks: &Tasks, name: &str, path: &Path, job: F) -> Result<T, SnapshotError>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, SnapshotError>> + Send + 'static,
+{
+    let done = tasks.run_disk(name, async move { Ok(job.await) }).await;
+    done.map_err(|source| SnapshotError::Io { path: path.into(), source })?
 }

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use tonic::codegen::http::Uri;
 use tonic::{Code, Status};
 
+use crate::environment::runtime::Tasks;
 use crate::rpc::port::open_connections::ConnectionInfo;
 pub use crate::store::access::AUDIT as TARGET;
 use crate::store::access::Asker;
@@ -45,6 +46,19 @@ impl Client {
         tracing::info!(target: TARGET, user = %self.asker, address, call, result, %detail);
     }
 
+    /// Writes the result of a call that changes the cluster. `failure` is `None` if it succeeded.
+    pub(in crate::rpc) fn note_change(&self, call: &str, failure: Option<&Status>, detail: impl Display) {
+        let result = match failure.map(Status::code) {
+            None | Some(Code::Ok) => "ok",
+            // After these errors, the change may still take effect.
+            Some(Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled | Code::Unknown | Code::Internal) => {
+                "unknown"
+            }
+            Some(_) => "refused",
+        };
+        self.note(call, result, detail);
+    }
+
     /// Writes an audit log entry if `status` is an authentication or permission error.
     pub(in crate::rpc) fn note_refusal(&self, call: &str, status: &Status) {
         if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) {
@@ -58,19 +72,23 @@ impl Client {
 pub(in crate::rpc) struct Audited {
     pub(in crate::rpc) client: Client,
     pub(in crate::rpc) uri: Uri,
-    /// Whether this is an administrative call, which is logged even if it succeeds.
+    /// Whether this is an administrative call, which is logged whatever its result.
     pub(in crate::rpc) is_of_operators: bool,
+    /// Finishes an administrative call whose client has gone.
+    pub(in crate::rpc) tasks: Tasks,
 }
 
 impl Audited {
-    /// Records a finished call in the audit log. Only denied calls and successful administrative calls are recorded.
+    /// Records a finished call in the audit log. Only denied calls and administrative calls are recorded.
     ///
     /// `status` is `None` if the call succeeded or started a response stream.
     pub(in crate::rpc) fn ended(&self, status: Option<&Status>) {
         match status {
-            Some(status) if status.code() != Code::Ok => self.refused(status),
-            _ if self.is_of_operators => self.client.note(self.call(), "ok", ""),
-            _ => {}
+            _ if self.is_of_operators => {
+                self.client.note_change(self.call(), status, status.map_or("", Status::message))
+            }
+            Some(status) => self.refused(status),
+            None => {}
         }
     }
 

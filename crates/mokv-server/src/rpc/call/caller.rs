@@ -62,7 +62,7 @@ impl For {
                 | "GetServers" | "Browse",
             )
             | ("mokv.cluster.v1.Cluster", "Status" | "ListMembers")
-            | ("mokv.inspect.v1.Inspect", "ListLocks" | "Diagnose" | "GetUsage" | "GetBackup" | "ReadPast")
+            | ("mokv.inspect.v1.Inspect", "ListLocks" | "Diagnose" | "GetUsage" | "ListPrefixes" | "GetBackup" | "ReadPast")
             | ("mokv.auth.v1.Auth", "WhoAmI")
             | ("etcdserverpb.KV" | "etcdserverpb.Watch", _)
             | ("etcdserverpb.Lease", "LeaseGrant" | "LeaseRevoke" | "LeaseKeepAlive" | "LeaseTimeToLive" | "LeaseLeases")
@@ -244,6 +244,8 @@ mod tests {
             "/mokv.cluster.v1.Cluster/Leave",
             "/mokv.cluster.v1.Cluster/PromoteMember",
             "/mokv.cluster.v1.Cluster/RemoveMember",
+            "/mokv.cluster.v1.Cluster/RemovePrefix",
+            "/mokv.cluster.v1.Cluster/SetPrefix",
             "/mokv.cluster.v1.Cluster/TransferLeader",
         ];
         assert_eq!(of_root, expected.map(str::to_owned).into());

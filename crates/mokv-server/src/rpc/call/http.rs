@@ -1,29 +1,169 @@
 //! Request and response bodies, for both the `/v1/` API and etcd's JSON gateway.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full};
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Body as HttpBody;
-use tonic::codegen::http::header::CONTENT_TYPE;
-use tonic::codegen::http::{HeaderValue, Response, StatusCode};
+use tonic::codegen::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use tonic::{Code, Status};
+
+use super::bill::{Admitted, Bill};
+use super::incoming::PREFIX_BYTES;
+use super::shape::{JsonShape, parts_bytes_max};
+use crate::node::Limits;
+
+/// A body of at most this size needs no reservation. The charge for its call covers it.
+const SMALL_BYTES: usize = 1 << 10;
+
+/// Memory that a body takes on its way into the log, as a multiple of its size.
+const BODY_TIMES: usize = 6;
+
+/// JSON has more values than protobuf has parts, because every field is a value.
+const JSON_VALUES_PER_PART: usize = 2;
 
 /// The reason why a request body was not read.
 #[derive(Debug)]
 pub(in crate::rpc) enum BodyError {
     TooLarge,
+    TooManyValues,
     TooSlow,
+    /// The node has no memory for it now.
+    Refused(Status),
 }
 
-/// Reads a whole request body of at most `bytes_max` bytes.
-pub(in crate::rpc) async fn read_body(body: Body, bytes_max: usize, within: Duration) -> Result<Bytes, BodyError> {
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(BodyError::TooLarge);
+/// What a request body holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::rpc) enum Content {
+    Value,
+    Json,
+}
+
+/// Reads a whole request body of at most `bytes_max` bytes. Reserves the memory for reading and converting it, until
+/// the response begins.
+pub(in crate::rpc) async fn read_body(
+    bill: &Bill,
+    body: Body,
+    content: Content,
+    bytes_max: usize,
+    limits: &Limits,
+) -> Result<Bytes, BodyError> {
+    let (mut admitted, mut shape) = (None, JsonShape::default());
+    let received = receive(bill, body, bytes_max, &mut admitted, |data| {
+        if content == Content::Json {
+            shape.read(data);
+        }
+        if has_too_many_values(&shape, limits) { Err(BodyError::TooManyValues) } else { Ok(()) }
+    });
+    let data = timeout(limits.request_timeout, received).await.map_err(|_| BodyError::TooSlow)??;
+    let mut reserved = match admitted {
+        Some(admitted) => Some(bill.after_reading(admitted, BODY_TIMES * data.len()).await),
+        None => None,
+    };
+    reserved.iter_mut().for_each(|reserved| reserved.resize(reserved.bytes().min(BODY_TIMES * data.len())));
+    bill.add_parts(&mut reserved, data.len(), shape.parts_bytes()).await.map_err(BodyError::Refused)?;
+    bill.hold_request(reserved);
+    Ok(data)
+}
+
+pub(in crate::rpc) fn has_too_many_values(shape: &JsonShape, limits: &Limits) -> bool {
+    shape.parts_bytes() > JSON_VALUES_PER_PART * parts_bytes_max(limits)
+}
+
+async fn receive(
+    bill: &Bill,
+    mut body: Body,
+    bytes_max: usize,
+    admitted: &mut Option<Admitted>,
+    mut check: impl FnMut(&[u8]) -> Result<(), BodyError>,
+) -> Result<Bytes, BodyError> {
+    let length = body.size_hint().exact().map(|length| usize::try_from(length).unwrap_or(usize::MAX));
+    let (mut data, mut receiving) = (Vec::new(), None);
+    loop {
+        let known = length.unwrap_or(data.len());
+        if known > bytes_max {
+            return Err(BodyError::TooLarge);
+        }
+        if known > SMALL_BYTES && admitted.is_none() {
+            let expected = length.unwrap_or(if body.is_end_stream() { known } else { bytes_max });
+            *admitted = Some(bill.admit(BODY_TIMES * expected, expected).await.map_err(BodyError::Refused)?);
+            receiving = Some(bill.payer().receiving());
+            data.reserve_exact(known - data.len());
+        }
+        let Some(frame) = body.frame().await else {
+            drop(receiving);
+            return Ok(data.into());
+        };
+        let more = frame.map_err(|_| BodyError::TooSlow)?.into_data().unwrap_or_default();
+        bill.payer().note_moved(more.len());
+        check(&more)?;
+        data.extend_from_slice(&more);
     }
-    let body = timeout(within, Limited::new(body, bytes_max).collect()).await.map_err(|_| BodyError::TooSlow)?;
-    Ok(body.map_err(|_| BodyError::TooLarge)?.to_bytes())
+}
+
+/// Builds a gRPC request for a call inside the process.
+pub(in crate::rpc) fn grpc_call(path: &str, body: Body) -> Result<Request<Body>, Status> {
+    let mut call = Request::new(body);
+    (*call.uri_mut(), *call.method_mut()) =
+        (Uri::try_from(path).map_err(|error| Status::internal(error.to_string()))?, Method::POST);
+    *call.version_mut() = Version::HTTP_2;
+    call.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    Ok(call)
+}
+
+/// Encodes a message with its gRPC prefix.
+pub(in crate::rpc) fn framed(message: &impl prost::Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut data = Vec::with_capacity(PREFIX_BYTES + length);
+    data.push(0);
+    data.extend(u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+    message.encode_raw(&mut data);
+    data.into()
+}
+
+/// Reads the response of a gRPC call that an HTTP handler made inside this process. The bytes are not copied.
+///
+/// This relies on how [`Outgoing`](super::outgoing::Outgoing) writes such a response: a frame holds at most one
+/// message, and a large message is split only between its fields.
+pub(in crate::rpc) struct Reply {
+    body: Body,
+    /// Number of bytes that are still missing from the current message.
+    missing: usize,
+}
+
+/// Some whole fields of a message.
+pub(in crate::rpc) struct Fields {
+    pub(in crate::rpc) data: Bytes,
+    pub(in crate::rpc) end_message: bool,
+}
+
+impl Reply {
+    /// Fails if the call was refused.
+    pub(in crate::rpc) fn new(response: Response<Body>) -> Result<Self, Status> {
+        match Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok) {
+            Some(refusal) => Err(refusal),
+            None => Ok(Self { body: response.into_body(), missing: 0 }),
+        }
+    }
+
+    /// Returns the next fields, or `None` if the call has ended without an error.
+    pub(in crate::rpc) async fn next(&mut self) -> Result<Option<Fields>, Status> {
+        let Some(frame) = self.body.frame().await.transpose()? else { return Ok(None) };
+        let mut data = match frame.into_data() {
+            Ok(data) => data,
+            Err(frame) => {
+                let status = frame.trailers_ref().and_then(Status::from_header_map);
+                return status.filter(|status| status.code() != Code::Ok).map_or(Ok(None), Err);
+            }
+        };
+        if self.missing == 0 {
+            let prefix = data.split_to(PREFIX_BYTES);
+            self.missing = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+        }
+        self.missing -= data.len();
+        Ok(Some(Fields { data, end_message: self.missing == 0 }))
+    }
 }
 
 /// Builds a response with the content type `kind`.
@@ -32,4 +172,17 @@ pub(in crate::rpc) fn text(status: StatusCode, kind: &'static str, body: impl In
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
+}
+
+/// Strips the response body for a `HEAD` request, and sets `Content-Length` to the length of that body.
+pub(in crate::rpc) fn without_body(mut response: Response<Body>) -> Response<Body> {
+    if let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    }
+    response.map(|_| Body::empty())
+}
+
+/// Frees the spare capacity of a response, because only its length is charged.
+pub(in crate::rpc) fn exactly(text: impl Into<Vec<u8>>) -> Bytes {
+    text.into().into_boxed_slice().into()
 }

@@ -1,7 +1,12 @@
-//! Request handling shared by all APIs: authentication, deadlines, audit logging and error statuses.
+//! Request handling shared by all APIs: authentication, deadlines, memory, encoding, audit logging and error statuses.
 
 pub mod audit;
+pub(super) mod bill;
 pub(super) mod caller;
 pub(super) mod deadline;
+pub(super) mod held_view;
 pub(super) mod http;
+pub(super) mod incoming;
+pub(super) mod outgoing;
+pub(super) mod shape;
 pub(super) mod status;

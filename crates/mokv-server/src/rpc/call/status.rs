@@ -13,6 +13,8 @@
 //! | `OUTCOME_UNKNOWN` | `UNAVAILABLE` | | **unknown** |
 //! | `DISK_FULL` | `RESOURCE_EXHAUSTED` | `RetryInfo` | none |
 //! | `QUOTA_EXCEEDED` | `RESOURCE_EXHAUSTED` | `QuotaFailure`; metadata `used`, `quota` | none |
+//! | `PREFIX_FULL` | `RESOURCE_EXHAUSTED` | | none |
+//! | `TOO_MANY_KEYS` | `RESOURCE_EXHAUSTED` | | none |
 //! | `SESSION_FULL` | `RESOURCE_EXHAUSTED` | | none |
 //! | `TOO_MANY_LEASES` | `RESOURCE_EXHAUSTED` | | none |
 //! | `ANSWER_TOO_LARGE` | `RESOURCE_EXHAUSTED` | | none |
@@ -39,12 +41,13 @@
 
 use std::time::Duration;
 
+use mokv_proto::phrases::{DISK_FULL, ETCD_QUOTA, METRICS_PORT, QUOTA};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::node::watches::TooManyWatchers;
 use crate::store::command::Rejection;
-use crate::store::{Compacted, ViewError};
+use crate::store::{Compacted, VISITS_MAX, ViewError};
 use crate::types::error::RequestError;
 
 /// The `domain` field of every `google.rpc.ErrorInfo` that the server returns.
@@ -64,6 +67,10 @@ const RETRY_DISK: Duration = Duration::from_secs(5);
 /// Maximum number of characters of a key to include in an error message. gRPC sends error messages in headers, which
 /// have a size limit.
 const SHOWN_CHARS_MAX: usize = 128;
+
+/// Phrases that [`is_of_limit`] looks for in an error message, because etcd's errors have no `reason` field.
+const NO_MEMORY: &str = "it has no memory left for";
+const LIST_ABORTED: &str = "the list was aborted";
 
 /// Converts a request error to the gRPC status that is returned to the client.
 pub(in crate::rpc) fn from_error(error: &RequestError) -> Status {
@@ -87,6 +94,7 @@ pub(in crate::rpc) fn from_error(error: &RequestError) -> Status {
             details.add_quota_failure_violation("memory", message.clone());
             Status::with_error_details(Code::ResourceExhausted, message, details)
         }
+        RequestError::PrefixFull(_) => plain(Code::ResourceExhausted, "PREFIX_FULL", message),
         RequestError::Rejected(rejection) => rejected(*rejection),
         RequestError::Refused(_) => plain(Code::FailedPrecondition, "REFUSED", message),
         RequestError::Unauthenticated(reason) => unauthenticated(reason),
@@ -115,19 +123,22 @@ fn rejected(rejection: Rejection) -> Status {
         ),
         Rejection::LeaseNotFound => plain(Code::NotFound, "LEASE_NOT_FOUND", "there is no such lease"),
         Rejection::LeaseExists => plain(Code::AlreadyExists, "LEASE_EXISTS", "a lease with this ID already exists"),
-        Rejection::TooManyLeases => {
-            plain(Code::ResourceExhausted, "TOO_MANY_LEASES", "the lease limit has been reached: revoke unused leases")
-        }
+        Rejection::TooManyLeases => plain(
+            Code::ResourceExhausted,
+            "TOO_MANY_LEASES",
+            "the cluster's limit of leases, or your user's share of it, is used up: revoke unused leases",
+        ),
+        Rejection::TooManyKeys => plain(
+            Code::ResourceExhausted,
+            "TOO_MANY_KEYS",
+            format!("the request would visit more than {VISITS_MAX} keys in one step: use smaller ranges or a limit"),
+        ),
         Rejection::NotANumber => plain(
             Code::FailedPrecondition,
             "NOT_A_NUMBER",
             "cannot increment: the value is not a 64-bit signed integer, or the result would overflow",
         ),
-        Rejection::AnswerTooLarge => plain(
-            Code::ResourceExhausted,
-            "ANSWER_TOO_LARGE",
-            "the transaction's response would be too large: read fewer keys per transaction",
-        ),
+        Rejection::AnswerTooLarge => answer_too_large("the response would be too large: read fewer keys per request"),
         Rejection::KeyNotFound => {
             plain(Code::NotFound, "NOT_FOUND", "cannot keep the current value because the key does not exist")
         }
@@ -205,7 +216,11 @@ pub(in crate::rpc) fn too_many_connections() -> Status {
 
 /// Returns the error for a gRPC client that connected to the metrics port by mistake.
 pub(in crate::rpc) fn metrics_port() -> Status {
-    plain(Code::Unavailable, "WRONG_PORT", "this is the metrics port; clients use 8400 or the configured rpc-port")
+    plain(
+        Code::Unavailable,
+        "WRONG_PORT",
+        format!("this is {METRICS_PORT}; clients use 8400 or the configured rpc-port"),
+    )
 }
 
 /// Returns the error for a pipelined operation that timed out while waiting for earlier operations on the same key.
@@ -232,12 +247,40 @@ pub(in crate::rpc) fn too_many_watches(error: &TooManyWatchers) -> Status {
     plain(Code::ResourceExhausted, "TOO_MANY_WATCHES", error.to_string())
 }
 
-/// Returns the error for a client that stopped reading a `List` response stream.
-pub(in crate::rpc) fn list_too_slow(stalled: Duration) -> Status {
-    let message = format!(
-        "the list was aborted because the client read nothing for {stalled:?}: retry from the last key received"
-    );
+/// Returns the error for a client that read a long response too slowly.
+pub(in crate::rpc) fn list_too_slow(because: &str) -> Status {
+    let message = format!("{LIST_ABORTED} because {because}: retry from the last key received");
     plain(Code::Aborted, "LIST_TOO_SLOW", message)
+}
+
+/// Returns the error for a call or watch that the node's account has no room for.
+pub(in crate::rpc) fn too_many_calls() -> Status {
+    let reason =
+        format!("{NO_MEMORY} more open calls and watches: close some, use another node, or raise memory-budget");
+    from_error(&RequestError::Unavailable { reason })
+}
+
+/// Returns the error for a large request that cannot even wait for its turn.
+pub(in crate::rpc) fn too_many_requests() -> Status {
+    let reason = format!("{NO_MEMORY} more large requests: send fewer at a time, or raise memory-budget");
+    from_error(&RequestError::Unavailable { reason })
+}
+
+/// Returns the error for a response that could never fit into memory or into a message. `message` names the way out.
+pub(in crate::rpc) fn answer_too_large(message: &str) -> Status {
+    plain(Code::ResourceExhausted, "ANSWER_TOO_LARGE", message)
+}
+
+/// Returns whether a call was refused because its client asked for too much. A full disk or store does not count.
+pub(in crate::rpc) fn is_of_limit(status: &Status) -> bool {
+    let says = |text| status.message().contains(text);
+    match status.code() {
+        Code::ResourceExhausted => ![DISK_FULL, QUOTA, ETCD_QUOTA].into_iter().any(says),
+        Code::OutOfRange | Code::InvalidArgument => says("request is too large"),
+        Code::Unavailable => says(NO_MEMORY),
+        Code::Aborted => says(LIST_ABORTED),
+        _ => false,
+    }
 }
 
 /// Returns the error for a client that stopped reading during a snapshot download.

@@ -42,15 +42,15 @@ impl Etcd {
     where
         T: Sync,
     {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+        let (deadline, asker) = self.begin(request).await?;
         let refused = Mutex::new(None);
         let lock = || refused.lock().unwrap_or_else(PoisonError::into_inner);
         let edit = |rules: &mut Rules| edit(rules).inspect_err(|error| *lock() = Some(error.clone()));
         let changed = self.node.change_rules(&asker, edit, deadline).await;
-        changed.map_err(|failure| lock().as_ref().map_or_else(|| error::status(&failure), in_words))?;
-        Client::new(asker, request.extensions().get()).note("change access", "ok", native_auth::in_words(&change));
-        Ok(self.present_header())
+        let changed = changed.map_err(|failure| lock().as_ref().map_or_else(|| error::status(&failure), in_words));
+        let client = Client::new(asker, request.extensions().get());
+        client.note_change("change access", changed.as_ref().err(), native_auth::in_words(&change));
+        changed.map(|()| self.present_header())
     }
 
     async fn newest_access(&self, deadline: Instant) -> Result<Arc<Access>, Status> {

@@ -19,12 +19,7 @@ pub(super) fn set(put: PutRequest, limits: &Limits) -> Result<internal::Set, Sta
     if ignore_lease && lease != 0 {
         return Err(error::invalid("lease is provided"));
     }
-    if key.len() > limits.key_bytes_max || value.len() > limits.value_bytes_max {
-        return Err(error::too_large());
-    }
-    if key.len() + value.len() > limits.pair_bytes_max() {
-        return Err(error::too_large());
-    }
+    check_sizes(&key, &value, limits)?;
     Ok(internal::Set {
         key,
         value,
@@ -34,6 +29,13 @@ pub(super) fn set(put: PutRequest, limits: &Limits) -> Result<internal::Set, Sta
         keep_value: ignore_value,
         ..internal::Set::default()
     })
+}
+
+pub(super) fn check_sizes(key: &[u8], value: &[u8], limits: &Limits) -> Result<(), Status> {
+    let fits = key.len() <= limits.key_bytes_max
+        && value.len() <= limits.value_bytes_max
+        && key.len() + value.len() <= limits.pair_bytes_max();
+    if fits { Ok(()) } else { Err(error::too_large()) }
 }
 
 /// Converts an etcd delete request to a single-key delete or a range delete.

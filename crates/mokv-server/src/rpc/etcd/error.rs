@@ -1,6 +1,7 @@
 //! Errors for the etcd API. The messages must match etcd's exactly, because clients identify errors by comparing
 //! strings.
 
+use mokv_proto::phrases::ETCD_QUOTA;
 use tonic::{Code, Status};
 
 use crate::store::command::Rejection;
@@ -31,7 +32,7 @@ pub(super) fn stopping() -> Status {
     error(Code::Unavailable, "server stopped")
 }
 
-pub(super) fn too_large() -> Status {
+pub(in crate::rpc) fn too_large() -> Status {
     invalid("request is too large")
 }
 
@@ -59,14 +60,18 @@ pub(super) fn status(failure: &RequestError) -> Status {
         RequestError::OutcomeUnknown { .. }
         | RequestError::ReadTimeout { .. }
         | RequestError::RevisionNotReached { .. } => timed_out(),
-        RequestError::DiskFull | RequestError::QuotaExceeded { .. } => {
-            error(Code::ResourceExhausted, "mvcc: database space exceeded")
+        RequestError::DiskFull | RequestError::QuotaExceeded { .. } => error(Code::ResourceExhausted, ETCD_QUOTA),
+        RequestError::PrefixFull(reason) => error(Code::ResourceExhausted, reason),
+        RequestError::Rejected(Rejection::TooManyKeys) => {
+            error(Code::ResourceExhausted, crate::rpc::call::status::from_error(failure).message())
         }
         RequestError::Unavailable { reason } => error(Code::Unavailable, reason),
         RequestError::Rejected(Rejection::LeaseNotFound) => error(Code::NotFound, "requested lease not found"),
         RequestError::Rejected(Rejection::LeaseExists) => refused("lease already exists"),
         RequestError::Rejected(Rejection::KeyNotFound) => invalid("key not found"),
-        RequestError::Rejected(Rejection::AnswerTooLarge) => too_large(),
+        RequestError::Rejected(Rejection::AnswerTooLarge) => invalid(
+            "request is too large: its results would exceed 16 MiB. Use smaller ranges, or do not ask for prev_kv",
+        ),
         RequestError::Rejected(Rejection::TooManyLeases) => error(Code::ResourceExhausted, "too many requests"),
         RequestError::Unauthenticated(_) => error(Code::Unauthenticated, "invalid auth token"),
         RequestError::PermissionDenied(_) => error(Code::PermissionDenied, "permission denied"),

@@ -1,50 +1,56 @@
 //! Implements etcd's key-value service, `etcdserverpb.KV`.
 
-use futures_util::stream::BoxStream;
-use mokv_proto::etcd::etcdserverpb::kv_server::Kv;
 use mokv_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use mokv_proto::internal::{Condition, condition};
+use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 
 use super::commands::{delete, set};
-use super::range::freshness;
+use super::range::{PAIR_WORK, reserve};
 use super::txn::Past;
 use super::{Etcd, error, pair_of_outcome, range_stream, txn, unexpected};
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::Needs;
 use crate::store::command::{self, Op, OutcomeResult};
 use crate::types::error::RequestError;
 
-#[tonic::async_trait]
-impl Kv for Etcd {
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+/// The handlers of the methods. See `routes.rs`.
+impl Etcd {
+    pub(in crate::rpc) async fn range(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<Large<RangeResponse>>, Status> {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
         // Skip the readiness check for serializable reads, because they must work without contacting other nodes.
         if !request.get_ref().serializable {
             self.ready(deadline).await?;
         }
-        self.read(&asker, request.into_inner(), deadline).await.map(Response::new)
+        self.read(&asker, &Bill::of(request.extensions()), request.into_inner(), deadline).await.map(Response::new)
     }
 
-    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
-
-    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
-        range_stream::begin(self, &asker, request.into_inner(), deadline).await.map(Response::new)
+    pub(in crate::rpc) async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<Responses<RangeStreamResponse>>, Status> {
+        let (deadline, asker) = self.begin(&request).await?;
+        range_stream::begin(self, &asker, &Bill::of(request.extensions()), request.into_inner(), deadline)
+            .await
+            .map(Response::new)
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+    pub(in crate::rpc) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let (deadline, asker) = self.begin(&request).await?;
+        let bill = Bill::of(request.extensions());
         let mut set = set(request.into_inner(), self.node.limits())?;
         if set.keep_value || set.keep_ttl {
             set.condition = Some(Condition { is: Some(condition::Is::Present(true)) });
         }
-        match self.write(&asker, command::of(Op::Set(set)), deadline).await? {
+        match self.write_charged(&asker, &bill, command::of(Op::Set(set)), deadline).await? {
             OutcomeResult::Set(set) if set.unmet => Err(error::invalid("key not found")),
             OutcomeResult::Set(set) => {
                 let header = Some(self.header(set.revision));
@@ -54,36 +60,47 @@ impl Kv for Etcd {
         }
     }
 
-    async fn delete_range(
+    pub(in crate::rpc) async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+        let (deadline, asker) = self.begin(&request).await?;
+        let bill = Bill::of(request.extensions());
         let delete = delete(&request.into_inner())?;
-        let (revision, deleted, previous) = match self.write(&asker, command::of(delete), deadline).await? {
-            OutcomeResult::Delete(done) => {
-                (done.revision, i64::from(done.existed), done.previous.into_iter().collect::<Vec<_>>())
-            }
-            OutcomeResult::DeleteRange(done) => (done.revision, done.deleted.cast_signed(), done.previous),
-            _ => return Err(unexpected()),
-        };
-        let prev_kvs = previous.into_iter().map(pair_of_outcome).collect();
+        let (revision, deleted, previous) =
+            match self.write_charged(&asker, &bill, command::of(delete), deadline).await? {
+                OutcomeResult::Delete(done) => {
+                    (done.revision, i64::from(done.existed), done.previous.into_iter().collect::<Vec<_>>())
+                }
+                OutcomeResult::DeleteRange(done) => (done.revision, done.deleted.cast_signed(), done.previous),
+                _ => return Err(unexpected()),
+            };
+        let work = previous.len() * PAIR_WORK;
+        let prev_kvs = bill.compute(work, || previous.into_iter().map(pair_of_outcome).collect()).await?;
         Ok(Response::new(DeleteRangeResponse { header: Some(self.header(revision)), deleted, prev_kvs }))
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
-        let request = request.into_inner();
-        let mut txn = txn::check(&request, self.node.limits())?;
-        let past = Past::read(self, &asker, &request, &mut txn, deadline).await?;
-        let command = command::of(Op::Txn(txn));
+    pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let (deadline, asker) = self.begin(&request).await?;
+        let (bill, request) = (Bill::of(request.extensions()), request.into_inner());
+        let mut command = command::of(Op::Txn(txn::check(&request, self.node.limits())?));
+        let result_bytes = self.result_bytes(&asker, &bill, &command)?.unwrap_or(0);
+        let past = match &mut command.op {
+            Some(Op::Txn(txn)) if Past::is_read_by(&request) => {
+                let past_bytes = Box::pin(Past::bytes(self, &asker, &bill, &request, deadline)).await?;
+                reserve(&bill, past_bytes + result_bytes, deadline).await?;
+                Box::pin(Past::read(self, &asker, &bill, &request, txn, deadline)).await?
+            }
+            _ => {
+                timeout_at(deadline, bill.reserve_result(result_bytes)).await.map_err(|_| error::timed_out())?;
+                Past::default()
+            }
+        };
         let needs = Needs::of_command(&command);
         let outcome = match &command.op {
             Some(Op::Txn(txn)) if needs.write.is_empty() => {
                 let is_local = txn::is_serializable(&request.success) && txn::is_serializable(&request.failure);
-                self.barrier(freshness(is_local), deadline).await?;
+                self.key_barrier(is_local, deadline).await?;
                 let outcome = self.node.store().read_txn(txn);
                 self.let_in(&asker, || needs)?;
                 outcome.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?
@@ -95,12 +112,15 @@ impl Kv for Etcd {
         };
         let past = past.of_list_done(outcome.succeeded)?;
         let header = self.header(outcome.revision);
-        Ok(Response::new(txn::response(request, outcome, past, header)))
+        let work = txn::pairs(&outcome) * PAIR_WORK;
+        bill.compute(work, move || txn::response(request, outcome, past, header)).await.map(Response::new)
     }
 
-    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+    pub(in crate::rpc) async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
+        let (deadline, asker) = self.begin(&request).await?;
         let revision = u64::try_from(request.into_inner().revision).unwrap_or(0);
         match self.write(&asker, command::compact(revision), deadline).await? {
             OutcomeResult::Compact(done) if !done.unmet => {

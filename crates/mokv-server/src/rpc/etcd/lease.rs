@@ -2,23 +2,27 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
-use mokv_proto::etcd::etcdserverpb::lease_server::Lease;
+use futures_util::stream;
 use mokv_proto::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use tokio::task::yield_now;
 use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error, unexpected};
 use crate::node::Freshness;
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
-use crate::store::KeyRange;
-use crate::store::access::{Asker, Needs, ROOT};
-use crate::store::command::{self, OutcomeResult};
+use crate::rpc::call::incoming::Requests;
+use crate::rpc::call::outgoing::Responses;
+use crate::rpc::kv::lease::KEEP_ALIVE_BYTES;
+use crate::store::access::{Asker, Needs};
+use crate::store::command::{self, OutcomeResult, Rejection};
 use crate::types::error::RequestError;
 
 /// Minimum lease TTL in seconds. Shorter TTLs are raised to this value, so that a lease can survive a leader election.
@@ -26,6 +30,9 @@ pub(super) const TTL_MIN: i64 = 2;
 
 /// Maximum lease TTL in seconds. Longer TTLs are rejected, as in etcd.
 const TTL_MAX: i64 = 9_000_000_000;
+
+/// Number of leases whose permissions are checked before other tasks run.
+const LEASES_AT_ONCE: usize = 1000;
 
 /// Maximum number of in-flight keep-alive requests per stream.
 const KEEP_ALIVES_MAX: usize = 256;
@@ -36,6 +43,21 @@ impl Etcd {
         match self.write(asker, command::grant_lease(id.cast_unsigned(), ttl), deadline).await? {
             OutcomeResult::GrantLease(granted) => Ok(granted.lease_id.cast_signed()),
             _ => Err(unexpected()),
+        }
+    }
+
+    /// Passes the keys of a lease to `take`, in slices. Stops if the lease ends.
+    async fn each_lease_key(&self, asker: &Asker, id: i64, mut take: impl FnMut(Bytes)) -> Result<(), Status> {
+        let mut from = Bytes::new();
+        loop {
+            let keys = match self.node.lease_keys(asker, id.cast_unsigned(), from) {
+                Err(RequestError::Rejected(Rejection::LeaseNotFound)) => Vec::new(),
+                keys => keys.map_err(|error| error::status(&error))?,
+            };
+            let Some(last) = keys.last() else { return Ok(()) };
+            from = [&last[..], &[0]].concat().into();
+            keys.into_iter().for_each(&mut take);
+            yield_now().await;
         }
     }
 
@@ -56,13 +78,13 @@ fn seconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
 }
 
-#[tonic::async_trait]
-impl Lease for Etcd {
-    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
-
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+/// The handlers of the methods. See `routes.rs`.
+impl Etcd {
+    pub(in crate::rpc) async fn lease_grant(
+        &self,
+        request: Request<LeaseGrantRequest>,
+    ) -> Result<Response<LeaseGrantResponse>, Status> {
+        let (deadline, asker) = self.begin(&request).await?;
         let LeaseGrantRequest { id, ttl } = request.into_inner();
         if ttl > TTL_MAX {
             return Err(error::error(Code::OutOfRange, "too large lease TTL"));
@@ -72,12 +94,11 @@ impl Lease for Etcd {
         Ok(Response::new(LeaseGrantResponse { header: self.present_header(), id, ttl, error: String::new() }))
     }
 
-    async fn lease_revoke(
+    pub(in crate::rpc) async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+        let (deadline, asker) = self.begin(&request).await?;
         let revoke = command::revoke_lease(request.into_inner().id.cast_unsigned());
         match self.write(&asker, revoke, deadline).await? {
             OutcomeResult::RevokeLease(revoked) => {
@@ -87,15 +108,19 @@ impl Lease for Etcd {
         }
     }
 
-    async fn lease_keep_alive(
+    pub(in crate::rpc) async fn lease_keep_alive(
         &self,
-        request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let asker = asker_of(request.extensions());
+        request: Request<Requests<LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Responses<LeaseKeepAliveResponse>>, Status> {
+        let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
         let (etcd, mut stop) = (self.clone(), self.stopping.clone());
         let answers = request.into_inner().map(move |request| {
-            let (etcd, asker) = (etcd.clone(), asker.clone());
-            async move { etcd.keep_alive(&asker, request?.id).await }
+            let (etcd, asker, kept) = (etcd.clone(), asker.clone(), bill.keep_briefly(KEEP_ALIVE_BYTES));
+            async move {
+                let (_kept, request) =
+                    kept.and_then(|kept| Ok((kept, request?))).map_err(|refusal| error::translated(&refusal))?;
+                etcd.keep_alive(&asker, request.id).await
+            }
         });
         let stopping = self.stopping.clone();
         let end = stream::once(async move { stopping.borrow().then(|| Err(error::stopping())) });
@@ -104,12 +129,12 @@ impl Lease for Etcd {
         Ok(Response::new(answers.chain(end.filter_map(std::future::ready)).boxed()))
     }
 
-    async fn lease_time_to_live(
+    pub(in crate::rpc) async fn lease_time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+        let (deadline, asker) = self.begin(&request).await?;
+        let bill = Bill::of(request.extensions());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let time = self.node.lease_time(id.cast_unsigned(), deadline).await.map_err(|error| error::status(&error))?;
         let mut answer = LeaseTimeToLiveResponse { header: self.present_header(), id, ttl: -1, ..Default::default() };
@@ -117,26 +142,28 @@ impl Lease for Etcd {
         (answer.ttl, answer.granted_ttl) = (seconds(time.remaining), seconds(time.ttl));
         if keys {
             self.barrier(Freshness::LINEARIZABLE, deadline).await?;
-            answer.keys = self.node.store().lease_keys(id.cast_unsigned()).unwrap_or_default();
-            let keys = || answer.keys.iter().cloned().map(KeyRange::key).collect();
-            self.let_in(&asker, || Needs { lease_keys: keys(), ..Needs::default() })?;
+            let mut bytes = 0;
+            self.each_lease_key(&asker, id, |key| bytes += key.len() + 2 * size_of::<Bytes>()).await?;
+            super::range::reserve(&bill, bytes, deadline).await?;
+            self.each_lease_key(&asker, id, |key| answer.keys.push(key)).await?;
         }
         Ok(Response::new(answer))
     }
 
-    async fn lease_leases(
+    pub(in crate::rpc) async fn lease_leases(
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.ready(deadline).await?;
+        let (deadline, asker) = self.begin(&request).await?;
         self.barrier(Freshness::LINEARIZABLE, deadline).await?;
-        let store = self.node.store();
-        let sees_all = self.let_in(&asker, || Needs::role(ROOT)).is_ok();
-        let leases = store.leases();
-        if !sees_all {
-            let keys = || leases.iter().flat_map(|lease| store.lease_keys(lease.id).unwrap_or_default());
-            self.let_in(&asker, || Needs { lease_keys: keys().map(KeyRange::key).collect(), ..Needs::default() })?;
+        let leases = self.node.store().leases();
+        self.let_in(&asker, Needs::nothing)?;
+        for leases in leases.chunks(LEASES_AT_ONCE) {
+            self.let_in(&asker, || Needs {
+                read_leases: leases.iter().map(|lease| lease.id).collect(),
+                ..Needs::default()
+            })?;
+            yield_now().await;
         }
         let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id.cast_signed() });
         Ok(Response::new(LeaseLeasesResponse { header: self.present_header(), leases: leases.collect() }))

@@ -15,6 +15,7 @@ use mokv_proto::internal::{self, txn_op};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
+use super::commands::check_sizes;
 use super::queue::{failed, members, while_held};
 use super::{Etcd, deadline, error, pair, unexpected};
 use crate::node::Freshness;
@@ -29,9 +30,9 @@ impl Lock for Etcd {
         let given_up = deadline::of_caller(request.metadata());
         self.ready(until).await?;
         let LockRequest { name, lease } = request.into_inner();
-        let place = self.join(&asker, &name, lease, Bytes::new(), until).await.map_err(failed)?;
-        self.await_turn(&asker, &name, &place, given_up).await?;
-        Ok(Response::new(LockResponse { header: self.present_header(), key: place.key }))
+        let entry = self.join(&asker, &name, lease, Bytes::new(), until).await.map_err(failed)?;
+        self.await_turn(&asker, &name, &entry, given_up).await?;
+        Ok(Response::new(LockResponse { header: self.present_header(), key: entry.key }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
@@ -74,8 +75,8 @@ impl Etcd {
     }
 
     /// Returns the current leader of the named election, if there is one.
-    fn leader_of(&self, name: &Bytes) -> Option<LeaderResponse> {
-        let first = self.first(&members(name))?;
+    async fn leader_of(&self, name: &Bytes) -> Option<LeaderResponse> {
+        let first = self.first(&members(name)).await?;
         Some(LeaderResponse { header: self.present_header(), kv: Some(pair(first.key, first.record)) })
     }
 }
@@ -89,18 +90,18 @@ impl Election for Etcd {
         let given_up = deadline::of_caller(request.metadata());
         self.ready(until).await?;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let place = self.join(&asker, &name, lease, value.clone(), until).await.map_err(failed)?;
+        let entry = self.join(&asker, &name, lease, value.clone(), until).await.map_err(failed)?;
         let leader = LeaderKey {
             name: name.clone(),
-            key: place.key.clone(),
-            rev: place.create_revision.cast_signed(),
-            lease: place.lease,
+            key: entry.key.clone(),
+            rev: entry.create_revision.cast_signed(),
+            lease: entry.lease,
         };
-        if place.value.as_ref().is_some_and(|before| *before != value) {
+        if entry.value.as_ref().is_some_and(|before| *before != value) {
             let leader = Some(leader.clone());
             self.as_leader(&asker, leader, |leader| proclamation(leader, value), until).await?;
         }
-        self.await_turn(&asker, &name, &place, given_up).await?;
+        self.await_turn(&asker, &name, &entry, given_up).await?;
         Ok(Response::new(CampaignResponse { header: self.present_header(), leader: Some(leader) }))
     }
 
@@ -108,6 +109,7 @@ impl Election for Etcd {
         let (until, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
         self.ready(until).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
+        check_sizes(leader.as_ref().map_or(&[][..], |leader| &leader.key), &value, self.node.limits())?;
         let revision = self.as_leader(&asker, leader, |leader| proclamation(leader, value), until).await?;
         Ok(Response::new(ProclaimResponse { header: Some(self.header(revision)) }))
     }
@@ -117,7 +119,8 @@ impl Election for Etcd {
         self.ready(until).await?;
         self.barrier(Freshness::LINEARIZABLE, until).await?;
         let name = request.into_inner().name;
-        let leader = self.leader_of(&name);
+        self.let_in(&asker, || Needs::read(members(&name)))?;
+        let leader = self.leader_of(&name).await;
         self.let_in(&asker, || Needs::read(members(&name)))?;
         leader.map(Response::new).ok_or_else(no_leader)
     }
@@ -128,14 +131,14 @@ impl Election for Etcd {
         let name = request.into_inner().name;
         self.barrier(Freshness::LINEARIZABLE, until).await?;
         self.let_in(&asker, || Needs::read(members(&name)))?;
-        let watch = self.node.watches().watch(members(&name), self.node.store().revision());
+        let watch = self.node.watch(&asker, members(&name), self.node.store().revision());
         let watch = watch.map_err(|_| error::error(Code::ResourceExhausted, "too many requests"))?;
         // Remember which leader was last reported to the client, by key and revision, to avoid sending the same update
         // twice.
         let observing = (self.clone(), asker, name, watch, None::<(Bytes, i64)>);
         let answers = stream::try_unfold(observing, |(etcd, asker, name, mut watch, mut told)| async move {
             loop {
-                let leader = etcd.leader_of(&name);
+                let leader = etcd.leader_of(&name).await;
                 etcd.let_in(&asker, || Needs::read(members(&name)))?;
                 let said = leader.as_ref().and_then(|leader| leader.kv.as_ref());
                 let said = said.map(|kv| (kv.key.clone(), kv.mod_revision));

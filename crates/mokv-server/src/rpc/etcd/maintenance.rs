@@ -16,9 +16,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Etcd, Release, error};
 use crate::node::{Freshness, Readiness};
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
 use crate::store::access::{Needs, ROOT};
-use crate::store::{ChunkLimit, KeyRange, Pair, View};
+use crate::store::{KeyRange, Pair, View};
 
 #[tonic::async_trait]
 impl Maintenance for Etcd {
@@ -86,8 +87,9 @@ impl Maintenance for Etcd {
         if !self.node.may_see_fingerprints(&asker_of(request.extensions())) {
             return Err(error::error(Code::PermissionDenied, "permission denied"));
         }
-        let revision = u64::try_from(request.into_inner().revision).unwrap_or(0);
+        let revision = u64::try_from(request.get_ref().revision).unwrap_or(0);
         let view = self.node.store().view(revision).map_err(|error| error::view(&error))?;
+        let view = Bill::of(request.extensions()).index(view, &KeyRange::all()).await?;
         Ok(Response::new(HashKvResponse {
             header: self.present_header(),
             hash: hash(&view).await,
@@ -121,17 +123,15 @@ impl Maintenance for Etcd {
 
 /// Hashes all key-value pairs in the view. Every node computes the same hash for the same revision.
 async fn hash(view: &View) -> u32 {
-    let (mut hash, mut rest) = (Xxh3::new(), Some(KeyRange::all()));
-    while let Some(keys) = rest {
-        let chunk = view.scan(&keys, ChunkLimit::default());
-        for Pair { key, record } in chunk.pairs {
+    let mut hash = Xxh3::new();
+    for pairs in view.chunks(KeyRange::all()) {
+        for Pair { key, record } in pairs {
             let numbers = [record.create_revision, record.mod_revision, record.version, record.lease_id];
             for part in [&key[..], &record.value[..], numbers.map(u64::to_le_bytes).as_flattened()] {
                 hash.update(&(part.len() as u64).to_le_bytes());
                 hash.update(part);
             }
         }
-        rest = chunk.next.map(|next| keys.starting_at(next));
         yield_now().await;
     }
     (hash.digest() >> 32) as u32

@@ -6,7 +6,6 @@ mod auth;
 mod cluster;
 mod commands;
 pub(super) mod error;
-pub(super) mod gateway;
 mod kv;
 mod lease;
 mod lock;
@@ -16,6 +15,7 @@ mod range;
 mod range_stream;
 mod require_leader;
 mod txn;
+mod walk;
 mod watch;
 
 use std::sync::Arc;
@@ -28,12 +28,14 @@ use mokv_proto::etcd::mvccpb::KeyValue;
 use mokv_proto::internal;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) use self::require_leader::RequiredLeader;
-use crate::node::{Freshness, Node};
-use crate::rpc::call::{caller, deadline};
+use crate::node::{Consistency, Freshness, Node};
+use crate::rpc::call::bill::Bill;
+use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::deadline;
 use crate::store::access::Asker;
 use crate::store::command::{self, Command, OutcomeResult};
 use crate::store::features::{ETCD, ETCD_3_7};
@@ -41,13 +43,13 @@ use crate::store::{KeyRange, Record, Store};
 
 /// The etcd version that mökv reports. Clients use it to detect features, so every member of the cluster must support
 /// that version's API.
-struct Release {
-    server: &'static str,
-    cluster: &'static str,
+pub(super) struct Release {
+    pub(super) server: &'static str,
+    pub(super) cluster: &'static str,
 }
 
 impl Release {
-    fn of(store: &Store) -> Self {
+    pub(super) fn of(store: &Store) -> Self {
         match store.feature_level() >= ETCD_3_7 {
             true => Self { server: "3.7.1", cluster: "3.7.0" },
             false => Self { server: "3.6.6", cluster: "3.6.0" },
@@ -81,6 +83,12 @@ impl Etcd {
 
     fn deadline(&self, metadata: &MetadataMap) -> Instant {
         deadline::of_call(metadata, self.node.limits().request_timeout)
+    }
+
+    /// Returns the deadline and the caller of a request, once the API can be used.
+    fn begin<T>(&self, request: &Request<T>) -> impl Future<Output = Result<(Instant, Asker), Status>> + use<'_, T> {
+        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        async move { self.ready(deadline).await.map(|()| (deadline, asker)) }
     }
 
     /// Waits until the etcd API can be used. All members must support the API, and the store's revision must be at
@@ -124,9 +132,34 @@ impl Etcd {
         self.node.read_barrier(freshness, deadline).await.map(drop).map_err(|error| error::status(&error))
     }
 
+    /// Waits until the store is fresh enough for a client that reads keys.
+    async fn key_barrier(&self, is_serializable: bool, deadline: Instant) -> Result<(), Status> {
+        let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
+        let freshness = Freshness { consistency, ..Freshness::LINEARIZABLE };
+        self.node.key_barrier(freshness, deadline).await.map(drop).map_err(|error| error::status(&error))
+    }
+
     async fn write(&self, asker: &Asker, command: Command, deadline: Instant) -> Result<OutcomeResult, Status> {
         let outcome = self.node.write(asker, command, deadline).await.map_err(|error| error::status(&error))?;
         outcome.result.ok_or_else(unexpected)
+    }
+
+    /// Like [`Etcd::write`], for a command whose result can be large. Reserves memory for the result first.
+    async fn write_charged(
+        &self,
+        asker: &Asker,
+        bill: &Bill,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<OutcomeResult, Status> {
+        if let Some(bytes) = self.result_bytes(asker, bill, &command)? {
+            timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| error::timed_out())?;
+        }
+        self.write(asker, command, deadline).await
+    }
+
+    fn result_bytes(&self, asker: &Asker, bill: &Bill, command: &Command) -> Result<Option<usize>, Status> {
+        bill.result_bytes(&self.node, asker, command).map_err(|error| error::status(&error))
     }
 
     /// Builds an etcd response header with the cluster ID, member ID, Raft term and the given revision.

@@ -2,17 +2,21 @@
 //!
 //! Each waiter creates the key `<name>/<lease ID>`. The waiter with the oldest key holds the lock.
 
+use std::cmp::Reverse;
+
 use bytes::Bytes;
 use mokv_proto::internal::{self, Compare, compare, txn_op, txn_result};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::commands::check_sizes;
 use super::{Etcd, error, unexpected};
 use crate::node::{Consistency, Freshness};
 use crate::rpc::kv::watch::{Reading, at};
 use crate::store::access::{Asker, Needs};
 use crate::store::command::{self, Command, Op, OutcomeResult};
-use crate::store::{ChunkLimit, KeyRange};
+use crate::store::{KeyRange, Pair};
 
 /// TTL in seconds of the lease that is created when a lock or election request does not specify one.
 const TTL: i64 = 60;
@@ -54,8 +58,11 @@ impl Etcd {
         value: Bytes,
         deadline: Instant,
     ) -> Result<QueuedKey, Status> {
+        let key_of = |lease: i64| Bytes::from([&name[..], format!("/{lease:x}").as_bytes()].concat());
+        // Check the size before a lease is granted for it. An ID that mökv chooses is no longer than `i64::MAX`.
+        check_sizes(&key_of(if lease == 0 { i64::MAX } else { lease }), &value, self.node.limits())?;
         let lease = if lease == 0 { self.grant(asker, 0, TTL, deadline).await? } else { lease };
-        let key = Bytes::from([&name[..], format!("/{lease:x}").as_bytes()].concat());
+        let key = key_of(lease);
         let set = internal::Set { key: key.clone(), value, lease_id: lease.cast_unsigned(), ..Default::default() };
         let op = |op| vec![internal::TxnOp { op: Some(op) }];
         let is_absent =
@@ -78,28 +85,28 @@ impl Etcd {
         Ok(QueuedKey { key, create_revision, lease, value })
     }
 
-    /// Waits until the entry `place` reaches the front of its queue, then rechecks the caller's permissions. Deletes
+    /// Waits until the entry `entry` reaches the front of its queue, then rechecks the caller's permissions. Deletes
     /// the entry if the wait fails or is cancelled.
     pub(super) async fn await_turn(
         &self,
         asker: &Asker,
         name: &Bytes,
-        place: &QueuedKey,
+        entry: &QueuedKey,
         deadline: Option<Instant>,
     ) -> Result<(), Status> {
-        let leaving = Leaving { etcd: self, place: Some(place.clone()) };
+        let leaving = Leaving { etcd: self, entry: Some(entry.clone()) };
         let until = Instant::now() + self.node.limits().request_timeout;
         let has_it = Freshness {
             consistency: Consistency::Local,
-            min_revision: place.create_revision,
+            min_revision: entry.create_revision,
             ..Freshness::LINEARIZABLE
         };
         self.barrier(has_it, until).await?;
         let queue = members(name);
         let mut reading = Reading::new(self.node.clone(), asker.clone(), queue.clone());
         reading.check()?;
-        while let Some((before, revision)) = self.before(&queue, place.create_revision) {
-            let watch = self.node.watches().watch(KeyRange::key(before), revision);
+        while let Some((before, revision)) = self.before(&queue, entry.create_revision).await {
+            let watch = self.node.watch(asker, KeyRange::key(before), revision);
             let mut watch = watch.map_err(|_| error::error(Code::ResourceExhausted, "too many requests"))?;
             let is_gone = async {
                 while let Ok(changes) = watch.changes().await {
@@ -117,9 +124,9 @@ impl Etcd {
                 _ = stopping.wait_for(|stopping| *stopping) => return Err(error::stopping()),
             }
         }
-        self.check_turn(asker, &queue, place).await?;
-        let own = self.node.store().get(&place.key).record;
-        if own.is_none_or(|own| own.create_revision != place.create_revision) {
+        self.check_turn(asker, &queue, entry).await?;
+        let own = self.node.store().get(&entry.key).record;
+        if own.is_none_or(|own| own.create_revision != entry.create_revision) {
             return Err(Status::new(Code::Unknown, "mutex: session is expired"));
         }
         leaving.stay();
@@ -127,57 +134,58 @@ impl Etcd {
     }
 
     /// Rechecks the caller's permissions, which may have been revoked while the caller was waiting in the queue.
-    async fn check_turn(&self, asker: &Asker, queue: &KeyRange, place: &QueuedKey) -> Result<(), Status> {
+    async fn check_turn(&self, asker: &Asker, queue: &KeyRange, entry: &QueuedKey) -> Result<(), Status> {
         if !self.node.store().has_permissions() {
             return Ok(());
         }
         self.barrier(Freshness::LINEARIZABLE, Instant::now() + self.node.limits().request_timeout).await?;
-        let write = vec![KeyRange::key(place.key.clone())];
+        let write = vec![KeyRange::key(entry.key.clone())];
         self.let_in(asker, || Needs { write, ..Needs::read(queue.clone()) })
     }
 
     /// Finds the key directly ahead of a waiter: the newest key in the queue created before `create_revision`. Also
     /// returns the store revision at the time of the lookup.
-    fn before(&self, queue: &KeyRange, create_revision: u64) -> Option<(Bytes, u64)> {
-        let view = self.node.store().pin();
-        let (mut last, mut rest) = (None, Some(queue.clone()));
-        while let Some(keys) = rest {
-            let chunk = view.scan(&keys, ChunkLimit::default());
-            let earlier = chunk.pairs.into_iter().filter(|pair| pair.record.create_revision < create_revision);
-            last = earlier.map(|pair| (pair.record.create_revision, pair.key)).chain(last).max();
-            rest = chunk.next.map(|next| keys.starting_at(next));
-        }
-        last.map(|(_, key)| (key, view.revision()))
+    async fn before(&self, queue: &KeyRange, create_revision: u64) -> Option<(Bytes, u64)> {
+        let rank = |pair: &Pair| Some(pair.record.create_revision).filter(|created| *created < create_revision);
+        self.highest(queue, rank).await.map(|(pair, revision)| (pair.key, revision))
     }
 
     /// Returns the oldest key in the queue, which belongs to the current lock holder or leader.
-    pub(super) fn first(&self, queue: &KeyRange) -> Option<crate::store::Pair> {
-        let view = self.node.store().pin();
-        let (mut first, mut rest) = (None::<crate::store::Pair>, Some(queue.clone()));
-        while let Some(keys) = rest {
-            let chunk = view.scan(&keys, ChunkLimit::default());
-            first = chunk.pairs.into_iter().chain(first).min_by_key(|pair| pair.record.create_revision);
-            rest = chunk.next.map(|next| keys.starting_at(next));
+    pub(super) async fn first(&self, queue: &KeyRange) -> Option<Pair> {
+        self.highest(queue, |pair| Some(u64::MAX - pair.record.create_revision)).await.map(|(pair, _)| pair)
+    }
+
+    /// Reads the queue in slices, and returns the pair with the highest rank and the revision that was read.
+    async fn highest(&self, queue: &KeyRange, rank: impl Fn(&Pair) -> Option<u64>) -> Option<(Pair, u64)> {
+        let view = self.node.store().view(0).expect("the latest revision is always available");
+        let mut highest = None::<(u64, Pair)>;
+        for (number, pairs) in view.chunks(queue.clone()).enumerate() {
+            if number > 0 {
+                yield_now().await;
+            }
+            let ranked = pairs.into_iter().filter_map(|pair| Some((rank(&pair)?, pair)));
+            // Of equal ranks, the smallest key wins.
+            highest = highest.into_iter().chain(ranked).min_by_key(|(rank, _)| Reverse(*rank));
         }
-        first
+        highest.map(|(_, pair)| (pair, view.revision()))
     }
 }
 
 /// Guard that deletes a queue entry when dropped, unless `stay` was called.
 struct Leaving<'a> {
     etcd: &'a Etcd,
-    place: Option<QueuedKey>,
+    entry: Option<QueuedKey>,
 }
 
 impl Leaving<'_> {
     fn stay(mut self) {
-        self.place = None;
+        self.entry = None;
     }
 }
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
-        let Some(QueuedKey { key, create_revision, .. }) = self.place.take() else { return };
+        let Some(QueuedKey { key, create_revision, .. }) = self.entry.take() else { return };
         let etcd = self.etcd.clone();
         self.etcd.node.tasks().spawn(async move {
             let deadline = Instant::now() + etcd.node.limits().request_timeout;

@@ -1,35 +1,142 @@
 //! Implements etcd's `Range` call, which reads a single key or a range of keys.
+//!
+//! The response is one gRPC message, which begins with its length. A large range is therefore read twice from the same
+//! view: once to measure it, and once to send it in pieces. Only a range that must be sorted is held in memory.
 
+use std::iter;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
 use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use mokv_proto::etcd::mvccpb::KeyValue;
+use prost::Message;
 use tokio::task::yield_now;
-use tokio::time::Instant;
-use tonic::Status;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
 
+use super::walk::{Filter, Walk, limit_of, needs_sorting};
 use super::{Etcd, error, pair, range};
-use crate::node::{Consistency, Freshness};
+use crate::node::account::Part;
+use crate::rpc::call::bill::Bill;
+use crate::rpc::call::held_view::{CHUNK, HeldView};
+use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::{Asker, Needs};
-use crate::store::{ChunkLimit, KeyRange, View};
+use crate::store::{KeyRange, View};
+
+/// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
+pub(super) const PAIR_BYTES: usize = 256;
+
+/// Sorting or converting a pair takes about as long as formatting this many bytes. See [`Bill::compute`].
+pub(super) const PAIR_WORK: usize = 32;
+
+/// What a first pass over a range has found.
+#[derive(Default)]
+pub(super) struct Survey {
+    pairs: usize,
+    /// The encoded size of the pairs.
+    length: usize,
+    /// The largest total size of the keys of a chunk. A pair keeps the keys of its whole chunk alive.
+    key_bytes_max: usize,
+    /// The number of values whose length has 0, 1, 2... binary digits.
+    value_sizes: [usize; 25],
+}
+
+impl Survey {
+    fn add(&mut self, piece: &RangeResponse) {
+        self.pairs += piece.kvs.len();
+        self.length += piece.encoded_len();
+        self.key_bytes_max = self.key_bytes_max.max(piece.kvs.iter().map(|kv| kv.key.len()).sum());
+        for kv in &piece.kvs {
+            let digits = (usize::BITS - kv.value.len().leading_zeros()) as usize;
+            self.value_sizes[digits.min(self.value_sizes.len() - 1)] += 1;
+        }
+    }
+
+    /// Returns an upper bound for the total size of any `count` values.
+    fn largest_values(&self, mut count: usize) -> usize {
+        let of_each_size = self.value_sizes.iter().enumerate().rev().map(|(digits, values)| {
+            let taken = count.min(*values);
+            count -= taken;
+            taken << digits
+        });
+        of_each_size.sum()
+    }
+
+    /// Reads to the end of the range.
+    async fn finish(&mut self, view: &mut HeldView, walk: &mut Walk, deadline: Instant) -> Result<(), Status> {
+        while !walk.is_over() {
+            pause(view, deadline).await?;
+            self.add(&piece(view.read(|view| walk.step(view))?));
+        }
+        Ok(())
+    }
+
+    /// Returns the memory that [`collect`] needs for the request.
+    pub(super) async fn bytes_to_collect(
+        view: &mut HeldView,
+        keys: KeyRange,
+        request: &RangeRequest,
+        deadline: Instant,
+    ) -> Result<usize, Status> {
+        let (mut survey, mut walk) = (Self::default(), Walk::new(keys, request));
+        survey.add(&piece(view.read(|view| walk.step(view))?));
+        survey.finish(view, &mut walk, deadline).await?;
+        let kept = survey.pairs.min(kept_max(request));
+        Ok(kept * PAIR_BYTES + survey.length.min(kept * survey.key_bytes_max + survey.largest_values(kept)))
+    }
+}
 
 impl Etcd {
     pub(super) async fn read(
         &self,
         asker: &Asker,
+        bill: &Bill,
         request: RangeRequest,
         deadline: Instant,
-    ) -> Result<RangeResponse, Status> {
+    ) -> Result<Large<RangeResponse>, Status> {
         check(&request)?;
-        self.barrier(freshness(request.serializable), deadline).await?;
+        self.key_barrier(request.serializable, deadline).await?;
         if request.range_end.is_empty() && request.revision <= 0 {
-            return self.look_up(asker, request);
+            return self.look_up(asker, request).map(Large::Whole);
         }
+        Box::pin(self.read_range(asker, bill, request, deadline)).await
+    }
+
+    async fn read_range(
+        &self,
+        asker: &Asker,
+        bill: &Bill,
+        request: RangeRequest,
+        deadline: Instant,
+    ) -> Result<Large<RangeResponse>, Status> {
         let keys = range(&request.key, &request.range_end);
-        let view = self.view(asker, &keys, request.revision)?;
+        let view = self.view(asker, bill, &keys, request.revision).await?;
         let newest = self.node.store().revision().max(view.revision());
-        let mut response = collect(&view, keys, &request, deadline).await?;
-        response.header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
-        Ok(response)
+        let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
+        let mut view = HeldView::new(self.node.clone(), view, None);
+        if needs_sorting(&request) {
+            let bytes = Survey::bytes_to_collect(&mut view, keys.clone(), &request, deadline).await?;
+            view.guard();
+            reserve(bill, bytes, deadline).await?;
+            let sorted = collect(bill, &mut view, keys, &request, deadline).await?;
+            return Ok(in_pieces(RangeResponse { header, ..sorted }));
+        }
+        let start = Walk::new(keys, &request);
+        let (mut survey, mut walk) = (Survey::default(), start.clone());
+        let first = piece(view.read(|view| walk.step(view))?);
+        // Keep the pairs only if they are all there is, and can be encoded without waiting.
+        if walk.is_over() && !bill.payer().is_waiting(Part::Responses) {
+            return Ok(Large::Whole(RangeResponse { header, kvs: first.kvs, ..ending(&walk) }));
+        }
+        survey.add(&first);
+        drop(first);
+        view.guard();
+        survey.finish(&mut view, &mut walk, deadline).await?;
+        let (head, end) = (RangeResponse { header, ..RangeResponse::default() }, ending(&walk));
+        let length = head.encoded_len() + survey.length + end.encoded_len();
+        let pieces = stream::iter([Ok(head)]).chain(pieces(view, start)).chain(stream::iter([Ok(end)]));
+        Ok(Large::Pieces { length, pieces: pieces.boxed() })
     }
 
     /// Reads a single key at the latest revision.
@@ -48,21 +155,21 @@ impl Etcd {
         self.node.let_in(asker, needs).map(drop).map_err(|error| error::status(&error))
     }
 
-    /// Returns a view of the store at `revision`, or at the latest revision if `revision` is not positive. Fails if the
+    /// Returns a view of `keys` at `revision`, or at the latest revision if `revision` is not positive. Fails if the
     /// caller may not read `keys`.
-    pub(super) fn view(&self, asker: &Asker, keys: &KeyRange, revision: i64) -> Result<View, Status> {
+    pub(super) async fn view(
+        &self,
+        asker: &Asker,
+        bill: &Bill,
+        keys: &KeyRange,
+        revision: i64,
+    ) -> Result<View, Status> {
         let revision = u64::try_from(revision).unwrap_or(0);
         let is_given_up = revision > 0 && revision < self.node.store().compacted();
         let view = self.node.store().view(revision).map_err(|error| error::view(&error));
         self.let_in(asker, || Needs::read(keys.clone()))?;
-        if is_given_up { Err(error::compacted()) } else { view }
+        if is_given_up { Err(error::compacted()) } else { bill.index(view?, keys).await }
     }
-}
-
-/// Maps etcd's `serializable` flag to a read consistency level.
-pub(super) fn freshness(is_serializable: bool) -> Freshness {
-    let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
-    Freshness { consistency, ..Freshness::LINEARIZABLE }
 }
 
 pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
@@ -75,69 +182,97 @@ pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns whether the whole range must be read despite the limit, because the request sorts or filters the results.
-pub(super) fn needs_all(request: &RangeRequest) -> bool {
-    let filters =
-        [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
-    request.sort_order() != SortOrder::None || filters.iter().any(|revision| *revision != 0)
+pub(super) fn piece(kvs: Vec<KeyValue>) -> RangeResponse {
+    RangeResponse { kvs, ..RangeResponse::default() }
 }
 
-/// Returns how many keys to fetch for the request, where 0 means all. One key beyond the limit is fetched to determine
-/// the response's `more` flag.
-pub(super) fn looked_at(request: &RangeRequest) -> u64 {
-    match u64::try_from(request.limit) {
-        Ok(limit @ 1..) if !needs_all(request) => limit + 1,
-        _ => 0,
+/// Returns the fields of the response that are known only at the end of a walk.
+pub(super) fn ending(walk: &Walk) -> RangeResponse {
+    RangeResponse { more: walk.more, count: walk.count.cast_signed(), ..RangeResponse::default() }
+}
+
+/// Lets other tasks run between two chunks.
+async fn pause(view: &mut HeldView, deadline: Instant) -> Result<(), Status> {
+    view.guard();
+    yield_now().await;
+    if Instant::now() >= deadline { Err(error::timed_out()) } else { Ok(()) }
+}
+
+fn pieces(view: HeldView, walk: Walk) -> Responses<RangeResponse> {
+    let pieces = stream::try_unfold((view, walk), async |(view, mut walk)| {
+        while walk.has_pairs() {
+            let kvs = view.read(|view| walk.step(view))?;
+            if !kvs.is_empty() {
+                return Ok(Some((piece(kvs), (view, walk))));
+            }
+            yield_now().await;
+        }
+        Ok(None)
+    });
+    pieces.boxed()
+}
+
+/// Splits a large response that is in memory, so that it is never encoded as a whole.
+fn in_pieces(mut response: RangeResponse) -> Large<RangeResponse> {
+    let length = response.encoded_len();
+    if length <= CHUNK.bytes_max {
+        return Large::Whole(response);
     }
+    let head = RangeResponse { header: response.header.take(), ..RangeResponse::default() };
+    let kvs = std::mem::take(&mut response.kvs).into_iter().map(|kv| piece(vec![kv]));
+    Large::Pieces { length, pieces: stream::iter(iter::once(head).chain(kvs).chain([response]).map(Ok)).boxed() }
 }
 
-/// Reads a key range from `view` in chunks and builds the complete response.
+/// Reserves memory for pairs that must be collected. Refuses at once if they could never fit.
+pub(super) async fn reserve(bill: &Bill, bytes: usize, deadline: Instant) -> Result<(), Status> {
+    let bytes_max = bill.payer().account().single_bytes_max();
+    if bytes > bytes_max {
+        let reason = format!(
+            "the result needs {} MiB of memory, and a request may use {} MiB: set a limit, read in pages, or use Range \
+             or RangeStream in key order, which can return any number of keys",
+            bytes.div_ceil(1 << 20),
+            bytes_max >> 20
+        );
+        return Err(error::error(Code::ResourceExhausted, &reason));
+    }
+    timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| error::timed_out())
+}
+
+/// Returns how many pairs [`collect`] gathers before it drops those beyond the limit.
+fn kept_max(request: &RangeRequest) -> usize {
+    usize::try_from(limit_of(request)).unwrap_or(usize::MAX).saturating_mul(2).saturating_add(CHUNK.entries_max)
+}
+
+/// Builds a whole response in memory, without its header. The memory must be reserved already.
 pub(super) async fn collect(
-    view: &View,
+    bill: &Bill,
+    view: &mut HeldView,
     keys: KeyRange,
     request: &RangeRequest,
     deadline: Instant,
 ) -> Result<RangeResponse, Status> {
-    let wanted = match looked_at(request) {
-        _ if request.count_only => 0,
-        0 => usize::MAX,
-        limit => usize::try_from(limit).unwrap_or(usize::MAX),
-    };
-    let (mut kvs, mut count, mut rest) = (Vec::new(), 0, Some(keys));
-    while let Some(keys) = rest {
-        let next = if kvs.len() < wanted {
-            let chunk = view.scan(&keys, ChunkLimit::default());
-            count += chunk.pairs.len() as u64;
-            kvs.extend(chunk.pairs.into_iter().map(|found| pair(found.key, found.record)));
-            chunk.next
-        } else {
-            let (more, next) = view.count(&keys, ChunkLimit::default());
-            count += more;
-            next
-        };
-        rest = next.map(|next| keys.starting_at(next));
-        if rest.is_some() {
-            if Instant::now() >= deadline {
-                return Err(error::timed_out());
-            }
-            yield_now().await;
+    let (mut walk, mut kvs, mut more) = (Walk::new(keys, request), Vec::new(), false);
+    loop {
+        kvs.append(&mut view.read(|view| walk.step(view))?);
+        if needs_sorting(request) && (walk.is_over() || kvs.len() >= kept_max(request)) {
+            // Keep the values until the end, because they may be sorted again.
+            let request = RangeRequest { keys_only: request.keys_only && walk.is_over(), ..request.clone() };
+            let is_cut;
+            (kvs, is_cut) = bill.compute(kvs.len() * PAIR_WORK, move || arrange(kvs, &request)).await?;
+            more |= is_cut;
         }
+        if walk.is_over() {
+            return Ok(RangeResponse { kvs, more: more || walk.more, ..ending(&walk) });
+        }
+        pause(view, deadline).await?;
     }
-    kvs.truncate(wanted);
-    let (kvs, more) = arrange(kvs, request);
-    Ok(RangeResponse { header: None, kvs, more, count: count.cast_signed() })
 }
 
 /// Applies the request's filters, sort order and limit, in that order. Also returns whether the limit removed any
 /// results.
 pub(super) fn arrange(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> (Vec<KeyValue>, bool) {
-    let is_within = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
-    if needs_all(request) {
-        kvs.retain(|kv| {
-            is_within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
-                && is_within(kv.create_revision, request.min_create_revision, request.max_create_revision)
-        });
-    }
+    let filter = Filter::of(request);
+    kvs.retain(|kv| filter.admits(kv));
     let is_descending = request.sort_order() == SortOrder::Descend;
     // Skip sorting for ascending key order, because the results are already in that order. The sort is stable, so ties
     // keep their key order.
@@ -153,17 +288,18 @@ pub(super) fn arrange(mut kvs: Vec<KeyValue>, request: &RangeRequest) -> (Vec<Ke
             if is_descending { order.reverse() } else { order }
         });
     }
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let limit = usize::try_from(limit_of(request)).unwrap_or(usize::MAX);
     let more = kvs.len() > limit;
     kvs.truncate(limit);
     if request.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value.clear());
+        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
     (kvs, more)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::walk::looked_at;
     use super::*;
 
     fn kvs() -> Vec<KeyValue> {

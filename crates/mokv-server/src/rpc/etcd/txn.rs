@@ -14,13 +14,17 @@ use mokv_proto::internal::compare::{Operator, Target};
 use mokv_proto::internal::txn_op::Op as Meant;
 use mokv_proto::internal::txn_result::Result as Outcome;
 use mokv_proto::internal::{self, TxnOutcome, TxnResult};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::commands::{delete, set};
-use super::range::{arrange, collect, looked_at};
+use super::range::{Survey, arrange, collect};
+use super::walk::looked_at;
 use super::{Etcd, error, pair_of_outcome, range};
 use crate::node::Limits;
+use crate::rpc::call::bill::Bill;
+use crate::rpc::call::held_view::HeldView;
 use crate::store::access::Asker;
 use crate::store::command::Op;
 
@@ -178,6 +182,7 @@ impl<'a> Writes<'a> {
 
 /// Results of a transaction's reads at past revisions. These reads are served locally and do not go through the Raft
 /// log.
+#[derive(Default)]
 pub(super) struct Past {
     /// The read results of both branches, in request order.
     found: VecDeque<RangeResponse>,
@@ -187,6 +192,36 @@ pub(super) struct Past {
 }
 
 impl Past {
+    pub(super) fn is_read_by(request: &TxnRequest) -> bool {
+        !reads_of_past(&request.success).is_empty() || !reads_of_past(&request.failure).is_empty()
+    }
+
+    /// Returns the memory that [`Past::read`] needs. A read of an unavailable revision needs none.
+    pub(super) async fn bytes(
+        etcd: &Etcd,
+        asker: &Asker,
+        bill: &Bill,
+        request: &TxnRequest,
+        deadline: Instant,
+    ) -> Result<usize, Status> {
+        let mut bytes = 0;
+        for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
+            let keys = range(&request.key, &request.range_end);
+            let view = match etcd.view(asker, bill, &keys, request.revision).await {
+                Err(unavailable) if unavailable.code() == Code::OutOfRange => continue,
+                view => view?,
+            };
+            let mut view = HeldView::new(etcd.node.clone(), view, None);
+            bytes += Survey::bytes_to_collect(&mut view, keys, request, deadline).await?;
+            // The caller will refuse the request, so there is no need to measure the rest.
+            if bytes > etcd.node.account().single_bytes_max() {
+                break;
+            }
+            yield_now().await;
+        }
+        Ok(bytes)
+    }
+
     /// Performs the transaction's historical reads (those that specify a revision) before the transaction runs.
     ///
     /// If a requested revision is unavailable, the branch that reads it must fail without writing anything. That
@@ -194,13 +229,14 @@ impl Past {
     pub(super) async fn read(
         etcd: &Etcd,
         asker: &Asker,
+        bill: &Bill,
         request: &TxnRequest,
         txn: &mut internal::Txn,
         deadline: Instant,
     ) -> Result<Self, Status> {
         let (success, failure) = (reads_of_past(&request.success), reads_of_past(&request.failure));
-        let then = read_list(etcd, asker, &success, deadline).await;
-        let otherwise = read_list(etcd, asker, &failure, deadline).await;
+        let then = read_list(etcd, asker, bill, &success, deadline).await;
+        let otherwise = read_list(etcd, asker, bill, &failure, deadline).await;
         let nothing = |reads: &[&RangeRequest]| vec![RangeResponse::default(); reads.len()];
         let (then, otherwise, missing) = match (then, otherwise) {
             (Ok(then), Ok(otherwise)) => (then, otherwise, None),
@@ -230,14 +266,19 @@ impl Past {
 async fn read_list(
     etcd: &Etcd,
     asker: &Asker,
+    bill: &Bill,
     reads: &[&RangeRequest],
     deadline: Instant,
 ) -> Result<Vec<RangeResponse>, Status> {
     let mut found = Vec::new();
     for request in reads {
         let keys = range(&request.key, &request.range_end);
-        let view = etcd.view(asker, &keys, request.revision)?;
-        found.push(collect(&view, keys, request, deadline).await?);
+        let mut view = HeldView::new(etcd.node.clone(), etcd.view(asker, bill, &keys, request.revision).await?, None);
+        if Instant::now() >= deadline {
+            return Err(error::timed_out());
+        }
+        found.push(collect(bill, &mut view, keys, request, deadline).await?);
+        yield_now().await;
     }
     Ok(found)
 }
@@ -273,6 +314,17 @@ pub(super) fn response(
     let succeeded = outcome.succeeded;
     let responses = ResponseBuilder { past, seen: before, after }.list_done(request, outcome);
     TxnResponse { header: Some(header), succeeded, responses }
+}
+
+/// Returns the number of pairs in the ranges of a result.
+pub(super) fn pairs(outcome: &TxnOutcome) -> usize {
+    let pairs = outcome.results.iter().map(|result| match &result.result {
+        Some(Outcome::Scan(found)) => found.pairs.len(),
+        Some(Outcome::DeleteRange(range)) => range.previous.len(),
+        Some(Outcome::Txn(nested)) => pairs(nested),
+        _ => 0,
+    });
+    pairs.sum()
 }
 
 fn has_written(result: &TxnResult) -> bool {

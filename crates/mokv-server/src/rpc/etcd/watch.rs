@@ -8,22 +8,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture};
-use futures_util::stream::{self, BoxStream, FuturesUnordered};
+use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, StreamExt};
 use mokv_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use mokv_proto::etcd::etcdserverpb::watch_server::Watch;
 use mokv_proto::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv_proto::etcd::mvccpb::event::EventType;
 use mokv_proto::etcd::mvccpb::{Event, KeyValue};
 use tokio::sync::watch as tokio_watch;
+use tokio::task::yield_now;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
+use super::range::PAIR_BYTES;
 use super::{Etcd, error, pair, range};
+use crate::node::account::{CALL_BYTES, Part, Reservation};
 use crate::node::watches::{WatchError, Watcher};
 use crate::rpc::call::audit::Client;
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::incoming::Requests;
+use crate::rpc::call::outgoing::Responses;
 use crate::rpc::kv::watch::{Reading, at};
 use crate::store::{Change, Changes, Compacted};
 
@@ -33,20 +38,27 @@ const CALL: &str = "etcdserverpb.Watch/Watch";
 /// The watch ID used in responses that do not belong to a specific watch.
 const NO_WATCH: i64 = -1;
 
+/// Up to this many watches of a stream run without taking turns of their own.
+const FEW_WATCHES: usize = 16;
+
 /// Interval between progress notifications for an idle watch. This is the interval that Kubernetes expects.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-#[tonic::async_trait]
-impl Watch for Etcd {
-    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
-
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+/// The handlers of the methods. See `routes.rs`.
+impl Etcd {
+    pub(in crate::rpc) async fn watch(
+        &self,
+        request: Request<Requests<WatchRequest>>,
+    ) -> Result<Response<Responses<WatchResponse>>, Status> {
         self.ready(self.deadline(request.metadata())).await?;
         let client = Client::new(asker_of(request.extensions()), request.extensions().get());
-        let (ask, _) = tokio_watch::channel(());
+        let (bill, (ask, _)) = (Bill::of(request.extensions()), tokio_watch::channel(()));
+        bill.keep_until_end(0)?;
         let watches = Watches {
             etcd: self.clone(),
             client,
+            bill,
+            sending: None,
             requests: Some(request.into_inner()),
             running: BTreeMap::new(),
             next_id: 0,
@@ -56,7 +68,7 @@ impl Watch for Etcd {
             progress: None,
             is_over: false,
         };
-        Ok(Response::new(stream::unfold(watches, Watches::next).boxed()))
+        Ok(Response::new(stream::unfold(Box::new(watches), Watches::next).boxed()))
     }
 }
 
@@ -64,12 +76,15 @@ impl Watch for Etcd {
 struct Watches {
     etcd: Etcd,
     client: Client,
+    bill: Bill,
+    /// Memory of the large revision that is being sent.
+    sending: Option<Reservation>,
     /// Incoming requests. `None` once the client has closed its side of the stream, which leaves existing watches
     /// running.
-    requests: Option<Streaming<WatchRequest>>,
+    requests: Option<Requests<WatchRequest>>,
     running: BTreeMap<i64, AbortHandle>,
     next_id: i64,
-    news: FuturesUnordered<Abortable<BoxFuture<'static, (One, Update)>>>,
+    news: FuturesUnordered<Abortable<News>>,
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
     /// Signals every watch on the stream to report its progress.
@@ -77,6 +92,9 @@ struct Watches {
     progress: Option<Progress>,
     is_over: bool,
 }
+
+/// A watch that is waiting for its next update.
+type News = BoxFuture<'static, (Box<One>, Update)>;
 
 /// A client's progress request that is waiting for all watches to report their revision.
 struct Progress {
@@ -90,7 +108,7 @@ struct Progress {
 enum Woken {
     Update(Box<One>, Update),
     /// The client's next request, or `None` if the request stream has ended.
-    Request(Option<WatchRequest>),
+    Request(Option<Result<WatchRequest, Status>>),
     Stopping,
 }
 
@@ -107,18 +125,21 @@ enum Update {
     /// through the events of one revision.
     Asked(Option<u64>),
     Compacted(Compacted),
+    /// The events of this revision could never fit into one response.
+    TooLarge(u64),
     Refused(Status),
     Stopping,
 }
 
 impl Watches {
-    async fn next(mut self) -> Option<(Result<WatchResponse, Status>, Self)> {
+    async fn next(mut self: Box<Self>) -> Option<(Result<WatchResponse, Status>, Box<Self>)> {
         let mut stopping = self.etcd.stopping.clone();
         while !self.is_over {
             if let Some(answer) = self.ready.pop_front() {
                 return Some((Ok(answer), self));
             }
-            let Self { requests, news, .. } = &mut self;
+            self.sending = None;
+            let Self { requests, news, .. } = &mut *self;
             let request = async {
                 match requests {
                     Some(requests) => requests.next().await,
@@ -130,22 +151,30 @@ impl Watches {
                 _ = stopping.wait_for(|stopping| *stopping) => Woken::Stopping,
                 // Handle requests before events, so that a large backlog of events cannot delay creating or cancelling
                 // a watch.
-                request = request => Woken::Request(request.and_then(Result::ok)),
+                request = request => Woken::Request(request),
                 Some(news) = news.next(), if !news.is_empty() => match news {
                     Ok((_, Update::Stopping)) => Woken::Stopping,
-                    Ok((one, news)) => Woken::Update(Box::new(one), news),
+                    Ok((one, news)) => Woken::Update(one, news),
                     // Skip a watch that has been cancelled.
                     Err(_) => continue,
                 },
             };
             match woken {
-                Woken::Update(one, news) => self.take(*one, news),
-                Woken::Request(Some(request)) => self.answer(request).await,
+                Woken::Update(one, news) => self.take(one, news),
+                Woken::Request(Some(Ok(request))) => Box::pin(self.answer(request)).await,
+                Woken::Request(Some(Err(refusal))) => {
+                    self.is_over = true;
+                    return Some((Err(error::translated(&refusal)), self));
+                }
                 Woken::Request(None) => self.requests = None,
                 Woken::Stopping => {
                     self.is_over = true;
                     return Some((Err(error::stopping()), self));
                 }
+            }
+            // Requests without a response and filtered events would not end this poll, and thousands may follow.
+            if self.ready.is_empty() {
+                yield_now().await;
             }
         }
         None
@@ -172,7 +201,10 @@ impl Watches {
         }
     }
 
-    async fn create(&mut self, create: WatchCreateRequest) {
+    async fn create(&mut self, mut create: WatchCreateRequest) {
+        // Slices of the request would keep the connection's whole read buffer alive.
+        (create.key, create.range_end) =
+            (Bytes::copy_from_slice(&create.key), Bytes::copy_from_slice(&create.range_end));
         let refuse = |reason: &str| WatchResponse {
             header: self.etcd.present_header(),
             watch_id: NO_WATCH,
@@ -199,6 +231,13 @@ impl Watches {
             let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
             return self.ready.push_back(refuse(reason));
         }
+        let kept = match self.bill.keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len())) {
+            Ok(kept) => kept,
+            Err(refusal) => {
+                self.bill.report_refusal(&refusal);
+                return self.ready.push_back(refuse("etcdserver: too many requests"));
+            }
+        };
         let store = self.etcd.node.store();
         let newest = store.revision();
         let start = u64::try_from(create.start_revision).unwrap_or(0);
@@ -208,8 +247,9 @@ impl Watches {
             Some(compacted) => Err(Compacted { oldest: compacted - 1 }),
             None => self.etcd.node.watches().go_on(&keys, after).await,
         };
-        let watcher = begin.map(|after| self.etcd.node.watches().watch(keys, after));
-        if matches!(watcher, Ok(Err(_))) {
+        let watcher = begin.map(|after| self.etcd.node.watch(&self.client.asker, keys, after));
+        if let Ok(Err(too_many)) = &watcher {
+            self.bill.report(&format!("refused: {too_many}"));
             return self.ready.push_back(refuse("etcdserver: too many requests"));
         }
         let id = match create.watch_id {
@@ -230,8 +270,19 @@ impl Watches {
             Ok(Ok(watcher)) => {
                 let progress_at = create.progress_notify.then(|| Instant::now() + PROGRESS_INTERVAL);
                 let asked = self.ask.subscribe();
-                let parts = Vec::new();
-                self.run(One { id, create, reading, watcher, asked, progress_at, parts });
+                let (parts, bill) = (Vec::new(), self.bill.clone());
+                self.run(Box::new(One {
+                    id,
+                    create,
+                    reading,
+                    watcher,
+                    asked,
+                    progress_at,
+                    parts,
+                    bill,
+                    gathered: None,
+                    _kept: kept,
+                }));
             }
             Ok(Err(_)) => {}
             Err(compacted) => self.ready.push_back(self.compacted(id, compacted)),
@@ -246,10 +297,15 @@ impl Watches {
         WatchResponse { header, watch_id, canceled: true, compact_revision: first.cast_signed(), ..Default::default() }
     }
 
-    fn run(&mut self, one: One) {
+    fn run(&mut self, one: Box<One>) {
         let (abort, registration) = AbortHandle::new_pair();
         self.running.insert(one.id, abort);
-        self.news.push(Abortable::new(one.news().boxed(), registration));
+        // A few watches cannot make one poll long, and timing them would slow down every event.
+        let news = match self.running.len() > FEW_WATCHES {
+            true => self.bill.clone().in_turns(one.news().boxed()),
+            false => one.news().boxed(),
+        };
+        self.news.push(Abortable::new(news, registration));
     }
 
     fn forget_progress_of(&mut self, id: i64) {
@@ -270,12 +326,13 @@ impl Watches {
         }
     }
 
-    fn take(&mut self, one: One, news: Update) {
+    fn take(&mut self, mut one: Box<One>, news: Update) {
         let id = one.id;
         let mut answer = WatchResponse { watch_id: id, ..WatchResponse::default() };
         match news {
             Update::Changes { events, seen, is_part } => {
                 self.etcd.node.watches().count_events(events.len());
+                self.sending = one.gathered.take();
                 if !events.is_empty() || one.create.fragment {
                     answer.header = Some(self.etcd.header(seen + u64::from(is_part)));
                     (answer.events, answer.fragment) = (events, is_part);
@@ -301,6 +358,15 @@ impl Watches {
                 self.running.remove(&id);
                 self.forget_progress_of(id);
                 return self.ready.push_back(self.compacted(id, compacted));
+            }
+            // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
+            Update::TooLarge(revision) => {
+                let reason = "one revision has more events than this node can hold in memory: set fragment";
+                self.bill.report(&format!("cancelled: {reason}"));
+                self.running.remove(&id);
+                self.forget_progress_of(id);
+                let cancelled = self.compacted(id, Compacted { oldest: revision });
+                return self.ready.push_back(WatchResponse { cancel_reason: reason.into(), ..cancelled });
             }
             Update::Refused(refused) => {
                 self.client.note_refusal(CALL, &refused);
@@ -328,10 +394,15 @@ struct One {
     progress_at: Option<Instant>,
     /// Events buffered until the rest of their revision has been read.
     parts: Vec<Event>,
+    bill: Bill,
+    /// Memory for `parts`.
+    gathered: Option<Reservation>,
+    /// Memory for the watch itself.
+    _kept: Reservation,
 }
 
 impl One {
-    async fn news(mut self) -> (Self, Update) {
+    async fn news(mut self: Box<Self>) -> (Box<Self>, Update) {
         let news = loop {
             enum Woken {
                 Refused(Status),
@@ -360,6 +431,10 @@ impl One {
                     if !is_part || self.create.fragment {
                         break Update::Changes { events: std::mem::take(&mut self.parts), seen, is_part };
                     }
+                    if self.gathered.is_none() && !Box::pin(self.reserve_revision()).await {
+                        break Update::TooLarge(seen + 1);
+                    }
+                    yield_now().await;
                 }
                 Woken::Asked => break Update::Asked(self.watcher.progress().filter(|_| self.parts.is_empty())),
                 Woken::Idle => {
@@ -374,6 +449,19 @@ impl One {
             self.progress_at = self.create.progress_notify.then(|| Instant::now() + PROGRESS_INTERVAL);
         }
         (self, news)
+    }
+
+    /// Reserves memory for the rest of a revision that must be sent in one response. Returns `false` if it could never
+    /// fit.
+    async fn reserve_revision(&mut self) -> bool {
+        let size = self.watcher.rest_of_revision().await;
+        let values = if self.create.prev_kv { size.value_bytes } else { 0 };
+        let bytes = (size.keys as usize + self.parts.len()) * 2 * PAIR_BYTES + (size.key_bytes + values) as usize;
+        let fits = bytes <= self.bill.payer().account().single_bytes_max();
+        if fits {
+            self.gathered = Some(self.bill.payer().reserve(Part::Results, bytes).await);
+        }
+        fits
     }
 
     /// Returns the value that `key` had before the transaction at `revision`. A transaction can write a key more than

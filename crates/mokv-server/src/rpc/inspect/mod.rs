@@ -11,17 +11,19 @@ use futures_util::stream::BoxStream;
 use mokv_proto::inspect::inspect_server::Inspect;
 use mokv_proto::inspect::{
     DiagnoseRequest, DiagnoseResponse, GetBackupRequest, GetBackupResponse, GetUsageRequest, GetUsageResponse,
-    ListLocksRequest, ListLocksResponse, ReadPastRequest, ReadPastResponse, TryBackupRequest, TryBackupResponse,
+    ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse, ReadPastRequest, ReadPastResponse,
+    TryBackupRequest, TryBackupResponse,
 };
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::call::caller::asker_of;
-use super::call::deadline;
+use super::call::{deadline, status};
 use crate::backup::Backup;
-use crate::node::Node;
 use crate::node::diagnosis::Diagnosis;
+use crate::node::{Freshness, Node};
+use crate::store::KeyRange;
 
 /// Implementation of the `Inspect` gRPC service.
 #[derive(Debug, Clone)]
@@ -49,8 +51,9 @@ impl Inspect for InspectService {
     }
 
     async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseResponse>, Status> {
-        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose().await;
-        if !self.node.may_see_fingerprints(&asker_of(request.extensions())) {
+        let asker = asker_of(request.extensions());
+        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(&asker).await;
+        if !self.node.may_see_fingerprints(&asker) {
             nodes.iter_mut().for_each(|node| node.state_hash.clear());
         }
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
@@ -61,6 +64,16 @@ impl Inspect for InspectService {
     async fn get_usage(&self, request: Request<GetUsageRequest>) -> Result<Response<GetUsageResponse>, Status> {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
         usage::usage(&self.node, &asker, request.into_inner(), deadline).await.map(Response::new)
+    }
+
+    async fn list_prefixes(
+        &self,
+        request: Request<ListPrefixesRequest>,
+    ) -> Result<Response<ListPrefixesResponse>, Status> {
+        let barrier = self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline(request.metadata())).await;
+        barrier.map_err(|error| status::from_error(&error))?;
+        let prefixes = usage::limits(&self.node, &asker_of(request.extensions()), &KeyRange::all());
+        Ok(Response::new(ListPrefixesResponse { prefixes }))
     }
 
     async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
-use mokv_proto::inspect::{GetUsageRequest, GetUsageResponse, PrefixUsage};
+use mokv_proto::inspect::{GetUsageRequest, GetUsageResponse, LimitedPrefix, PrefixUsage};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -41,22 +41,20 @@ pub(super) async fn usage(
     // `group` counts the keys of the current subfolder, and `direct` counts the keys outside any subfolder. Those need
     // their own counter, because they can sort between subfolders: `b` comes between `a/1` and `c/1`.
     let (mut direct, mut group) = (Group::new(prefix.into_bytes().into()), None::<Group>);
-    let mut left = Some(range.clone());
-    while let Some(range) = left {
-        let chunk = view.scan(&range, ChunkLimit::default());
-        for pair in &chunk.pairs {
+    for pairs in view.chunks(range.clone()) {
+        for pair in &pairs {
             let bytes = (pair.key.len() + pair.record.value.len()) as u64;
             match grouping.prefix_of(&pair.key) {
                 None => direct.add(bytes),
                 Some(prefix) => {
                     if group.as_ref().is_none_or(|group| group.prefix != prefix) {
-                        largest.add(group.replace(Group::new(prefix)));
+                        // Copy the prefix, so that it does not keep the keys of its chunk in memory.
+                        largest.add(group.replace(Group::new(Bytes::copy_from_slice(&prefix))));
                     }
                     group.iter_mut().for_each(|group| group.add(bytes));
                 }
             }
         }
-        left = chunk.next.map(|next| range.starting_at(next));
         if Instant::now() >= deadline {
             return Err(status::deadline_exceeded());
         }
@@ -64,7 +62,8 @@ pub(super) async fn usage(
     }
     largest.add(group);
     largest.add(Some(direct).filter(|direct| direct.keys > 0));
-    let (reads, writes) = (grouping.reads(node), grouping.writes(node, &range).await);
+    let shown = largest.heap.iter().map(|Reverse(group)| (group.prefix.clone(), 0.0)).collect();
+    let (reads, writes) = (grouping.reads(node), grouping.writes(node, &range, shown).await);
     let items = largest.heap.into_sorted_vec().into_iter().map(|Reverse(Group { bytes, keys, prefix })| PrefixUsage {
         reads_per_second: reads.get(&prefix).copied().unwrap_or(0.0),
         writes_per_second: writes.get(&prefix).copied().unwrap_or(0.0),
@@ -72,7 +71,16 @@ pub(super) async fn usage(
         keys,
         bytes,
     });
-    Ok(GetUsageResponse { items: items.collect(), revision: view.revision() })
+    Ok(GetUsageResponse { items: items.collect(), revision: view.revision(), limits: limits(node, asker, &range) })
+}
+
+/// Returns the prefixes with limits that overlap `range` and that the caller may read.
+pub(super) fn limits(node: &Node, asker: &Asker, range: &KeyRange) -> Vec<LimitedPrefix> {
+    let prefixes = node.store().prefixes().into_iter().filter(|prefix| {
+        let keys = KeyRange::prefix(prefix.rule.prefix.clone());
+        !keys.clone().within(range).is_empty() && node.may(asker, &Needs::read(keys))
+    });
+    prefixes.map(LimitedPrefix::from).collect()
 }
 
 /// Total size and key count for one prefix. Groups are ordered by size.
@@ -137,9 +145,8 @@ impl Grouping {
         })
     }
 
-    /// Estimates the writes per second for each prefix from the last minute of the change history.
-    async fn writes(&self, node: &Node, range: &KeyRange) -> BTreeMap<Bytes, f64> {
-        let mut rates = BTreeMap::new();
+    /// Estimates the writes per second for each prefix in `rates`, from the last minute of the change history.
+    async fn writes(&self, node: &Node, range: &KeyRange, mut rates: BTreeMap<Bytes, f64>) -> BTreeMap<Bytes, f64> {
         let Some((seconds, first)) = node.recent().since() else { return rates };
         let newest = node.store().revision();
         let from = first.max(newest.saturating_sub(CHANGES_MAX)).max(node.store().history().oldest);
@@ -148,7 +155,7 @@ impl Grouping {
         let mut cursor = Cursor::after(from);
         while let Ok(changes) = node.store().changes(cursor, range, ChunkLimit::default()) {
             for change in &changes.changes {
-                *rates.entry(self.group_of(&change.key)).or_default() += 1.0 / seconds.max(1.0);
+                rates.entry(self.group_of(&change.key)).and_modify(|rate| *rate += 1.0 / seconds.max(1.0));
             }
             cursor = changes.next;
             if changes.is_end || cursor.revision() >= newest {

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::status;
 use crate::store::access::Asker;
 use crate::store::{ChunkLimit, KeyRange, View};
@@ -32,6 +33,7 @@ impl Operations {
     pub(super) async fn browse(
         &self,
         asker: &Asker,
+        bill: &Bill,
         request: BrowseRequest,
         deadline: Instant,
     ) -> Result<BrowseResponse, Status> {
@@ -39,7 +41,7 @@ impl Operations {
         let range = convert::range(prefix.clone(), String::new(), String::new(), self.limits())?;
         let freshness = convert::freshness_at(revision, convert::freshness(consistency, min_revision, 0)?);
         self.read_barrier(freshness, deadline).await?;
-        let view = self.view(asker, &range, revision)?;
+        let view = self.view(asker, bill, &range, revision).await?;
         let mut page = Page {
             prefix_bytes: prefix.len(),
             delimiter: delimiter.into_bytes(),
@@ -58,6 +60,10 @@ impl Operations {
                     return Ok(page.answer);
                 }
                 if let Some(folder) = page.folder_of(&pair.key) {
+                    if folder.len() > bytes_left {
+                        return Ok(page.answer);
+                    }
+                    bytes_left -= folder.len();
                     left = page.add_folder(&view, range, folder);
                     break;
                 }

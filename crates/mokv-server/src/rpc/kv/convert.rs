@@ -161,8 +161,8 @@ pub(in crate::rpc) fn freshness(
     max_staleness_ms: u64,
 ) -> Result<Freshness, Invalid> {
     let consistency = match api::Consistency::try_from(consistency) {
-        // `Lease` is a legacy option with the same guarantee as `Linearizable`, so treat both the same way.
-        Ok(api::Consistency::Linearizable | api::Consistency::Lease) => Consistency::Linearizable,
+        Ok(api::Consistency::Linearizable) => Consistency::Linearizable,
+        Ok(api::Consistency::Lease) => Consistency::Lease,
         Ok(api::Consistency::Local) => Consistency::Local,
         Err(_) => return Err(Invalid::new("consistency", format!("unknown consistency level {consistency}"))),
     };
@@ -176,7 +176,7 @@ pub(super) fn freshness_at(revision: u64, freshness: Freshness) -> Freshness {
         // Make a local read wait for the requested revision. Otherwise a lagging node would report that the revision
         // does not exist.
         Consistency::Local => Freshness { min_revision: freshness.min_revision.max(revision), ..freshness },
-        Consistency::Linearizable => freshness,
+        Consistency::Lease | Consistency::Linearizable => freshness,
     }
 }
 
@@ -184,6 +184,7 @@ pub(super) fn freshness_at(revision: u64, freshness: Freshness) -> Freshness {
 pub(in crate::rpc) fn served(consistency: Consistency) -> api::Consistency {
     match consistency {
         Consistency::Linearizable => api::Consistency::Linearizable,
+        Consistency::Lease => api::Consistency::Lease,
         Consistency::Local => api::Consistency::Local,
     }
 }
@@ -216,9 +217,12 @@ pub(super) fn check_bound(field: &'static str, bound: &str, limits: &Limits) -> 
 pub(in crate::rpc) fn check_size(field: &'static str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
     match bytes <= bytes_max {
         true => Ok(()),
-        false => Err(Invalid::new(field, format!("too long: {bytes} bytes, at most {bytes_max} allowed"))),
+        false => Err(Invalid::new(field, format!("{TOO_LONG}: {bytes} bytes, at most {bytes_max} allowed"))),
     }
 }
+
+/// Prefix of the error message for a field that is too large.
+pub(in crate::rpc) const TOO_LONG: &str = "too long";
 
 pub(super) fn check_lease_id(lease_id: u64) -> Result<(), Invalid> {
     match lease_id {
@@ -618,7 +622,7 @@ mod tests {
         let expected = |consistency, max_staleness| Freshness { consistency, min_revision: 5, max_staleness };
         assert_eq!(freshness(0, 5, 0), Ok(expected(Consistency::Linearizable, None)));
         assert_eq!(freshness(1, 5, 250), Ok(expected(Consistency::Local, Some(Duration::from_millis(250)))));
-        assert_eq!(freshness(2, 5, 0), Ok(expected(Consistency::Linearizable, None)));
+        assert_eq!(freshness(2, 5, 0), Ok(expected(Consistency::Lease, None)));
         assert_eq!(freshness(3, 0, 0).expect_err("unknown").field, "consistency");
         let local = expected(Consistency::Local, None);
         assert_eq!(freshness_at(9, local), Freshness { min_revision: 9, ..local }, "should wait for revision 9");

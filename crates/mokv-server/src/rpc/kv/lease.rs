@@ -5,14 +5,15 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, stream};
 use mokv_proto::api;
 use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
 use crate::node::Freshness;
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::status;
-use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs};
 use crate::store::command::Rejection;
 use crate::types::error::RequestError;
@@ -20,6 +21,12 @@ use crate::types::units::millis;
 
 /// Maximum number of in-flight keep-alive requests per stream. At this limit, the server stops reading requests.
 const KEEP_ALIVES_MAX: usize = 256;
+
+/// Memory that a keep-alive takes while it is in flight.
+pub(in crate::rpc) const KEEP_ALIVE_BYTES: usize = 2 << 10;
+
+/// Memory that a key of typical length takes in a list of a lease's keys.
+pub(in crate::rpc) const LISTED_KEY_BYTES: usize = 192;
 
 /// Maximum total size of the keys listed in one `GetLease` response.
 const KEYS_BYTES_MAX: usize = 1 << 20;
@@ -55,6 +62,12 @@ impl Operations {
         Ok(answer)
     }
 
+    /// Returns about how much memory a page of the lease's keys takes.
+    pub(super) fn lease_page_bytes(&self, lease_id: u64) -> usize {
+        let keys = self.node().store().lease(lease_id).map_or(0, |lease| lease.keys);
+        (keys * LISTED_KEY_BYTES).min(8 * KEYS_BYTES_MAX)
+    }
+
     /// Returns one page of the lease's keys, starting after the key `after`. Also returns whether there are more keys.
     async fn lease_keys(
         &self,
@@ -63,25 +76,33 @@ impl Operations {
         after: &str,
         deadline: Instant,
     ) -> Result<(Vec<(String, Bytes)>, bool), Status> {
-        self.read_barrier(Freshness::LINEARIZABLE, deadline).await?;
-        let all = self.node().store().lease_keys(lease_id).ok_or_else(not_found)?;
-        self.let_in(asker, || Needs {
-            lease_keys: all.iter().cloned().map(KeyRange::key).collect(),
-            ..Needs::lease(lease_id)
-        })?;
+        self.node()
+            .read_barrier(Freshness::LINEARIZABLE, deadline)
+            .await
+            .map_err(|error| status::from_error(&error))?;
+        self.let_in(asker, || Needs::lease(lease_id))?;
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        for key in all.into_iter().skip_while(|key| &key[..] <= after.as_bytes()) {
-            bytes += key.len();
-            if bytes > KEYS_BYTES_MAX {
-                return Ok((keys, true));
+        let mut from = if after.is_empty() { Bytes::new() } else { [after.as_bytes(), &[0]].concat().into() };
+        loop {
+            let chunk = self.node().lease_keys(asker, lease_id, from).map_err(|error| status::from_error(&error))?;
+            let Some(last) = chunk.last() else { return Ok((keys, false)) };
+            from = [&last[..], &[0]].concat().into();
+            for key in chunk {
+                bytes += key.len();
+                if bytes > KEYS_BYTES_MAX {
+                    return Ok((keys, true));
+                }
+                keys.push(convert::text(key));
             }
-            keys.push(convert::text(key));
+            yield_now().await;
         }
-        Ok((keys, false))
     }
 
     pub(in crate::rpc) async fn list_leases(&self, deadline: Instant) -> Result<api::ListLeasesResponse, Status> {
-        self.read_barrier(Freshness::LINEARIZABLE, deadline).await?;
+        self.node()
+            .read_barrier(Freshness::LINEARIZABLE, deadline)
+            .await
+            .map_err(|error| status::from_error(&error))?;
         let lease_ids = self.node().store().leases().into_iter().map(|lease| lease.id).collect();
         Ok(api::ListLeasesResponse { lease_ids })
     }
@@ -104,12 +125,14 @@ fn not_found() -> Status {
 pub(in crate::rpc) fn keep_alives(
     operations: Operations,
     asker: Asker,
+    bill: Bill,
     requests: impl Stream<Item = Result<api::KeepLeaseAliveRequest, Status>> + Send + 'static,
     stopping: watch::Receiver<bool>,
 ) -> BoxStream<'static, Result<api::KeepLeaseAliveResponse, Status>> {
     let answers = requests.map(move |request| {
-        let (operations, asker) = (operations.clone(), asker.clone());
+        let (operations, asker, kept) = (operations.clone(), asker.clone(), bill.keep_briefly(KEEP_ALIVE_BYTES));
         async move {
+            let _kept = kept?;
             let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;
             operations.keep_alive(&asker, request.lease_id).await
         }

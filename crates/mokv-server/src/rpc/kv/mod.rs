@@ -2,28 +2,30 @@
 
 mod browse;
 pub(super) mod convert;
-mod lease;
-mod list;
+pub(super) mod lease;
+pub(super) mod list;
 pub(super) mod operations;
 pub(super) mod pipeline;
 mod txn;
 pub(super) mod watch;
 
-use futures_util::stream::BoxStream;
-use mokv_proto::api::kv_server::Kv;
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::api::{self, GetServersResponse, ListRequest, Server};
 use mokv_proto::cluster::{Member, Role};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
-use self::list::{ListStream, Query};
+use self::list::Query;
 use self::operations::Operations;
 use crate::node::Node;
 use crate::rpc::call::audit::Client;
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::held_view::HeldView;
+use crate::rpc::call::incoming::Requests;
+use crate::rpc::call::outgoing::Responses;
 use crate::rpc::call::{deadline, status};
 
 /// Response metadata key for the revision at which a `List` was read.
@@ -60,7 +62,12 @@ impl KvService {
         answer: fn(OperationResult) -> Option<A>,
     ) -> Result<Response<A>, Status> {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        let told = self.operations.run(&asker, operation(request.into_inner()), deadline).await?;
+        let bill = Bill::of(request.extensions());
+        let request = self.operations.check(operation(request.into_inner()))?;
+        if let Some(bytes) = self.operations.result_bytes(&bill, &asker, &request)? {
+            timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| status::too_many_requests())?;
+        }
+        let told = self.operations.answer(&asker, &bill, request, deadline).await?;
         answer(told).map(Response::new).ok_or_else(|| status::internal("the result type does not match the operation"))
     }
 }
@@ -75,86 +82,99 @@ macro_rules! only {
     };
 }
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    type ListStream = ListStream;
-    type WatchStream = watch::WatchStream;
-    type PipelineStream = BoxStream<'static, Result<api::PipelineResponse, Status>>;
-    type KeepLeaseAliveStream = BoxStream<'static, Result<api::KeepLeaseAliveResponse, Status>>;
-
-    async fn get(&self, request: Request<api::GetRequest>) -> Result<Response<api::GetResponse>, Status> {
+/// The handlers of the methods. See `routes.rs`.
+impl KvService {
+    pub(in crate::rpc) async fn get(
+        &self,
+        request: Request<api::GetRequest>,
+    ) -> Result<Response<api::GetResponse>, Status> {
         self.unary(request, Operation::Get, only!(Get)).await
     }
 
-    async fn set(&self, request: Request<api::SetRequest>) -> Result<Response<api::SetResponse>, Status> {
+    pub(in crate::rpc) async fn set(
+        &self,
+        request: Request<api::SetRequest>,
+    ) -> Result<Response<api::SetResponse>, Status> {
         self.unary(request, Operation::Set, only!(Set)).await
     }
 
-    async fn delete(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteResponse>, Status> {
+    pub(in crate::rpc) async fn delete(
+        &self,
+        request: Request<api::DeleteRequest>,
+    ) -> Result<Response<api::DeleteResponse>, Status> {
         self.unary(request, Operation::Delete, only!(Delete)).await
     }
 
-    async fn delete_range(
+    pub(in crate::rpc) async fn delete_range(
         &self,
         request: Request<api::DeleteRangeRequest>,
     ) -> Result<Response<api::DeleteRangeResponse>, Status> {
         self.unary(request, Operation::DeleteRange, only!(DeleteRange)).await
     }
 
-    async fn increment(
+    pub(in crate::rpc) async fn increment(
         &self,
         request: Request<api::IncrementRequest>,
     ) -> Result<Response<api::IncrementResponse>, Status> {
         self.unary(request, Operation::Increment, only!(Increment)).await
     }
 
-    async fn txn(&self, request: Request<api::TxnRequest>) -> Result<Response<api::TxnResponse>, Status> {
+    pub(in crate::rpc) async fn txn(
+        &self,
+        request: Request<api::TxnRequest>,
+    ) -> Result<Response<api::TxnResponse>, Status> {
         self.unary(request, Operation::Txn, only!(Txn)).await
     }
 
-    async fn count(&self, request: Request<api::CountRequest>) -> Result<Response<api::CountResponse>, Status> {
+    pub(in crate::rpc) async fn count(
+        &self,
+        request: Request<api::CountRequest>,
+    ) -> Result<Response<api::CountResponse>, Status> {
         self.unary(request, Operation::Count, only!(Count)).await
     }
 
-    async fn open_session(
+    pub(in crate::rpc) async fn open_session(
         &self,
         request: Request<api::OpenSessionRequest>,
     ) -> Result<Response<api::OpenSessionResponse>, Status> {
         self.unary(request, Operation::OpenSession, only!(OpenSession)).await
     }
 
-    async fn grant_lease(
+    pub(in crate::rpc) async fn grant_lease(
         &self,
         request: Request<api::GrantLeaseRequest>,
     ) -> Result<Response<api::GrantLeaseResponse>, Status> {
         self.unary(request, Operation::GrantLease, only!(GrantLease)).await
     }
 
-    async fn revoke_lease(
+    pub(in crate::rpc) async fn revoke_lease(
         &self,
         request: Request<api::RevokeLeaseRequest>,
     ) -> Result<Response<api::RevokeLeaseResponse>, Status> {
         self.unary(request, Operation::RevokeLease, only!(RevokeLease)).await
     }
 
-    async fn get_lease(
+    pub(in crate::rpc) async fn get_lease(
         &self,
         request: Request<api::GetLeaseRequest>,
     ) -> Result<Response<api::GetLeaseResponse>, Status> {
         self.unary(request, Operation::GetLease, only!(GetLease)).await
     }
 
-    async fn list_leases(
+    pub(in crate::rpc) async fn list_leases(
         &self,
         request: Request<api::ListLeasesRequest>,
     ) -> Result<Response<api::ListLeasesResponse>, Status> {
         self.operations.list_leases(self.deadline(request.metadata())).await.map(Response::new)
     }
 
-    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListStream>, Status> {
+    pub(in crate::rpc) async fn list(
+        &self,
+        request: Request<ListRequest>,
+    ) -> Result<Response<Responses<api::GetResponse>>, Status> {
         let until = self.deadline(request.metadata());
         let deadline = deadline::of_caller(request.metadata());
-        let asker = asker_of(request.extensions());
+        let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
         let request = request.into_inner();
         let ListRequest { prefix, start, end, limit, keys_only, consistency, min_revision, reverse, .. } = request;
         let ListRequest { revision, max_staleness_ms, .. } = request;
@@ -163,47 +183,57 @@ impl Kv for KvService {
         let freshness = convert::freshness_at(revision, freshness);
         let served = self.operations.read_barrier(freshness, until).await?;
 
-        let view = self.operations.view(&asker, &range, revision)?;
+        let view = self.operations.view(&asker, &bill, &range, revision).await?;
         let revision = view.revision();
         let limit = if limit == 0 { u64::MAX } else { limit };
-        let query = Query { range, limit, keys_only, reverse, deadline };
-        let remaining = self.operations.remaining();
-        let mut response = Response::new(ListStream::start(self.node().tasks(), view, query, remaining));
+        let query = Query { range, limit, keys_only, reverse };
+        let view = HeldView::new(self.node().clone(), view, deadline);
+        let mut response = Response::new(list::pairs(view, query, self.operations.remaining()));
         response.metadata_mut().insert(REVISION, revision.into());
         let served = convert::served(served).as_str_name();
         response.metadata_mut().insert(CONSISTENCY, MetadataValue::from_static(served));
         Ok(response)
     }
 
-    async fn watch(&self, request: Request<api::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    pub(in crate::rpc) async fn watch(
+        &self,
+        request: Request<api::WatchRequest>,
+    ) -> Result<Response<watch::WatchStream>, Status> {
         watch::watch(self.node(), request).await
     }
 
-    async fn pipeline(
+    pub(in crate::rpc) async fn pipeline(
         &self,
-        request: Request<Streaming<api::PipelineRequest>>,
-    ) -> Result<Response<Self::PipelineStream>, Status> {
+        request: Request<Requests<api::PipelineRequest>>,
+    ) -> Result<Response<Responses<api::PipelineResponse>>, Status> {
         let given_up = deadline::of_caller(request.metadata());
         let client = Client::new(asker_of(request.extensions()), request.extensions().get());
         let (operations, stopping) = (self.operations.clone(), self.stopping.clone());
-        Ok(Response::new(pipeline::answers(operations, client, request.into_inner(), given_up, stopping)))
+        let bill = Bill::of(request.extensions());
+        Ok(Response::new(pipeline::answers(operations, client, bill, request.into_inner(), given_up, stopping)))
     }
 
-    async fn keep_lease_alive(
+    pub(in crate::rpc) async fn keep_lease_alive(
         &self,
-        request: Request<Streaming<api::KeepLeaseAliveRequest>>,
-    ) -> Result<Response<Self::KeepLeaseAliveStream>, Status> {
+        request: Request<Requests<api::KeepLeaseAliveRequest>>,
+    ) -> Result<Response<Responses<api::KeepLeaseAliveResponse>>, Status> {
         let (operations, stopping) = (self.operations.clone(), self.stopping.clone());
-        let asker = asker_of(request.extensions());
-        Ok(Response::new(lease::keep_alives(operations, asker, request.into_inner(), stopping)))
+        let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
+        Ok(Response::new(lease::keep_alives(operations, asker, bill, request.into_inner(), stopping)))
     }
 
-    async fn browse(&self, request: Request<api::BrowseRequest>) -> Result<Response<api::BrowseResponse>, Status> {
+    pub(in crate::rpc) async fn browse(
+        &self,
+        request: Request<api::BrowseRequest>,
+    ) -> Result<Response<api::BrowseResponse>, Status> {
         let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.operations.browse(&asker, request.into_inner(), deadline).await.map(Response::new)
+        self.operations
+            .browse(&asker, &Bill::of(request.extensions()), request.into_inner(), deadline)
+            .await
+            .map(Response::new)
     }
 
-    async fn get_servers(&self, _: Request<()>) -> Result<Response<GetServersResponse>, Status> {
+    pub(in crate::rpc) async fn get_servers(&self, _: Request<()>) -> Result<Response<GetServersResponse>, Status> {
         let servers = self.node().membership().members().into_iter().map(server).collect();
         Ok(Response::new(GetServersResponse { servers }))
     }
@@ -216,5 +246,6 @@ fn server(member: Member) -> Server {
         rpc_addr: member.rpc_addr,
         is_leader: member.is_leader,
         node_id: member.node_id,
+        zone: member.zone,
     }
 }

@@ -13,10 +13,11 @@ use tonic::Status;
 
 use super::{convert, txn};
 use crate::node::{Consistency, Freshness, Limits, Node};
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::status;
 use crate::store::access::{Asker, Needs};
 use crate::store::command::{self, Command, Outcome, OutcomeResult};
-use crate::store::{ChunkLimit, ClusterTime, KeyRange, View};
+use crate::store::{ChunkLimit, ClusterTime, KeyRange, Lookup, View};
 use crate::types::error::RequestError;
 
 /// An operation that is ready to run. Writes have been validated and converted to commands.
@@ -59,14 +60,15 @@ impl Operations {
         self.node.limits()
     }
 
-    /// Validates and runs a single operation.
-    pub(in crate::rpc) async fn run(
-        &self,
-        asker: &Asker,
-        operation: Operation,
-        deadline: Instant,
-    ) -> Result<OperationResult, Status> {
-        self.answer(asker, self.check(operation)?, deadline).await
+    /// Returns the memory to reserve for the result of a request, if it needs any. Fails if it is too expensive.
+    pub(super) fn result_bytes(&self, bill: &Bill, asker: &Asker, request: &Request) -> Result<Option<usize>, Status> {
+        match request {
+            Request::Write(_, command) => {
+                bill.result_bytes(&self.node, asker, command).map_err(|error| status::from_error(&error))
+            }
+            Request::GetLease(get) if get.keys => Ok(Some(self.lease_page_bytes(get.lease_id))),
+            Request::Get(_) | Request::Count(_) | Request::GetLease(_) => Ok(None),
+        }
     }
 
     /// Validates a write and converts it to a state machine command. Reads are passed through and validated when they
@@ -95,18 +97,21 @@ impl Operations {
     pub(in crate::rpc) async fn answer(
         &self,
         asker: &Asker,
+        bill: &Bill,
         request: Request,
         deadline: Instant,
     ) -> Result<OperationResult, Status> {
         match request {
-            Request::Get(get) => self.get(asker, get, deadline).await.map(OperationResult::Get),
+            Request::Get(get) => self.get(asker, bill, get, deadline).await.map(OperationResult::Get),
             Request::Write(kind, command) => {
                 let written = self.node.write(asker, command, deadline).await;
-                self.told_of(kind, written)
+                self.to_response(kind, written)
             }
             // Box these rare operations. Otherwise their state would increase the size of the future for every get and
             // write.
-            Request::Count(count) => Box::pin(self.count(asker, count, deadline)).await.map(OperationResult::Count),
+            Request::Count(count) => {
+                Box::pin(self.count(asker, bill, count, deadline)).await.map(OperationResult::Count)
+            }
             Request::GetLease(get) => {
                 Box::pin(self.get_lease(asker, get, deadline)).await.map(OperationResult::GetLease)
             }
@@ -114,7 +119,7 @@ impl Operations {
     }
 
     /// Converts the outcome of a write to its API response.
-    pub(super) fn told_of(
+    pub(super) fn to_response(
         &self,
         kind: WriteKind,
         written: Result<Outcome, RequestError>,
@@ -165,12 +170,18 @@ impl Operations {
     async fn get(
         &self,
         asker: &Asker,
+        bill: &Bill,
         request: api::GetRequest,
         deadline: Instant,
     ) -> Result<api::GetResponse, Status> {
         let freshness = self.freshness_of(&request)?;
         let served = self.read_barrier(freshness, deadline).await?;
-        self.look_up(asker, request.key, request.revision, served)
+        if request.revision == 0 {
+            return self.look_up(asker, request.key, served);
+        }
+        let view = Box::pin(self.view(asker, bill, &KeyRange::key(request.key.clone()), request.revision)).await?;
+        let record = view.get(request.key.as_bytes());
+        self.found(request.key, Lookup { revision: request.revision, record }, served)
     }
 
     /// Validates a `Get` request and returns its consistency requirements.
@@ -180,32 +191,30 @@ impl Operations {
         Ok(convert::freshness_at(revision, convert::freshness(consistency, min_revision, max_staleness_ms)?))
     }
 
-    /// Serves a `Get` from the local store. The caller must first wait until the store is up to date enough for the
+    /// Serves a `Get` of the latest value from the local store. The caller must first wait until the store is up to date enough for the
     /// requested consistency level.
     pub(in crate::rpc) fn look_up(
         &self,
         asker: &Asker,
         key: String,
-        revision: u64,
         served: Consistency,
     ) -> Result<api::GetResponse, Status> {
-        let (reflected, record) = match revision {
-            0 => {
-                self.node.read_sample().note(key.as_bytes());
-                let found = self.node.store().get(key.as_bytes());
-                self.node.let_read(asker, key.as_bytes()).map_err(|error| status::from_error(&error))?;
-                (found.revision, found.record)
-            }
-            _ => (revision, self.view(asker, &KeyRange::key(key.clone()), revision)?.get(key.as_bytes())),
-        };
-        let Some(record) = record else { return Err(status::no_value(&key, reflected)) };
-        let answer = convert::answer(key, record, reflected, &self.remaining());
+        self.node.read_sample().note(key.as_bytes());
+        let found = self.node.store().get(key.as_bytes());
+        self.node.let_read(asker, key.as_bytes()).map_err(|error| status::from_error(&error))?;
+        self.found(key, found, served)
+    }
+
+    fn found(&self, key: String, found: Lookup, served: Consistency) -> Result<api::GetResponse, Status> {
+        let Some(record) = found.record else { return Err(status::no_value(&key, found.revision)) };
+        let answer = convert::answer(key, record, found.revision, &self.remaining());
         Ok(api::GetResponse { served: convert::served(served).into(), ..answer })
     }
 
     async fn count(
         &self,
         asker: &Asker,
+        bill: &Bill,
         request: api::CountRequest,
         deadline: Instant,
     ) -> Result<api::CountResponse, Status> {
@@ -214,7 +223,7 @@ impl Operations {
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
         let served = self.read_barrier(freshness, deadline).await?;
-        let view = self.view(asker, &range, revision)?;
+        let view = self.view(asker, bill, &range, revision).await?;
         let mut count = 0;
         while let Some(rest) = count_chunk(&view, range, &mut count) {
             range = rest;
@@ -231,7 +240,7 @@ impl Operations {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<Consistency, Status> {
-        self.node.read_barrier(freshness, deadline).await.map_err(|error| status::from_error(&error))
+        self.node.key_barrier(freshness, deadline).await.map_err(|error| status::from_error(&error))
     }
 
     /// Checks the caller's permissions against this node's current access rules.
@@ -242,11 +251,17 @@ impl Operations {
         self.node.let_in(asker, needs).map(drop).map_err(|error| status::from_error(&error))
     }
 
-    /// Returns a view of the store at `revision`, where 0 means the latest. Fails if the caller may not read `range`.
-    pub(in crate::rpc) fn view(&self, asker: &Asker, range: &KeyRange, revision: u64) -> Result<View, Status> {
+    /// Returns a view of `range` at `revision`, where 0 means the latest. Fails if the caller may not read `range`.
+    pub(in crate::rpc) async fn view(
+        &self,
+        asker: &Asker,
+        bill: &Bill,
+        range: &KeyRange,
+        revision: u64,
+    ) -> Result<View, Status> {
         let view = self.node.store().view(revision).map_err(|error| status::no_view(&error));
         self.let_in(asker, || Needs::read(range.clone()))?;
-        view
+        bill.index(view?, range).await
     }
 
     /// Returns a function that converts an expiry time to the remaining TTL.

@@ -2,7 +2,7 @@
 //!
 //! Polling the response stream drives all the work. Each poll reads new requests, starts them, and batches the finished
 //! results into one message. This provides backpressure: if the client stops reading responses, the server stops
-//! reading requests. In-flight operations are limited in number and total size.
+//! reading requests. In-flight operations are limited in number and total size, and charged to the node's account.
 //!
 //! Reads from the same message share one read barrier, so a linearizable read costs little more than a lookup. The
 //! lookup happens when the response is built. Writes from the same message share one Raft proposal.
@@ -18,9 +18,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{FutureExt, Stream, StreamExt};
-use mokv_proto::api;
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
+use mokv_proto::{api, internal};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -29,10 +29,13 @@ use tonic::{Code, Status};
 use self::order::{Access, Order, PendingOperation, Touches};
 use super::operations::{Operations, Request, WriteKind};
 use crate::environment::traces::CallSpan;
+use crate::node::account::{Part, Reservation};
 use crate::node::{Consistency, Freshness};
 use crate::rpc::call::audit::Client;
+use crate::rpc::call::bill::Bill;
+use crate::rpc::call::shape::PART_BYTES;
 use crate::rpc::call::{deadline, status};
-use crate::store::command::{Command, Outcome};
+use crate::store::command::{Command, Op, Outcome};
 use crate::types::error::RequestError;
 
 /// Maximum number of in-flight operations per stream, equal to a few milliseconds of peak throughput. At this limit,
@@ -41,6 +44,15 @@ const OPERATIONS_MAX: usize = 4096;
 
 /// Maximum total size of the in-flight requests on a stream. At this limit, the server stops reading requests.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
+
+/// Memory that an in-flight operation takes, apart from its key and value.
+const OPERATION_BYTES: usize = 2 * PART_BYTES;
+
+/// What an operation adds to its size if it runs on its own, instead of in a batch.
+const STARTED_BYTES: usize = 2 << 10;
+
+/// Maximum number of request messages that one poll reads. This bounds the time of a poll.
+const MESSAGES_PER_POLL_MAX: usize = 256;
 
 /// Target size of a response message, chosen to match the transport's write size. A single result that exceeds it is
 /// sent in a separate message.
@@ -61,6 +73,8 @@ struct Ticket {
     bytes: usize,
     /// The operation's entry in the ordering queue. `None` for unordered operations.
     place: Option<PendingOperation>,
+    /// Memory for the result, if that can be large.
+    result: Option<Box<Reservation>>,
 }
 
 /// A `Get` for a key's latest value. It is served as soon as this node is known to be sufficiently up to date.
@@ -71,6 +85,7 @@ struct Read {
 }
 
 /// The result of a finished operation.
+#[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every operation")]
 enum Finished {
     Operation(Ticket, Result<OperationResult, Status>),
     /// A batch of writes that were proposed together, and the result of each write.
@@ -95,7 +110,7 @@ impl Finished {
 
 /// An operation whose response can be sent without further waiting.
 enum Ready {
-    Answer(u64, Result<OperationResult, Status>),
+    Answer(u64, Result<OperationResult, Status>, Option<Box<Reservation>>),
     Read(Read, Consistency),
 }
 
@@ -103,6 +118,9 @@ enum Ready {
 struct Pipeline {
     operations: Operations,
     client: Client,
+    bill: Bill,
+    /// Memory of the operations in flight.
+    charged: Reservation,
     requests: BoxStream<'static, Result<api::PipelineRequest, Status>>,
     order: Order,
     /// A wake-up channel for each operation that is waiting for an earlier, conflicting one. Keyed by the waiting
@@ -134,6 +152,7 @@ enum End {
 pub(in crate::rpc) fn answers(
     operations: Operations,
     client: Client,
+    bill: Bill,
     requests: impl Stream<Item = Result<api::PipelineRequest, Status>> + Send + 'static,
     given_up: Option<Instant>,
     mut stopping: watch::Receiver<bool>,
@@ -145,6 +164,8 @@ pub(in crate::rpc) fn answers(
     let pipeline = Pipeline {
         operations,
         client,
+        charged: bill.payer().charge(Part::Requests, 0),
+        bill,
         requests: requests.boxed(),
         order: Order::default(),
         turns: BTreeMap::new(),
@@ -167,12 +188,17 @@ impl Stream for Pipeline {
         if pipeline.given_up.as_mut().is_some_and(|given_up| given_up.poll_unpin(cx).is_ready()) {
             pipeline.give_up();
         }
-        while pipeline.take_request(cx) {}
+        let taken = (0..MESSAGES_PER_POLL_MAX).take_while(|_| pipeline.take_request(cx)).count();
+        if taken == MESSAGES_PER_POLL_MAX {
+            cx.waker().wake_by_ref();
+        }
         while let Poll::Ready(Some(done)) = pipeline.running.poll_next_unpin(cx) {
             pipeline.settle(done);
         }
         if !pipeline.ready.is_empty() {
-            return Poll::Ready(Some(Ok(pipeline.response())));
+            let response = pipeline.response();
+            pipeline.charge();
+            return Poll::Ready(Some(Ok(response)));
         }
         if pipeline.in_flight > 0 || matches!(pipeline.end, End::Open) {
             return Poll::Pending;
@@ -197,12 +223,14 @@ impl Pipeline {
         }
         // Stop reading while too much is in flight. No waker is needed, because the stream is polled again after every
         // response.
-        if self.in_flight >= OPERATIONS_MAX || self.bytes_in_flight >= REQUEST_BYTES_MAX {
+        let is_full = self.in_flight >= OPERATIONS_MAX || self.bytes_in_flight >= REQUEST_BYTES_MAX;
+        if is_full || (self.in_flight > 0 && self.bill.payer().is_overdrawn(Part::Requests)) {
             return false;
         }
         match self.requests.poll_next_unpin(cx) {
             Poll::Ready(Some(Ok(request))) => {
                 self.start_all(request.operations);
+                self.charge();
                 return true;
             }
             Poll::Ready(Some(Err(status))) => {
@@ -214,15 +242,19 @@ impl Pipeline {
         false
     }
 
+    fn charge(&mut self) {
+        self.charged.resize(2 * self.bytes_in_flight + self.in_flight * OPERATION_BYTES);
+    }
+
     fn start_all(&mut self, operations: Vec<api::PipelineOperation>) {
         let (mut barriers, mut writes) = (Barriers::default(), Writes::default());
         for api::PipelineOperation { number, timeout_ms, operation, unordered } in operations {
             let Some(operation) = operation else {
                 self.in_flight += 1;
-                self.ready.push_back(Ready::Answer(number, Err(status::unknown_operation())));
+                self.ready.push_back(Ready::Answer(number, Err(status::unknown_operation()), None));
                 continue;
             };
-            let mut ticket = Ticket { number, bytes: weight(&operation), place: None };
+            let mut ticket = Ticket { number, bytes: weight(&operation), place: None, result: None };
             self.in_flight += 1;
             self.bytes_in_flight += ticket.bytes;
             let turn = if unordered { None } else { self.queue(&operation, &mut ticket) };
@@ -233,7 +265,9 @@ impl Pipeline {
                         Err(status) => self.settle(Finished::Operation(ticket, Err(status))),
                     }
                 }
-                Ok(Request::Write(kind, command)) if turn.is_none() => writes.add(timeout_ms, ticket, kind, command),
+                Ok(Request::Write(kind, command)) if turn.is_none() && self.is_light(&command) => {
+                    writes.add(timeout_ms, ticket, kind, command);
+                }
                 Ok(request) => self.start(ticket, request, timeout_ms, turn),
                 Err(status) => self.settle(Finished::Operation(ticket, Err(status))),
             }
@@ -244,6 +278,12 @@ impl Pipeline {
         for (freshness, timeout_ms, reads) in barriers.0 {
             self.start_reads(freshness, timeout_ms, reads);
         }
+    }
+
+    /// Returns whether a write can be batched with others, because its cost is known to be small.
+    fn is_light(&self, command: &Command) -> bool {
+        let has_ranges = matches!(&command.op, Some(Op::Txn(txn)) if has_ranges(txn));
+        !has_ranges && self.bill.result_bytes(self.operations.node(), &self.client.asker, command) == Ok(None)
     }
 
     /// Queues an operation behind earlier conflicting operations. If it must wait, returns a receiver that fires when
@@ -259,21 +299,30 @@ impl Pipeline {
         turn
     }
 
-    fn start(&mut self, ticket: Ticket, request: Request, timeout_ms: u32, turn: Option<oneshot::Receiver<()>>) {
+    fn start(&mut self, mut ticket: Ticket, request: Request, timeout_ms: u32, turn: Option<oneshot::Receiver<()>>) {
         let deadline = deadline::of_operation(timeout_ms, self.operations.limits().request_timeout);
-        let (operations, asker) = (self.operations.clone(), self.client.asker.clone());
+        ticket.bytes += STARTED_BYTES;
+        self.bytes_in_flight += STARTED_BYTES;
+        let (operations, asker, bill) = (self.operations.clone(), self.client.asker.clone(), self.bill.clone());
         self.run(
             "api.KV/Pipeline operation",
             1,
-            async move {
+            bill.clone().in_turns(Box::pin(async move {
                 if let Some(turn) = turn
                     && timeout_at(deadline, turn).await.is_err()
                 {
                     return Finished::Operation(ticket, Err(status::turn_missed()));
                 }
-                Finished::Operation(ticket, operations.answer(&asker, request, deadline).await)
-            }
-            .boxed(),
+                let answer = async {
+                    if let Some(bytes) = operations.result_bytes(&bill, &asker, &request)? {
+                        let reserved = timeout_at(deadline, bill.payer().reserve(Part::Results, bytes)).await;
+                        ticket.result = Some(Box::new(reserved.map_err(|_| status::too_many_requests())?));
+                    }
+                    operations.answer(&asker, &bill, request, deadline).await
+                };
+                let answer = answer.await;
+                Finished::Operation(ticket, answer)
+            })),
         );
     }
 
@@ -325,14 +374,15 @@ impl Pipeline {
 
     fn settle(&mut self, done: Finished) {
         match done {
-            Finished::Operation(ticket, told) => {
+            Finished::Operation(mut ticket, told) => {
+                let result = ticket.result.take();
                 let number = self.leave(ticket);
-                self.ready.push_back(Ready::Answer(number, told));
+                self.ready.push_back(Ready::Answer(number, told, result));
             }
             Finished::Writes(tickets, results) => {
                 debug_assert_eq!(tickets.len(), results.len(), "each write should have exactly one result");
                 for ((ticket, kind), result) in tickets.into_iter().zip(results) {
-                    let told = self.operations.told_of(kind, result);
+                    let told = self.operations.to_response(kind, result);
                     self.settle(Finished::Operation(ticket, told));
                 }
             }
@@ -371,21 +421,22 @@ impl Pipeline {
         while bytes < RESPONSE_BYTES
             && let Some(ready) = self.ready.pop_front()
         {
-            let (number, told) = match ready {
-                Ready::Answer(number, told) => (number, told),
+            let (number, told, reserved) = match ready {
+                Ready::Answer(number, told, reserved) => (number, told, reserved),
                 Ready::Read(Read { ticket, key }, served) => {
-                    let found = self.operations.look_up(&self.client.asker, key, 0, served);
-                    (self.leave(ticket), found.map(OperationResult::Get))
+                    let found = self.operations.look_up(&self.client.asker, key, served);
+                    (self.leave(ticket), found.map(OperationResult::Get), None)
                 }
             };
             let told = told.unwrap_or_else(|status| {
                 self.client.note_refusal("api.KV/Pipeline", &status);
+                self.bill.report_refusal(&status);
                 OperationResult::Error(error(&status))
             });
             let more = RESULT_BYTES + result_bytes(&told);
             if bytes > 0 && more > RESPONSE_BYTES {
                 // Send a large result in a separate message to stay within the client's message size limit.
-                self.ready.push_front(Ready::Answer(number, Ok(told)));
+                self.ready.push_front(Ready::Answer(number, Ok(told), reserved));
                 break;
             }
             self.in_flight -= 1;
@@ -456,6 +507,22 @@ impl Writes {
     }
 }
 
+/// Returns whether a transaction reads a range, or may do so in a nested transaction.
+fn has_ranges(txn: &internal::Txn) -> bool {
+    use internal::txn_op::Op::{Scan, Txn};
+    txn.compare.iter().any(|compare| compare.range_end.is_some())
+        || txn.then.iter().chain(&txn.otherwise).any(|op| matches!(op.op, Some(Scan(_) | Txn(_))))
+}
+
+/// Returns the number of comparisons and operations in a transaction, at any depth.
+fn parts(txn: &api::TxnRequest) -> usize {
+    let nested = txn.then.iter().chain(&txn.otherwise).map(|op| match &op.op {
+        Some(api::txn_op::Op::Txn(nested)) => 1 + parts(nested),
+        _ => 1,
+    });
+    txn.compare.len() + nested.sum::<usize>()
+}
+
 /// Returns the keys that an operation may read or write, or `None` if it accesses no keys.
 fn touches(operation: &Operation) -> Option<Touches> {
     let key = |key: &String, access| Some(Touches::Key(Bytes::copy_from_slice(key.as_bytes()), access));
@@ -477,7 +544,7 @@ fn weight(operation: &Operation) -> usize {
     match operation {
         Operation::Get(get) => get.key.len(),
         Operation::Set(set) => set.key.len() + set.value.len(),
-        Operation::Txn(txn) => txn.encoded_len(),
+        Operation::Txn(txn) => txn.encoded_len() + parts(txn) * PART_BYTES / 2,
         Operation::DeleteRange(range) => range.encoded_len(),
         Operation::Count(count) => count.encoded_len(),
         Operation::Delete(delete) => delete.key.len(),

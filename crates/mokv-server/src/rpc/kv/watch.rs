@@ -19,10 +19,12 @@ use tonic::{Request, Response, Status};
 use super::convert;
 use crate::node::watches::{WatchError, Watcher};
 use crate::node::{Consistency, Limits, Node};
+use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::held_view::chunk_for;
 use crate::rpc::call::{deadline, status};
 use crate::store::access::{Access, Asker, Needs};
-use crate::store::{Change, Changes, ChunkLimit, Compacted, KeyRange, Pair, Record, ViewError};
+use crate::store::{Change, Changes, Compacted, KeyRange, Pair, Record, ViewError};
 use crate::types::error::RequestError;
 
 /// The response stream of a `Watch` call.
@@ -41,14 +43,14 @@ pub(in crate::rpc) async fn watch(
 ) -> Result<Response<WatchStream>, Status> {
     let until = deadline::of_call(request.metadata(), node.limits().request_timeout);
     let deadline = deadline::of_caller(request.metadata());
-    let asker = asker_of(request.extensions());
+    let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
     let request = request.into_inner();
     let range = range(&request, node.limits())?;
     let shape = Shape::of(&request, node.limits())?;
     let freshness = convert::freshness(request.consistency, 0, 0)?;
     // On a linearizable watch, a progress notification promises that the client has not missed any change in the
     // cluster. A node cannot confirm that without a leader, so such a watch requires one.
-    let follows_cluster = shape.progress_interval.is_some() && freshness.consistency == Consistency::Linearizable;
+    let follows_cluster = shape.progress_interval.is_some() && freshness.consistency != Consistency::Local;
     let leaderless = follows_cluster.then(|| node.leaderless());
     if leaderless.as_ref().is_some_and(|leaderless| *leaderless.borrow()) {
         return Err(no_leader());
@@ -65,11 +67,12 @@ pub(in crate::rpc) async fn watch(
     let reading = Reading::new(node.clone(), asker, range.clone());
     reading.check()?;
     let after = node.watches().go_on(&range, after).await.map_err(compacted)?;
-    let watcher = node.watches().watch(range.clone(), after).map_err(|error| status::too_many_watches(&error))?;
+    let watcher = node.watch(&reading.asker, range.clone(), after).map_err(|error| status::too_many_watches(&error))?;
     let next = if request.list_first { Next::List(range) } else { Next::Begin };
     let progress_at = shape.progress_interval.map(|interval| Instant::now() + interval);
     let answers = Answers {
         node: node.clone(),
+        bill,
         reading,
         watcher,
         leaderless,
@@ -171,7 +174,8 @@ impl Reading {
     }
 
     pub(in crate::rpc) fn check(&self) -> Result<(), Status> {
-        let allowed = self.node.let_in(&self.asker, || Needs::read(self.range.clone()));
+        let needs = || Needs { any_role: Some("watch keys"), ..Needs::read(self.range.clone()) };
+        let allowed = self.node.let_in(&self.asker, needs);
         allowed.map(drop).map_err(|error| status::from_error(&error))
     }
 
@@ -202,6 +206,7 @@ impl Reading {
 /// The state of an active watch.
 struct Answers {
     node: Node,
+    bill: Bill,
     reading: Reading,
     watcher: Watcher,
     /// Becomes `true` when the node loses its leader. `None` if this watch does not require a leader.
@@ -226,7 +231,7 @@ impl Answers {
             (_, Some(refused)) => Err(refused),
             (Next::List(range), _) => {
                 let range = range.clone();
-                self.list(&range)
+                Box::pin(self.list(&range)).await
             }
             (Next::Begin, _) => {
                 self.next = Next::Changes;
@@ -246,7 +251,7 @@ impl Answers {
     }
 
     /// Returns the next chunk of the initial list.
-    fn list(&mut self, range: &KeyRange) -> Result<WatchResponse, Status> {
+    async fn list(&mut self, range: &KeyRange) -> Result<WatchResponse, Status> {
         let mut answer = WatchResponse { revision: self.begin, ..WatchResponse::default() };
         self.next = Next::Changes;
         // The store is empty at revision 0. Return early, because `view(0)` would read the latest revision instead.
@@ -257,7 +262,8 @@ impl Answers {
             ViewError::Compacted(error) => compacted(error),
             ViewError::Future { .. } => status::internal("the watch's start revision is missing from the store"),
         })?;
-        let chunk = view.scan(range, ChunkLimit::default());
+        let keys = range.clone();
+        let chunk = self.bill.read_once(view, move |view| view.scan(&keys, chunk_for(&view))).await?;
         let pairs = chunk.pairs.into_iter().map(|Pair { key, record }| self.pair(key, record, self.begin));
         answer.pairs = pairs.collect();
         if let Some(next) = chunk.next {
@@ -285,6 +291,8 @@ impl Answers {
             if let Some(answer) = answer {
                 return Ok(answer);
             }
+            // All changes were filtered out, and a long history of such changes may follow.
+            tokio::task::yield_now().await;
         }
     }
 

@@ -144,8 +144,17 @@ async fn answer_all(
     }
     let io = join(Cursor::new(begun).chain(reader), writer);
     if begun == *HTTP2 {
-        let refuse = service_fn(|_| async { Ok::<_, Infallible>(status::metrics_port().into_http::<Full<Bytes>>()) });
-        let connection = http2::Builder::new(Spawner(tasks)).serve_connection(TokioIo::new(io), refuse);
+        let answer = service_fn(move |request: Request<Incoming>| {
+            let page = || pages.answer(request.method(), request.uri().path()).map(tonic::body::Body::new);
+            let response = match *request.method() {
+                // This is a gRPC client that has the wrong port.
+                Method::POST => status::metrics_port().into_http(),
+                Method::HEAD => crate::rpc::call::http::without_body(page()),
+                _ => page(),
+            };
+            async move { Ok::<_, Infallible>(response) }
+        });
+        let connection = http2::Builder::new(Spawner(tasks)).serve_connection(TokioIo::new(io), answer);
         drop(timeout(CLOSE_TIMEOUT, connection).await);
         return;
     }

@@ -4,7 +4,7 @@
 //! tables of atomics ([`Histogram`], [`GrpcMetrics`]).
 //!
 //! Names follow the pattern `mokv_<subsystem>_<name>_<unit>`, with seconds and bytes as units. Labels must have low
-//! cardinality, so never use a key as a label value.
+//! cardinality, so never use a key as a label value. The prefixes with limits are few, and chosen by the operator.
 
 pub mod grpc;
 pub mod http;
@@ -22,8 +22,10 @@ use crate::cluster::discovery::PeerState;
 use crate::environment::histogram::Histogram;
 use crate::environment::process::ProcessStats;
 use crate::node::Readiness;
+use crate::node::account::PartStats;
 use crate::node::status::NodeStatus;
 use crate::raft::metrics::ConsensusStats;
+use crate::store::Prefix;
 
 /// Renders all metrics in the Prometheus text format.
 ///
@@ -37,7 +39,9 @@ pub fn page(status: &NodeStatus, members: &[Member], grpc: &GrpcMetrics, started
     write_gossip(&mut page, status);
     write_log(&mut page, status);
     write_store(&mut page, status);
+    write_prefixes(&mut page, status);
     write_watches(&mut page, status);
+    write_account(&mut page, status);
     grpc.write(&mut page);
     write_process(&mut page, &ProcessStats::read(), started);
     write_old_names(&mut page, status);
@@ -170,6 +174,33 @@ fn write_store(page: &mut Page, status: &NodeStatus) {
 
 fn cluster_time_seconds(status: &NodeStatus) -> f64 {
     Duration::from_millis(status.cluster_time.as_millis()).as_secs_f64()
+}
+
+fn write_prefixes(page: &mut Page, status: &NodeStatus) {
+    if status.prefixes.is_empty() {
+        return;
+    }
+    let help = "How full a prefix is, from 0 to 1. The limit label is keys or bytes. Only limits that are set appear.";
+    let mut family = page.family(Kind::Gauge, "mokv_prefix_usage_ratio", help);
+    for Prefix { rule, used } in &status.prefixes {
+        // Escape bytes that are not UTF-8, so that two prefixes never get the same label.
+        let name = String::from_utf8(rule.prefix.to_vec()).unwrap_or_else(|_| rule.prefix.escape_ascii().to_string());
+        for (limit, used, max) in [("keys", used.keys, rule.max_keys), ("bytes", used.bytes(), rule.max_bytes)] {
+            if max > 0 {
+                family.sample(&[("prefix", &name), ("limit", limit)], used as f64 / max as f64);
+            }
+        }
+    }
+}
+
+fn write_account(page: &mut Page, status: &NodeStatus) {
+    let mut write = |name, help, value: fn(&PartStats) -> usize| {
+        let mut family = page.family(Kind::Gauge, name, help);
+        status.account.iter().for_each(|stats| family.sample(&[("part", stats.part.name())], value(stats)));
+    };
+    write("mokv_client_memory_bytes", "Memory reserved for the calls of clients.", |stats| stats.used);
+    write("mokv_client_memory_limit_bytes", "Memory available for the calls of clients.", |stats| stats.capacity);
+    write("mokv_client_memory_waiters", "Number of calls that wait for memory.", |stats| stats.waiting);
 }
 
 fn write_watches(page: &mut Page, status: &NodeStatus) {

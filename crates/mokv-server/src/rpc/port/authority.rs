@@ -270,5 +270,16 @@ fn put_string(text: &[u8], to: &mut Vec<u8>) {
     to.extend_from_slice(text);
 }
 
+/// Filters what a client sends after the preface. The first byte says in what pieces it arrives.
+#[cfg(fuzzing)]
+pub fn fuzz_headers(data: &[u8]) {
+    let Some((piece_bytes, frames)) = data.split_first() else { return };
+    let (mut filter, mut input, mut output) = (AuthorityFilter::new(), BytesMut::from(PREFACE), BytesMut::new());
+    for piece in frames.chunks(usize::from(*piece_bytes) + 1) {
+        input.extend_from_slice(piece);
+        filter.pass(&mut input, &mut output);
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,6 @@
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::Either;
@@ -12,13 +11,14 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, copy, sink};
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::incoming::Connection;
-use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService};
+use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService, Windows};
 
 // There is deliberately no maximum connection age. When a busy connection is closed, even gracefully, common clients
 // such as tonic report their unsent requests as cancelled. The application then cannot tell whether a write was
@@ -29,14 +29,12 @@ use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService};
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Timeout for the client to close its side after a graceful shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum number of concurrent calls per connection, including long-lived watches. The client queues any further
 /// calls.
 const STREAMS_MAX: u32 = 16 << 10;
-
-/// HTTP/2 flow control windows. The stream window allows a few large values to be in flight. The connection window
-/// limits how much data the server buffers per connection.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Maximum number of streams that a client may reset before the server has accepted them. Exceeding the limit closes
 /// the whole connection. The `h2` default of 20 is too low for clients that cancel many calls at once.
@@ -44,11 +42,15 @@ const CANCELLED_MAX: usize = 4 << 10;
 
 /// Serves requests until the connection closes. Sends GOAWAY and finishes the open requests when `draining`
 /// becomes `true` or its sender is dropped.
-pub(super) async fn serve<I>(connection: Connection<I>, service: impl HttpService, mut draining: watch::Receiver<bool>)
-where
+pub(super) async fn serve<I>(
+    mut socket: Connection<I>,
+    windows: Windows,
+    service: impl HttpService,
+    mut draining: watch::Receiver<bool>,
+) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (info, service) = (connection.info(), RefCell::new(service));
+    let (info, service) = (socket.info(), RefCell::new(service));
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
@@ -64,16 +66,16 @@ where
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
         .max_frame_size(FRAME_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(windows.stream as u32)
+        .initial_connection_window_size(windows.connection as u32)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_pending_accept_reset_streams(CANCELLED_MAX)
         // A proxy shares one connection between clients, so malformed requests must not close it.
         .max_local_error_reset_streams(None)
         // gRPC clients ignore the `Date` header. The HTTP handlers add it to their own responses.
         .auto_date_header(false)
-        .serve_connection(TokioIo::new(connection), service);
-    let mut connection = pin!(connection);
+        .serve_connection(TokioIo::new(&mut socket), service);
+    let mut connection = Box::pin(connection);
     tokio::select! {
         biased;
         // Ignore connection errors, because they affect only this client.
@@ -82,4 +84,7 @@ where
     }
     connection.as_mut().graceful_shutdown();
     drop(connection.await);
+    // Keep reading until the client closes. If its flow control frames reached a closed socket, the kernel would reset
+    // the connection and discard the end of the last response.
+    drop(timeout(CLOSE_TIMEOUT, copy(&mut socket, &mut sink())).await);
 }

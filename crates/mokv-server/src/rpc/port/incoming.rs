@@ -340,6 +340,9 @@ impl<I> Connection<I> {
 
 impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.open.payer().is_some_and(|payer| payer.poll_turn(cx).is_pending()) {
+            return Poll::Pending;
+        }
         let before = buf.filled().len();
         let read = self.poll_read_filtered(cx, buf);
         if self.node_timeout.is_some() && read.is_pending() && self.poll_is_refused(cx) {
@@ -362,6 +365,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
 impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, data);
+        if let (Poll::Ready(Ok(bytes)), Some(payer)) = (&written, self.open.payer()) {
+            payer.note_moved(*bytes);
+        }
         self.unless_silent(cx, written)
     }
 

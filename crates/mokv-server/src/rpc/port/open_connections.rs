@@ -9,8 +9,10 @@ use std::sync::{Arc, OnceLock};
 
 use mokv_tls::Identity;
 use tokio::sync::watch;
+use tonic::codegen::http::Extensions;
 
 use super::strangers::Stranger;
+use crate::node::account::{Account, Payer};
 
 /// Counts the open connections that graceful shutdown waits for. The listener counts as one connection, because it can
 /// still accept new ones.
@@ -22,8 +24,9 @@ impl OpenConnections {
     pub(super) fn open(&self, address: Option<SocketAddr>, stranger: Option<Stranger>) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
-        let (is_for_nodes, speaker) = Default::default();
-        OpenConnection(ConnectionInfo(Arc::new(State { open, is_counted, is_for_nodes, speaker, address, stranger })))
+        let (is_for_nodes, speaker, payer) = Default::default();
+        let state = State { open, is_counted, is_for_nodes, speaker, payer, address, stranger };
+        OpenConnection(ConnectionInfo(Arc::new(state)))
     }
 
     /// Waits until all counted connections are closed.
@@ -40,6 +43,10 @@ pub(super) struct OpenConnection(ConnectionInfo);
 impl OpenConnection {
     pub(in crate::rpc) fn info(&self) -> ConnectionInfo {
         self.0.clone()
+    }
+
+    pub(super) fn payer(&self) -> Option<&Payer> {
+        self.0.0.payer.get()
     }
 }
 
@@ -72,6 +79,8 @@ struct State {
     is_for_nodes: AtomicBool,
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: OnceLock<Speaker>,
+    /// Set before the first request is read.
+    payer: OnceLock<Payer>,
     address: Option<SocketAddr>,
     /// Entry in the registry of unauthenticated connections. `None` if the connection is reserved for nodes.
     stranger: Option<Stranger>,
@@ -82,6 +91,16 @@ impl ConnectionInfo {
     pub(super) fn identify(&self, speaker: Speaker) {
         // `set` fails only if it is called twice, and each connection is identified only once.
         drop(self.0.speaker.set(speaker));
+    }
+
+    /// Registers the connection with the node's account.
+    pub(super) fn open_account(&self, account: &Account) -> Payer {
+        self.0.payer.get_or_init(|| account.open(self.0.address)).clone()
+    }
+
+    /// Returns who pays for a request. A request from inside the process counts as a connection of its own.
+    pub(in crate::rpc) fn payer_of(request: &Extensions, account: &Account) -> Payer {
+        request.get::<Self>().map_or_else(|| account.open(None), |connection| connection.open_account(account))
     }
 
     /// Returns the client's address.

@@ -7,14 +7,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::incoming::Connection;
-use super::{HttpService, http1, http2};
+use super::{HttpService, Windows, http1, http2};
 use crate::environment::runtime::Tasks;
+use crate::node::account::Account;
 
 /// Serves `connections` until `shutdown` completes. Then closes the listener, and waits for the HTTP/2 connections to
 /// finish their open requests. HTTP/1.1 connections start to close when `stopping` becomes `true`.
 pub(in crate::rpc) async fn serve<I>(
     connections: impl Stream<Item = Connection<I>>,
     tasks: Tasks,
+    account: Account,
     service: impl HttpService,
     stopping: watch::Receiver<bool>,
     shutdown: impl Future<Output = ()>,
@@ -26,7 +28,16 @@ pub(in crate::rpc) async fn serve<I>(
     {
         let mut connections = pin!(connections.take_until(shutdown));
         while let Some(connection) = connections.next().await {
-            tasks.spawn(serve_one(connection, service.clone(), stopping.clone(), draining.subscribe()));
+            let payer = connection.info().open_account(&account);
+            let serving =
+                serve_one(connection, account.clone(), service.clone(), stopping.clone(), draining.subscribe());
+            tasks.spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = serving => {}
+                    () = payer.evicted() => {}
+                }
+            });
         }
     }
     draining.send_replace(true);
@@ -35,6 +46,7 @@ pub(in crate::rpc) async fn serve<I>(
 
 async fn serve_one<I>(
     mut connection: Connection<I>,
+    account: Account,
     service: impl HttpService,
     mut stopping: watch::Receiver<bool>,
     draining: watch::Receiver<bool>,
@@ -48,10 +60,10 @@ async fn serve_one<I>(
         () = http1::lingered(&mut stopping) => return,
     };
     match speaks_http2 {
-        Ok(true) => http2::serve(connection, service, draining).await,
+        Ok(true) => http2::serve(connection, Windows::of(&account), service, draining).await,
         Ok(false) => {
             drop(draining);
-            http1::serve(connection, service, stopping).await;
+            http1::serve(connection, account, service, stopping).await;
         }
         // The client disconnected or timed out before sending a request.
         Err(_) => {}
@@ -100,7 +112,8 @@ mod tests {
         let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().expect("address")));
         let connections = incoming::connections(listener, OpenConnections::default(), Places::new(8), None);
         let (tasks, stopping) = (Tasks::from_os().expect("seed"), watch::Sender::new(false));
-        tasks.spawn(serve(connections, tasks.clone(), ClientPort, stopping.subscribe(), pending()));
+        let account = Account::start(&tasks, 1 << 30);
+        tasks.spawn(serve(connections, tasks.clone(), account, ClientPort, stopping.subscribe(), pending()));
 
         let mut channel = endpoint.expect("a URI").connect().await.expect("connect");
         let mut port_seen_at = async |path: &str| {

@@ -209,6 +209,7 @@ async fn get_servers_lists_the_members() {
     let servers = server.kv().await.get_servers(()).await.expect("servers").into_inner().servers;
     let member = &server.node.membership().members()[0];
     let expected = api::Server {
+        zone: String::new(),
         id: member.name.clone(),
         rpc_addr: member.rpc_addr.clone(),
         is_leader: true,

@@ -1,6 +1,7 @@
 //! Tests the RPC services with a real client over a loopback connection.
 
 mod agreement;
+mod bounds;
 mod cluster;
 mod connection;
 mod http;
@@ -29,6 +30,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use super::call::bill::Bill;
 use super::peer::GrpcNetwork;
 use super::{DOMAIN, Server, Service};
 use crate::cluster::bootstrap::core::Mode;
@@ -45,6 +47,7 @@ struct Setup {
     limits: Limits,
     memory_quota: Option<u64>,
     history_bytes: u64,
+    account_bytes: usize,
 }
 
 impl Default for Setup {
@@ -56,7 +59,7 @@ impl Default for Setup {
             txn_operations_max: 128,
             request_timeout: Duration::from_secs(10),
         };
-        Self { leads: true, limits, memory_quota: None, history_bytes: 64 << 20 }
+        Self { leads: true, limits, memory_quota: None, history_bytes: 64 << 20, account_bytes: 1 << 30 }
     }
 }
 
@@ -83,6 +86,7 @@ impl Setup {
             limits: self.limits,
             memory_quota: self.memory_quota,
             history_bytes: self.history_bytes,
+            account_bytes: self.account_bytes,
             ..NodeOptions::new("node-0", "127.0.0.1:8400", dir.path().join("data"))
         };
         let tasks = Tasks::from_os().expect("seed");
@@ -130,6 +134,10 @@ impl Running {
         let (metrics, health) = (server.metrics(), server.health());
         let served = node.tasks().spawn(server.serve(listener, async { drop(stopped.await) }));
         Self { node, address, metrics, health, stop, served, _dir: dir }
+    }
+
+    fn bill(&self) -> Bill {
+        Bill::new(self.node.account().open(None), false)
     }
 
     async fn channel(&self) -> Channel {

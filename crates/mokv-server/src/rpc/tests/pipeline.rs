@@ -411,8 +411,14 @@ async fn in_flight_operations_are_limited() {
         Ok(message(number))
     });
     let (_stop, stopping) = watch::channel(false);
-    let mut answers =
-        pipeline::answers(Operations::new(server.node.clone()), Client::default(), requests, None, stopping);
+    let mut answers = pipeline::answers(
+        Operations::new(server.node.clone()),
+        Client::default(),
+        server.bill(),
+        requests,
+        None,
+        stopping,
+    );
     assert!(answers.next().now_or_never().is_none(), "nothing can be answered yet");
     assert_eq!(*messages_taken.borrow(), 5, "the fifth message reaches 4096 operations");
     let answered: usize = answers.map(|answer| answer.expect("answer").results.len()).fold(0, async |a, b| a + b).await;
@@ -429,8 +435,14 @@ async fn in_flight_bytes_are_limited() {
         Ok(PipelineRequest { operations: vec![PipelineOperation { number, ..set }] })
     });
     let (_stop, stopping) = watch::channel(false);
-    let mut answers =
-        pipeline::answers(Operations::new(server.node.clone()), Client::default(), requests, None, stopping);
+    let mut answers = pipeline::answers(
+        Operations::new(server.node.clone()),
+        Client::default(),
+        server.bill(),
+        requests,
+        None,
+        stopping,
+    );
     assert!(answers.next().now_or_never().is_none(), "nothing can be answered yet");
     assert_eq!(*messages_taken.borrow(), 8, "8 MiB");
     let answered: usize = answers.map(|answer| answer.expect("answer").results.len()).fold(0, async |a, b| a + b).await;

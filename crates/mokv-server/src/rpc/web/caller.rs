@@ -5,10 +5,12 @@ use std::task::{Context, Poll};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use http_body_util::Full;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::auth::auth_client::AuthClient;
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::inspect::inspect_client::InspectClient;
+use serde_json::Value;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -17,12 +19,15 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Request, Response, StatusCode, Uri};
 
 use super::problem::Problem;
-use super::{HttpService, Web};
+use super::{HttpService, Web, respond};
 use crate::node::Node;
-use crate::rpc::call::caller::{Admission, admit};
-use crate::rpc::call::http::{self, BodyError};
+use crate::rpc::call::audit::Client;
+use crate::rpc::call::bill::Bill;
+use crate::rpc::call::caller::{Admission, STRANGER_REQUEST_BYTES_MAX, admit, is_open_to_strangers};
+use crate::rpc::call::http::{self, BodyError, Content, Reply};
 use crate::rpc::call::status;
 use crate::rpc::port::open_connections::ConnectionInfo;
+use crate::store::access::Asker;
 
 /// The W3C Trace Context header that identifies the client's span.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -31,6 +36,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 #[derive(Debug, Clone)]
 pub(super) struct Caller<S> {
     grpc: S,
+    bill: Bill,
     connection: Option<ConnectionInfo>,
     authorization: Option<HeaderValue>,
     /// The HTTP request's `traceparent` header, forwarded with each gRPC call.
@@ -48,7 +54,7 @@ impl<S: HttpService> Caller<S> {
                 None => Some(given.clone()),
                 Some(Credentials::Token(token)) => Some(bearer(&token)?),
                 Some(Credentials::Password { user, password }) => {
-                    Some(web.logins.log_in(&caller, &user, &password).await?)
+                    Some(web.logins.log_in(&caller, &web.node, &user, &password).await?)
                 }
             },
         };
@@ -58,7 +64,13 @@ impl<S: HttpService> Caller<S> {
     /// Creates a caller that has no auth token.
     pub(super) fn unknown(grpc: S, head: &Parts) -> Self {
         let traceparent = head.headers.get(TRACEPARENT).cloned();
-        Self { grpc, connection: head.extensions.get().cloned(), authorization: None, traceparent }
+        Self {
+            grpc,
+            bill: Bill::of(&head.extensions),
+            connection: head.extensions.get().cloned(),
+            authorization: None,
+            traceparent,
+        }
     }
 
     /// Creates a caller for etcd's JSON gateway, which takes only a token in the `Authorization` header.
@@ -87,14 +99,56 @@ impl<S: HttpService> Caller<S> {
         InspectClient::new(self.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Checks that the caller may call the gRPC method at `path`, then reads the request body.
-    pub(super) async fn body(&self, node: &Node, path: &str, body: Body) -> Result<Bytes, Problem> {
-        self.check(node, path).await?;
-        let limits = node.limits();
-        read_body(body, limits.request_bytes_max, node).await
+    pub(super) fn bill(&self) -> &Bill {
+        &self.bill
     }
 
-    async fn check(&self, node: &Node, path: &str) -> Result<(), Problem> {
+    /// Calls a method that streams its responses. Unlike a generated client, this keeps no buffer between them.
+    pub(super) async fn stream(&self, path: &str, request: &impl prost::Message) -> Result<Reply, Problem> {
+        let call = http::grpc_call(path, Body::new(Full::new(http::framed(request))))?;
+        let Ok(response) = self.clone().call(call).await;
+        Ok(Reply::new(response)?)
+    }
+
+    /// Responds with the JSON form of the latest gRPC response. If that is large, `to_json` runs on another thread.
+    pub(super) async fn respond(
+        &self,
+        to_json: impl FnOnce() -> Value + Send + 'static,
+    ) -> Result<Response<Body>, Problem> {
+        Ok(self.bill.format(|| respond(&to_json())).await?)
+    }
+
+    /// Checks that the caller may call the gRPC method at `path`, then reads the request body.
+    pub(super) async fn body(
+        &self,
+        node: &Node,
+        path: &'static str,
+        body: Body,
+        content: Content,
+    ) -> Result<Bytes, Problem> {
+        let asker = self.check(node, path).await?;
+        self.bill.begin(&asker, path)?;
+        let limits = node.limits();
+        let bytes_max = if is_open_to_strangers(path) { STRANGER_REQUEST_BYTES_MAX } else { limits.request_bytes_max };
+        let too_large = |detail: String| {
+            self.bill.report(&format!("refused: {detail}"));
+            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", detail)
+        };
+        http::read_body(&self.bill, body, content, bytes_max, limits).await.map_err(|wrong| match wrong {
+            BodyError::TooLarge => too_large(format!("the body is larger than {bytes_max} bytes")),
+            BodyError::TooManyValues => too_large("the body has too many operations or other JSON values".into()),
+            BodyError::TooSlow => {
+                let detail = format!("the body did not arrive within {:?}", limits.request_timeout);
+                Problem::new(StatusCode::REQUEST_TIMEOUT, "REQUEST_TOO_SLOW", detail)
+            }
+            BodyError::Refused(refusal) => {
+                self.bill.report_refusal(&refusal);
+                refusal.into()
+            }
+        })
+    }
+
+    async fn check(&self, node: &Node, path: &str) -> Result<Asker, Problem> {
         let mut call = Request::new(Body::empty());
         *call.uri_mut() = Uri::try_from(path).map_err(|_| Problem::invalid("no such call"))?;
         self.sign(&mut call);
@@ -107,12 +161,16 @@ impl<S: HttpService> Caller<S> {
             admission => admission,
         };
         match admission {
-            Admission::Refused(_, refused) => Err(refused.into()),
-            Admission::Admitted(_) | Admission::AfterNews(_) => Ok(()),
+            Admission::Refused(asker, refused) => {
+                Client::new(asker, self.connection.as_ref()).note_refusal(path.trim_start_matches('/'), &refused);
+                Err(refused.into())
+            }
+            Admission::Admitted(asker) | Admission::AfterNews(asker) => Ok(asker),
         }
     }
 
     fn sign(&self, call: &mut Request<Body>) {
+        call.extensions_mut().insert(self.bill.clone());
         if let Some(connection) = &self.connection {
             call.extensions_mut().insert(connection.clone());
         }
@@ -164,21 +222,6 @@ impl Credentials {
 
 pub(super) fn bearer(token: &str) -> Result<HeaderValue, Problem> {
     HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| Problem::invalid("the token is not ASCII text"))
-}
-
-/// Reads a request body. Fails if it exceeds `bytes_max` or does not arrive within the request timeout.
-pub(super) async fn read_body(body: Body, bytes_max: usize, node: &Node) -> Result<Bytes, Problem> {
-    let within = node.limits().request_timeout;
-    http::read_body(body, bytes_max, within).await.map_err(|wrong| match wrong {
-        BodyError::TooLarge => {
-            let detail = format!("the body is larger than {bytes_max} bytes");
-            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", detail)
-        }
-        BodyError::TooSlow => {
-            let detail = format!("the body did not arrive within {within:?}");
-            Problem::new(StatusCode::REQUEST_TIMEOUT, "REQUEST_TOO_SLOW", detail)
-        }
-    })
 }
 
 /// Requires the content type `application/json`. This prevents CSRF, because browsers let any site send form or plain

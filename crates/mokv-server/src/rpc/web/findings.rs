@@ -1,6 +1,5 @@
 //! Handles `GET /v1/findings`, which returns detected problems, the status of each node, and recent events.
 
-use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{DiagnoseRequest, Event, Finding, NodeReport};
 use serde_json::{Value, json};
 
@@ -20,15 +19,10 @@ pub(super) async fn diagnose<S: HttpService>(caller: &Caller<S>) -> Result<Value
 }
 
 fn finding(finding: &Finding) -> Value {
-    let severity = match finding.severity() {
-        Severity::Info => "info",
-        Severity::Warning => "warning",
-        Severity::Critical => "critical",
-    };
     let Finding { kind, summary, evidence, commands, nodes, .. } = finding;
     json!({
         "kind": kind,
-        "severity": severity,
+        "severity": finding.severity().name(),
         "summary": summary,
         "evidence": evidence,
         "commands": commands,

@@ -2,8 +2,10 @@
 
 use std::collections::VecDeque;
 
-use mokv_proto::api::{GetRequest, WatchRequest};
+use mokv_proto::api::{GetRequest, WatchEvent, WatchRequest, WatchResponse};
+use prost::Message;
 use serde_json::{Value, json};
+use tokio::task::yield_now;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
@@ -12,11 +14,14 @@ use tonic::{Code, Status};
 use super::caller::Caller;
 use super::parameters::{Parameters, key_of_path};
 use super::problem::Problem;
-use super::{HttpService, Web, json, respond};
+use super::{HttpService, Web, json};
 
 /// Interval between progress notifications while a key's history is read through a watch. A notification may be the
 /// only sign that the history is complete, so a long interval would delay the response.
 const SILENCE_MS: u64 = 100;
+
+/// Memory that a change takes, apart from its key and value.
+const EVENT_BYTES: usize = 512;
 
 /// Default limit on the number of changes in a response.
 const LIMIT: u64 = 100;
@@ -36,7 +41,7 @@ pub(super) async fn of_key<S: HttpService>(
     let key = key_of_path(path)?;
     let last = last_change(caller, &key).await?;
     // The most recent changes, each paired with the size of its value.
-    let mut changes = VecDeque::<(usize, Value)>::new();
+    let mut changes = VecDeque::<(usize, WatchEvent)>::new();
     let (mut bytes, bytes_max) = (0, web.node.limits().answer_bytes_max());
     let (mut from, mut more) = (1, false);
     let mut watch = loop {
@@ -48,17 +53,21 @@ pub(super) async fn of_key<S: HttpService>(
             progress_interval_ms: SILENCE_MS,
             ..WatchRequest::default()
         };
-        match caller.kv().watch(asked).await {
-            Ok(watch) => break watch.into_inner(),
+        match caller.stream("/api.KV/Watch", &asked).await {
+            Ok(watch) => break watch,
             // If the start revision has been compacted, retry from the oldest available one. This can happen
             // repeatedly, because compaction continues between attempts.
-            Err(status) => from = oldest(&status).filter(|oldest| *oldest > from).ok_or(status)?,
+            Err(problem) => from = oldest(&problem).filter(|oldest| *oldest > from).ok_or(problem)?,
         }
     };
-    while let Some(answer) = watch.message().await? {
+    let kept_bytes = if with_values { 2 * bytes_max } else { 0 };
+    caller.bill().reserve_result(kept_bytes + limit as usize * (key.len() + EVENT_BYTES)).await;
+    while let Some(fields) = watch.next().await? {
+        // Decode from a slice, so that each event owns its value and the rest of the response is freed.
+        let answer = WatchResponse::decode(&*fields.data).map_err(|error| Status::internal(error.to_string()))?;
         for event in answer.events {
             let value_bytes = event.pair.as_ref().map_or(0, |pair| pair.value.len());
-            changes.push_front((value_bytes, json::change(&event, with_values)));
+            changes.push_front((value_bytes, event));
             bytes += value_bytes;
             while changes.len() > 1 && (changes.len() as u64 > limit || bytes > bytes_max) {
                 bytes -= changes.pop_back().map_or(0, |(bytes, _)| bytes);
@@ -68,9 +77,14 @@ pub(super) async fn of_key<S: HttpService>(
         if answer.revision >= last && !answer.more {
             break;
         }
+        yield_now().await;
     }
-    let changes = changes.into_iter().map(|(_, change)| change).collect::<Vec<Value>>();
-    Ok(respond(&json!({ "changes": changes, "more": more, "oldest_revision": from })))
+    caller.bill().reserve_response(bytes + changes.len() * (key.len() + EVENT_BYTES / 8)).await;
+    let to_json = move || {
+        let changes = changes.iter().map(|(_, event)| json::change(event, with_values)).collect::<Vec<Value>>();
+        json!({ "changes": changes, "more": more, "oldest_revision": from })
+    };
+    caller.respond(to_json).await
 }
 
 /// Returns the key's last modification revision, or the current store revision if the key does not exist.
@@ -84,8 +98,7 @@ async fn last_change<S: HttpService>(caller: &Caller<S>, key: &str) -> Result<u6
     }
 }
 
-/// Returns the oldest available revision if `status` is a compaction error.
-fn oldest(status: &Status) -> Option<u64> {
-    let problem = Problem::from(status.clone());
+/// Returns the oldest available revision if `problem` is a compaction error.
+fn oldest(problem: &Problem) -> Option<u64> {
     problem.figure("oldest").filter(|_| problem.status() == StatusCode::GONE)
 }

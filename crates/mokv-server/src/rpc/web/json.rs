@@ -3,11 +3,14 @@
 //! Data that is not UTF-8 is base64-encoded in a field with the suffix `_base64`. IDs are strings, because JavaScript
 //! cannot represent all 64-bit integers exactly.
 
+use std::io;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mokv_proto::api::watch_event::Kind;
 use mokv_proto::api::{
-    DeleteRangeResponse, DeleteResponse, GetResponse, SetResponse, TxnResponse, TxnResult, WatchEvent, txn_result,
+    DeleteRangeResponse, DeleteResponse, GetResponse, IncrementResponse, SetResponse, TxnResponse, TxnResult,
+    WatchEvent, txn_result,
 };
 use serde_json::{Map, Value, json};
 
@@ -26,6 +29,47 @@ pub(super) fn bytes(name: &str, bytes: &[u8]) -> (&'static str, Value) {
     match std::str::from_utf8(bytes) {
         Ok(value) => (text, value.into()),
         Err(_) => (base64, BASE64_STANDARD.encode(bytes).into()),
+    }
+}
+
+/// Appends `value` and then `end` to `text`.
+///
+/// Large JSON is measured first. A growing buffer would take up to three times its size, and escaping can already make
+/// it six times as large as the data.
+pub(super) fn append(text: &mut Vec<u8>, value: &Value, end: &str) {
+    let begin = text.len();
+    let mut start = Start { text, length: 0 };
+    serde_json::to_writer(&mut start, value).expect("writing to memory cannot fail");
+    let length = start.length;
+    if length > Start::BYTES_MAX {
+        text.truncate(begin);
+        text.reserve_exact(length + end.len());
+        serde_json::to_writer(&mut *text, value).expect("writing to memory cannot fail");
+    }
+    text.extend_from_slice(end.as_bytes());
+}
+
+/// A writer that keeps the start of its input, and counts all of it.
+struct Start<'a> {
+    text: &'a mut Vec<u8>,
+    length: usize,
+}
+
+impl Start<'_> {
+    const BYTES_MAX: usize = 512 << 10;
+}
+
+impl io::Write for Start<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.length += data.len();
+        if self.length <= Self::BYTES_MAX {
+            self.text.extend_from_slice(data);
+        }
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -81,6 +125,12 @@ fn deleted(delete: &DeleteResponse) -> Value {
     fields
 }
 
+pub(super) fn incremented(
+    IncrementResponse { value, revision, create_revision, version }: &IncrementResponse,
+) -> Value {
+    json!({ "value": value, "revision": revision, "create_revision": create_revision, "version": version })
+}
+
 pub(super) fn deleted_range(DeleteRangeResponse { deleted, revision }: &DeleteRangeResponse) -> Value {
     json!({ "deleted": deleted, "revision": revision })
 }
@@ -112,6 +162,13 @@ fn result(result: &TxnResult) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_json_takes_no_more_memory_than_its_length() {
+        let (value, mut text) = (json!(["\u{1}".repeat(Start::BYTES_MAX)]), b"data: ".to_vec());
+        append(&mut text, &value, "\n");
+        assert_eq!((&text, text.capacity()), (&format!("data: {value}\n").into_bytes(), text.len()));
+    }
 
     #[test]
     fn binary_data_is_base64_and_ids_are_strings() {

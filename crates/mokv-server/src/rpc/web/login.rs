@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use mokv_proto::auth::{LogInRequest, Mode, WhoAmIRequest, WhoAmIResponse};
+use mokv_proto::auth::{LogInRequest, WhoAmIRequest, WhoAmIResponse};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -13,11 +13,11 @@ use tonic::codegen::http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
 
-use super::caller::{Caller, bearer, check_is_json, read_body};
+use super::caller::{Caller, bearer, check_is_json};
 use super::problem::Problem;
 use super::{HttpService, Web, json, not_allowed, respond};
 use crate::node::Node;
-use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
+use crate::rpc::call::http::Content;
 
 /// Time to cache a successful password check. Without the cache, every request would spend tens of milliseconds hashing
 /// the password.
@@ -29,7 +29,8 @@ const REMEMBERED_MAX: usize = 1024;
 /// Number of characters of the cluster ID to include in the cookie name.
 const CLUSTER_CHARS: usize = 8;
 
-/// Cache of recently issued tokens, keyed by a digest of the user name and password.
+/// Cache of recently issued tokens, keyed by a digest of the user name, the password and the version of the access
+/// rules. A change of the rules may have revoked the token.
 #[derive(Debug, Default)]
 pub(super) struct Logins(Mutex<BTreeMap<Vec<u8>, (HeaderValue, Instant)>>);
 
@@ -38,10 +39,12 @@ impl Logins {
     pub(super) async fn log_in<S: HttpService>(
         &self,
         caller: &Caller<S>,
+        node: &Node,
         user: &str,
         password: &str,
     ) -> Result<HeaderValue, Problem> {
-        let known = digest(&SHA256, format!("{user}\0{password}").as_bytes()).as_ref().to_vec();
+        let version = node.store().access().version();
+        let known = digest(&SHA256, format!("{version}\0{user}\0{password}").as_bytes()).as_ref().to_vec();
         let now = Instant::now();
         let remembered = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&known).cloned();
         if let Some((authorization, _)) = remembered.filter(|(_, until)| *until > now) {
@@ -88,7 +91,7 @@ pub(super) async fn log_in<S: HttpService>(
     }
     check_is_json(&head.headers)?;
     let caller = Caller::unknown(grpc, head);
-    let body = read_body(body, STRANGER_REQUEST_BYTES_MAX, &web.node).await?;
+    let body = caller.body(&web.node, "/mokv.auth.v1.Auth/LogIn", body, Content::Json).await?;
     let body: Value = serde_json::from_slice(&body).map_err(|error| Problem::invalid(error.to_string()))?;
     let text = |name: &str| body[name].as_str().map(str::to_owned);
     let (Some(user), Some(password)) = (text("user"), text("password")) else {
@@ -125,11 +128,7 @@ pub(super) async fn who_am_i<S: HttpService>(caller: &Caller<S>, web: &Web) -> R
         // Skip the lookup when permissions are disabled, so that the request also works without a leader.
         false => WhoAmIResponse::default(),
     };
-    let mode = match me.mode() {
-        Mode::Off => "off",
-        Mode::ReportOnly => "report-only",
-        Mode::On => "on",
-    };
+    let mode = me.mode().name();
     let WhoAmIResponse { user, is_node, roles, permissions, .. } = me;
     let permissions = permissions.iter().map(|permission| {
         let (start, end) = (json::bytes("start", &permission.start), json::bytes("end", &permission.end));

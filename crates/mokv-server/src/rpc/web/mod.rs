@@ -4,59 +4,71 @@
 //! |---|---|
 //! | `/v1/kv/KEY`, `/v1/kv?...` | one key, and ranges ([`kv`], [`range`]) |
 //! | `/v1/txn`, `/v1/watch`, `/v1/history/KEY` | [`txn`], [`watch`], [`history`] |
+//! | `/v1/increment/KEY`, `/v1/leases`, `/v1/locks/NAME` | [`kv`], [`leases`], [`locks`] |
 //! | `/v1/status` and other reports | [`reports`] |
 //! | `/v1/login`, `/v1/logout`, `/v1/me` | [`login`] |
 //! | `/livez`, `/readyz` | as on the metrics port |
-//! | `/v3/...`, `/version`, `/health`, `/metrics` | [`gateway`](super::etcd::gateway) |
+//! | `/v3/...`, `/version`, `/health`, `/metrics` | [`gateway`](self::gateway) |
 //!
 //! Each HTTP request is translated into gRPC calls made on the client's behalf (see [`caller`]). All APIs therefore
-//! share the same permission checks, limits, metrics and audit log. They also share one check of the request's
+//! share the same permission checks, limits, memory account, metrics and audit log. They also share one check of the request's
 //! [`origin`].
 
 mod caller;
 mod console;
 mod findings;
+pub(super) mod gateway;
+mod headers;
 mod history;
 mod json;
 mod kv;
+mod leases;
+mod locks;
 mod login;
 mod origin;
 mod parameters;
 mod problem;
 mod range;
 mod reports;
-mod txn;
+pub(super) mod txn;
+mod unread;
 mod watch;
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::UNIX_EPOCH;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt, TryFutureExt};
+use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 use tonic::body::Body;
+use tonic::codegen::Service;
 use tonic::codegen::http::header::{
-    ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, DATE, HeaderName, HeaderValue, LOCATION, VARY,
+    ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_TYPE, DATE, HeaderName, HeaderValue, LOCATION, VARY,
 };
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, Version};
-use tonic::codegen::{Body as HttpBody, Service};
 use tonic::{Status, TimeoutExpired};
 
 use self::caller::Caller;
+use self::headers::Honours;
 use self::login::Logins;
 use self::origin::{HostCheck, Origins};
 use self::problem::Problem;
+use super::call::audit::Client;
+use super::call::bill::Bill;
 use super::call::deadline::caller_timeout;
-use super::call::http::text;
-use super::etcd::gateway;
+use super::call::http::{exactly, text, without_body};
 use super::metrics::http::Pages;
 use super::port::HttpService;
+use super::port::open_connections::ConnectionInfo;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
+use crate::store::access::Asker;
 
 /// The content type prefix that identifies gRPC requests.
 ///
@@ -73,11 +85,54 @@ mökv
 /v1/txn               run a transaction: POST
 /v1/watch?prefix=P    follow changes, as server-sent events
 /v1/history/KEY       remembered changes of a key
+/v1/increment/KEY     add to a number: POST
+/v1/leases            grant a lease: POST; then /v1/leases/ID
+/v1/locks/NAME        take and release a lock: POST, DELETE
 /v1/status            this node; also members, locks, leases, me
+/v1/openapi.yaml      the description of /v1/
 /v3/...               etcd's JSON API
 /livez, /readyz       probes
 /metrics              metrics for Prometheus
 ";
+
+/// Maximum number of bytes that are read to check that a body is empty.
+const NO_BODY_BYTES_MAX: usize = 16;
+
+/// The OpenAPI description of `/v1/`.
+pub(super) const OPENAPI: &str = include_str!("openapi.yaml");
+
+/// Every route under `/v1/`, by its first segment, with the gRPC methods that do its work. A route is bounded in time
+/// and memory as they are, because it only converts their messages. A route that is missing here is not served.
+pub(super) const ROUTES: &[(&str, &[&str])] = &[
+    ("kv", &["api.KV/Get", "api.KV/Set", "api.KV/Delete", "api.KV/Browse", "api.KV/Count", "api.KV/DeleteRange"]),
+    ("history", &["api.KV/Get", "api.KV/Watch"]),
+    ("watch", &["api.KV/Watch"]),
+    ("txn", &["api.KV/Txn"]),
+    ("sessions", &["api.KV/OpenSession"]),
+    ("increment", &["api.KV/Increment"]),
+    (
+        "leases",
+        &["api.KV/ListLeases", "api.KV/GrantLease", "api.KV/GetLease", "api.KV/KeepLeaseAlive", "api.KV/RevokeLease"],
+    ),
+    ("openapi.yaml", &[]),
+    ("login", &["mokv.auth.v1.Auth/LogIn"]),
+    ("logout", &[]),
+    ("me", &["mokv.auth.v1.Auth/WhoAmI"]),
+    ("status", &["mokv.cluster.v1.Cluster/Status"]),
+    ("members", &["mokv.cluster.v1.Cluster/ListMembers"]),
+    (
+        "locks",
+        &[
+            "mokv.inspect.v1.Inspect/ListLocks",
+            "api.KV/Txn",
+            "api.KV/GetLease",
+            "api.KV/Delete",
+            "v3electionpb.Election/Campaign",
+        ],
+    ),
+    ("findings", &["mokv.inspect.v1.Inspect/Diagnose"]),
+    ("usage", &["mokv.inspect.v1.Inspect/GetUsage"]),
+];
 
 /// State shared by the HTTP handlers.
 #[derive(Debug)]
@@ -112,7 +167,7 @@ impl<S: HttpService> Service<Request<Body>> for Front<S> {
         self.grpc.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let kind = request.headers().get(CONTENT_TYPE);
         if request.version() >= Version::HTTP_2 && kind.is_some_and(|kind| kind.as_bytes().starts_with(GRPC)) {
             return match caller_timeout(request.headers()) {
@@ -123,8 +178,18 @@ impl<S: HttpService> Service<Request<Body>> for Front<S> {
                 }
             };
         }
-        let (grpc, web) = (self.grpc.clone(), self.web.clone());
-        Either::Right(answer(grpc, web, request).map(with_date).map(Ok).boxed())
+        let bill = Bill::new(ConnectionInfo::payer_of(request.extensions(), self.web.node.account()), true);
+        request.extensions_mut().insert(bill.clone());
+        let (is_head, request) =
+            (request.method() == Method::HEAD, unread::read_to_end(request, self.web.node.tasks()));
+        let (mut answer, mut spent) = (answer(self.grpc.clone(), self.web.clone(), request).boxed(), Duration::ZERO);
+        let answer = poll_fn(move |cx| {
+            let response = ready!(bill.payer().poll_in_turn(cx, &mut spent, |cx| answer.poll_unpin(cx)));
+            bill.report_time(spent);
+            let response = if is_head { without_body(response) } else { response };
+            Poll::Ready(Ok(with_date(response).map(|body| bill.clone().meter(body))))
+        });
+        Either::Right(answer.boxed())
     }
 }
 
@@ -161,7 +226,13 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
         }
     };
     let hosts = if matches!(route, Route::Etcd) { HostCheck::BrowsersOnly } else { HostCheck::Always };
-    let allowed_origin = match (web.origins.check(&head, &web.node, hosts), route) {
+    let checked = web.origins.check(&head, &web.node, hosts).inspect_err(|refused| {
+        if web.node.store().has_permissions() {
+            let client = Client::new(Asker::Unknown("".into()), head.extensions.get());
+            client.note(head.method.as_str(), "refused", refused.detail());
+        }
+    });
+    let allowed_origin = match (checked, route) {
         (Ok(allowed), _) => allowed,
         (Err(refused), Route::Etcd) => return gateway::failed(&Status::permission_denied(refused.detail())),
         (Err(refused), _) => return refused.into_response(),
@@ -179,6 +250,11 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
 }
 
 async fn answer_etcd<S: HttpService>(grpc: S, web: &Web, head: Parts, body: Body) -> Response<Body> {
+    if head.method == Method::POST
+        && let Err(refused) = headers::check_write(&head.headers, Honours::Nothing)
+    {
+        return gateway::failed(&Status::invalid_argument(refused.detail()));
+    }
     let caller = match head.uri.path() {
         // Accept passwords and cookies here, because Prometheus and browsers cannot fetch a token.
         "/metrics" => Caller::of(grpc, web, &head).await,
@@ -211,9 +287,6 @@ async fn answer_v1<S: HttpService>(grpc: S, web: &Web, path: &str, head: &Parts,
         let is_read = matches!(method, Method::GET | Method::HEAD);
         answered.unwrap_or_else(|problem| if is_read { problem.of_read() } else { problem }.into_response())
     };
-    if method == Method::HEAD {
-        response = without_body(response);
-    }
     let headers = response.headers_mut();
     headers.insert(HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
@@ -227,12 +300,37 @@ async fn route<S: HttpService>(
     head: &Parts,
     body: Body,
 ) -> Result<Response<Body>, Problem> {
+    let body = check_write(web, path, head, body).await?;
     if path == "login" {
         return login::log_in(grpc, web, head, body).await;
     }
     let caller = Caller::of(grpc, web, head).await?;
     let answered = answer_caller(&caller, web, path, head, body).await;
     answered.map_err(|problem| if caller.is_stranger() { problem.of_stranger() } else { problem })
+}
+
+/// Refuses a write that has a header, or a body, which its route would ignore. Returns the body for the route.
+async fn check_write(web: &Web, path: &str, head: &Parts, body: Body) -> Result<Body, Problem> {
+    if !matches!(head.method, Method::PUT | Method::POST | Method::DELETE) {
+        return Ok(body);
+    }
+    let is_of_key = path.starts_with("kv/") || (path == "kv" && parameters::names_key(head.uri.query()));
+    headers::check_write(&head.headers, if is_of_key { Honours::Conditions } else { Honours::RequestId })?;
+    // A path that lacks the method is left to its route, which responds with 405.
+    let takes_none = match (&head.method, path.split('/').next().unwrap_or_default()) {
+        (&Method::POST, name) => matches!(name, "increment" | "leases" | "locks" | "sessions" | "logout"),
+        (&Method::DELETE, name) => matches!(name, "kv" | "leases" | "locks"),
+        _ => false,
+    };
+    if !takes_none {
+        return Ok(body);
+    }
+    let sent = timeout(web.node.limits().request_timeout, Limited::new(body, NO_BODY_BYTES_MAX).collect()).await;
+    // Some clients send `{}` when they have nothing to send.
+    match sent.ok().and_then(Result::ok).is_some_and(|sent| matches!(sent.to_bytes().trim_ascii(), b"" | b"{}")) {
+        true => Ok(Body::empty()),
+        false => Err(Problem::invalid("this request takes no body: put its arguments in the query string")),
+    }
 }
 
 async fn answer_caller<S: HttpService>(
@@ -244,13 +342,28 @@ async fn answer_caller<S: HttpService>(
 ) -> Result<Response<Body>, Problem> {
     let method = &head.method;
     let is_get = matches!(*method, Method::GET | Method::HEAD);
+    let (name, rest) = path.split_once('/').map_or((path, None), |(name, rest)| (name, Some(rest)));
+    if !ROUTES.iter().any(|(known, _)| *known == name) {
+        return Err(unknown_path());
+    }
     if let Some(key) = path.strip_prefix("kv/") {
         return kv::answer(caller, web, key, head, body).await;
     }
     if let Some(key) = path.strip_prefix("history/").filter(|_| is_get) {
         return history::of_key(caller, web, key, head).await;
     }
+    if let Some(lease) = path.strip_prefix("leases/") {
+        return leases::answer(caller, lease, head).await;
+    }
+    if let Some(name) = path.strip_prefix("locks/") {
+        return locks::answer(caller, name, head).await;
+    }
     match path {
+        _ if name == "increment" && method == Method::POST => kv::increment(caller, rest, head).await,
+        _ if name == "increment" => Err(not_allowed("POST")),
+        "leases" if method == Method::POST => leases::grant(caller, head).await,
+        "leases" if !is_get => Err(not_allowed("GET, HEAD, POST")),
+        "openapi.yaml" if is_get => Ok(text(StatusCode::OK, "application/yaml", OPENAPI)),
         "kv" => range::answer(caller, web, head, body).await,
         "watch" if is_get => watch::follow(caller, web, head).await,
         "txn" if method == Method::POST => txn::run(caller, web, head, body).await,
@@ -258,19 +371,10 @@ async fn answer_caller<S: HttpService>(
         "logout" if method == Method::POST => Ok(login::log_out(web)),
         "me" if is_get => login::who_am_i(caller, web).await,
         "txn" | "sessions" | "logout" => Err(not_allowed("POST")),
-        "watch" | "me" => Err(not_allowed("GET, HEAD")),
-        _ if path.starts_with("history/") => Err(not_allowed("GET, HEAD")),
         _ if is_get => reports::answer(caller, web, path, head).await,
+        _ if rest.is_none() || name == "history" => Err(not_allowed("GET, HEAD")),
         _ => Err(unknown_path()),
     }
-}
-
-/// Strips the response body for a `HEAD` request, and sets `Content-Length` to the length of that body.
-fn without_body(mut response: Response<Body>) -> Response<Body> {
-    if let Some(length) = response.body().size_hint().exact() {
-        response.headers_mut().insert(CONTENT_LENGTH, length.into());
-    }
-    response.map(|_| Body::empty())
 }
 
 fn unknown_path() -> Problem {
@@ -284,5 +388,7 @@ fn not_allowed(methods: &'static str) -> Problem {
 }
 
 fn respond(value: &Value) -> Response<Body> {
-    text(StatusCode::OK, "application/json", format!("{value}\n"))
+    let mut body = Vec::new();
+    json::append(&mut body, value, "\n");
+    text(StatusCode::OK, "application/json", exactly(body))
 }

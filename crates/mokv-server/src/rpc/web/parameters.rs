@@ -23,10 +23,12 @@ impl Parameters {
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let Some(name) = known.iter().find(|known| **known == name) else {
-                let known = known.join(", ");
-                return Err(Problem::invalid(format!(
-                    "this endpoint has no parameter {name}; valid parameters are {known}"
-                )));
+                let valid = if known.is_empty() {
+                    "it takes none".into()
+                } else {
+                    format!("valid parameters are {}", known.join(", "))
+                };
+                return Err(Problem::invalid(format!("this endpoint has no parameter {name}; {valid}")));
             };
             // Decode `+` as a space, following the HTML form encoding.
             let value = percent_decode_str(&value.replace('+', " ")).collect();
@@ -71,6 +73,11 @@ impl Parameters {
             Err(error) => Err(Problem::invalid(format!("{name}: {error}"))),
         }
     }
+}
+
+/// Returns whether a query string has the parameter `key`.
+pub(super) fn names_key(query: Option<&str>) -> bool {
+    query.unwrap_or_default().split('&').any(|part| part.starts_with("key="))
 }
 
 /// Percent-decodes the key in a URL path. The route prefix must already have been removed.

@@ -13,6 +13,7 @@ use tonic_types::StatusExt;
 
 use super::text;
 use crate::rpc::call::caller::PLAIN_REFUSED;
+use crate::rpc::kv::convert::TOO_LONG;
 
 /// An error response of the HTTP API.
 #[derive(Debug, Clone, PartialEq)]
@@ -109,7 +110,10 @@ impl From<Status> for Problem {
         let details = status.get_error_details();
         let info = details.error_info();
         let reason = info.map_or("", |info| info.reason.as_str());
-        let http = http_status(status.code(), reason);
+        let mut violations = details.bad_request().into_iter().flat_map(|bad| &bad.field_violations);
+        let has_long_value =
+            violations.any(|one| one.field.ends_with("value") && one.description.starts_with(TOO_LONG));
+        let http = if has_long_value { StatusCode::PAYLOAD_TOO_LARGE } else { http_status(status.code(), reason) };
         let mut problem = Self::new(http, if reason.is_empty() { "UNKNOWN" } else { reason }, status.message());
         problem.figures = info.map(|info| info.metadata.clone().into_iter().collect()).unwrap_or_default();
         if http == StatusCode::GATEWAY_TIMEOUT || http == StatusCode::INTERNAL_SERVER_ERROR {
@@ -127,8 +131,8 @@ impl From<Status> for Problem {
 fn http_status(code: Code, reason: &str) -> StatusCode {
     match (reason, code) {
         ("OUTCOME_UNKNOWN", _) => StatusCode::GATEWAY_TIMEOUT,
-        ("DISK_FULL" | "QUOTA_EXCEEDED", _) => StatusCode::INSUFFICIENT_STORAGE,
-        ("REQUEST_TOO_LARGE" | "ANSWER_TOO_LARGE", _) => StatusCode::PAYLOAD_TOO_LARGE,
+        ("DISK_FULL" | "QUOTA_EXCEEDED" | "PREFIX_FULL", _) => StatusCode::INSUFFICIENT_STORAGE,
+        ("REQUEST_TOO_LARGE" | "ANSWER_TOO_LARGE" | "TOO_MANY_KEYS", _) => StatusCode::PAYLOAD_TOO_LARGE,
         ("COMPACTED", _) => StatusCode::GONE,
         (_, Code::InvalidArgument | Code::OutOfRange) => StatusCode::BAD_REQUEST,
         (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,

@@ -1,13 +1,14 @@
 //! Lists and deletes key ranges via `/v1/kv?prefix=P`. All pages of a listing are read at the same revision.
 
-use mokv_proto::api::{BrowseRequest, CountRequest, DeleteRangeRequest};
-use serde_json::json;
+use mokv_proto::api::{BrowseRequest, BrowseResponse, CountRequest, DeleteRangeRequest};
+use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
 
 use super::caller::Caller;
-use super::parameters::{Parameters, query};
+use super::headers::request_id;
+use super::parameters::{Parameters, names_key, query};
 use super::problem::Problem;
 use super::{HttpService, Web, json, kv, not_allowed, respond};
 
@@ -21,7 +22,7 @@ pub(super) async fn answer<S: HttpService>(
     body: Body,
 ) -> Result<Response<Body>, Problem> {
     let text = head.uri.query().unwrap_or_default();
-    if text.split('&').any(|part| part.starts_with("key=")) {
+    if names_key(head.uri.query()) {
         // Accept a single key as a query parameter. Keys like `a/../b` cannot be sent in the path, because HTTP clients
         // normalize it.
         let known = ["key", "revision", "consistency", "min_revision", "max_staleness", "ttl", "lease", "keep_ttl"];
@@ -30,7 +31,7 @@ pub(super) async fn answer<S: HttpService>(
     }
     match head.method {
         Method::GET | Method::HEAD => list(caller, text).await,
-        Method::DELETE => delete(caller, text).await,
+        Method::DELETE => delete(caller, head).await,
         Method::PUT => Err(Problem::invalid("the key is missing: use PUT /v1/kv/KEY")),
         _ => Err(not_allowed("GET, HEAD, DELETE")),
     }
@@ -52,9 +53,15 @@ async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response
         min_revision: parameters.number("min_revision")?,
     };
     let page = caller.kv().browse(browse).await?.into_inner();
+    let (has_folders, text) = (delimiter.is_some(), text.to_owned());
+    caller.respond(move || page_to_json(&page, with_values, has_folders, &text)).await
+}
+
+/// `text` is the query string that asked for the page.
+fn page_to_json(page: &BrowseResponse, with_values: bool, has_folders: bool, text: &str) -> Value {
     let items = page.pairs.iter().map(|pair| json::pair(pair, with_values)).collect::<Vec<_>>();
     let mut answer = json!({ "items": items, "revision": page.revision });
-    if delimiter.is_some() {
+    if has_folders {
         let folders = page.folders.iter().map(|folder| {
             let (name, prefix) = json::bytes("prefix", &folder.prefix);
             let mut shown = json!({ "keys": folder.keys, "more": folder.more });
@@ -66,7 +73,7 @@ async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response
     if !page.next.is_empty() {
         answer["next"] = next(text, &page.next, page.revision).into();
     }
-    Ok(respond(&answer))
+    answer
 }
 
 /// Builds the query string for the next page by replacing the `after` and `revision` parameters in `text`.
@@ -80,8 +87,9 @@ fn next(text: &str, after: &[u8], revision: u64) -> String {
     format!("?{}", parts.join("&"))
 }
 
-async fn delete<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response<Body>, Problem> {
-    let parameters = Parameters::parse(Some(text), &["prefix", "start", "end", "all", "dry_run"])?;
+async fn delete<S: HttpService>(caller: &Caller<S>, head: &Parts) -> Result<Response<Body>, Problem> {
+    let request_id = request_id(&head.headers)?;
+    let parameters = Parameters::parse(head.uri.query(), &["prefix", "start", "end", "all", "dry_run"])?;
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
     let (prefix, start, end) = (text("prefix")?, text("start")?, text("end")?);
     let all = parameters.flag("all")?;
@@ -95,7 +103,7 @@ async fn delete<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Respon
         let count = count.into_inner();
         return Ok(respond(&json!({ "would_delete": count.count, "revision": count.revision })));
     }
-    let deleted = caller.kv().delete_range(DeleteRangeRequest { prefix, start, end, all, request_id: None }).await?;
+    let deleted = caller.kv().delete_range(DeleteRangeRequest { prefix, start, end, all, request_id }).await?;
     Ok(respond(&json::deleted_range(&deleted.into_inner())))
 }
 

@@ -2,8 +2,8 @@
 //! `findings`.
 
 use mokv_proto::api::ListLeasesRequest;
-use mokv_proto::cluster::{ListMembersRequest, Member, PeerState, Role, StatusRequest};
-use mokv_proto::inspect::{GetUsageRequest, ListLocksRequest, Lock, Place};
+use mokv_proto::cluster::{ListMembersRequest, Member, StatusRequest};
+use mokv_proto::inspect::{GetUsageRequest, LimitedPrefix, ListLocksRequest, Lock, Place};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::Response;
@@ -12,7 +12,7 @@ use tonic::codegen::http::request::Parts;
 use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{HttpService, Web, findings, json, respond, unknown_path};
+use super::{HttpService, Web, findings, json, unknown_path};
 
 pub(super) async fn answer<S: HttpService>(
     caller: &Caller<S>,
@@ -29,16 +29,17 @@ pub(super) async fn answer<S: HttpService>(
     let answer = match path {
         "status" => status(caller, web).await?,
         "members" => members(caller).await?,
-        "locks" => locks(caller, parameters?.text("prefix")?.unwrap_or_default()).await?,
+        "locks" => return locks(caller, parameters?.text("prefix")?.unwrap_or_default()).await,
         "findings" => findings::diagnose(caller).await?,
         "usage" => usage(caller, &parameters?).await?,
         "leases" => {
             let leases = caller.kv().list_leases(ListLeasesRequest {}).await?.into_inner();
-            json!({ "leases": leases.lease_ids.iter().map(u64::to_string).collect::<Vec<_>>() })
+            let to_json = move || json!({ "leases": leases.lease_ids.iter().map(u64::to_string).collect::<Vec<_>>() });
+            return caller.respond(to_json).await;
         }
         _ => return Err(unknown_path()),
     };
-    Ok(respond(&answer))
+    caller.respond(|| answer).await
 }
 
 async fn status<S: HttpService>(caller: &Caller<S>, web: &Web) -> Result<Value, Problem> {
@@ -76,37 +77,25 @@ async fn members<S: HttpService>(caller: &Caller<S>) -> Result<Value, Problem> {
 }
 
 fn member(member: &Member) -> Value {
-    let role = match member.role() {
-        Role::Voter => "voter",
-        Role::Learner => "learner",
-        Role::Unknown => "unknown",
-    };
-    let gossip = match member.gossip() {
-        PeerState::Unknown => "unknown",
-        PeerState::Alive => "alive",
-        PeerState::Leaving => "leaving",
-        PeerState::Left => "left",
-        PeerState::Failed => "failed",
-    };
     json!({
         "name": member.name,
         "node_id": member.node_id.to_string(),
         "rpc_addr": member.rpc_addr,
-        "role": role,
+        "role": member.role().name(),
         "is_leader": member.is_leader,
         "lag": member.lag,
         "last_heard_ms": member.last_heard_ms,
-        "gossip": gossip,
+        "gossip": member.gossip().name(),
     })
 }
 
-async fn locks<S: HttpService>(caller: &Caller<S>, prefix: &str) -> Result<Value, Problem> {
+async fn locks<S: HttpService>(caller: &Caller<S>, prefix: &str) -> Result<Response<Body>, Problem> {
     let answer = caller.inspect().list_locks(ListLocksRequest { prefix: prefix.to_owned() }).await?.into_inner();
-    let locks = answer
-        .locks
-        .iter()
-        .map(|Lock { name, places }| json!({ "name": name, "places": places.iter().map(place).collect::<Vec<_>>() }));
-    Ok(json!({ "locks": locks.collect::<Vec<_>>(), "more": answer.more }))
+    let lock =
+        |Lock { name, places }: &Lock| json!({ "name": name, "places": places.iter().map(place).collect::<Vec<_>>() });
+    caller
+        .respond(move || json!({ "locks": answer.locks.iter().map(lock).collect::<Vec<_>>(), "more": answer.more }))
+        .await
 }
 
 async fn usage<S: HttpService>(caller: &Caller<S>, parameters: &Parameters) -> Result<Value, Problem> {
@@ -124,7 +113,13 @@ async fn usage<S: HttpService>(caller: &Caller<S>, parameters: &Parameters) -> R
         shown["writes_per_second"] = item.writes_per_second.into();
         shown
     });
-    Ok(json!({ "items": items.collect::<Vec<_>>(), "revision": answer.revision }))
+    let limits = answer.limits.iter().map(|LimitedPrefix { prefix, keys, bytes, max_keys, max_bytes }| {
+        let (name, prefix) = json::bytes("prefix", prefix);
+        let mut shown = json!({ "keys": keys, "bytes": bytes, "max_keys": max_keys, "max_bytes": max_bytes });
+        shown[name] = prefix;
+        shown
+    });
+    Ok(json!({ "items": items.collect::<Vec<_>>(), "limits": limits.collect::<Vec<_>>(), "revision": answer.revision }))
 }
 
 fn place(place: &Place) -> Value {

@@ -18,8 +18,12 @@ use tonic::codegen::http::Response;
 use tonic::codegen::http::request::Parts;
 
 use super::caller::{Caller, check_is_json};
+use super::headers::request_id;
+use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, Web, json, respond};
+use crate::rpc::call::bill::PARSE_SLOWDOWN;
+use crate::rpc::call::http::Content;
 
 static TXN: LazyLock<MessageDescriptor> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(PUBLIC_DESCRIPTORS).expect("generated descriptors should be valid");
@@ -33,10 +37,17 @@ pub(super) async fn run<S: HttpService>(
     body: Body,
 ) -> Result<Response<Body>, Problem> {
     check_is_json(&head.headers)?;
-    let body = caller.body(&web.node, "/api.KV/Txn", body).await?;
-    let txn = parse(&body).map_err(Problem::invalid)?;
+    Parameters::parse(head.uri.query(), &[])?;
+    let id = request_id(&head.headers)?;
+    let body = caller.body(&web.node, "/api.KV/Txn", body, Content::Json).await?;
+    let mut txn =
+        caller.bill().compute(body.len() * PARSE_SLOWDOWN, move || parse(&body)).await?.map_err(Problem::invalid)?;
+    if id.zip(txn.request_id).is_some_and(|(of_header, of_body)| of_header != of_body) {
+        return Err(Problem::invalid("the header mokv-request and the field request_id differ: send only one"));
+    }
+    txn.request_id = txn.request_id.or(id);
     let answer = caller.kv().txn(txn).await?.into_inner();
-    Ok(respond(&json::txn(&answer)))
+    caller.respond(move || json::txn(&answer)).await
 }
 
 /// Handles `POST /v1/sessions`. Opens a session and returns the client ID to use in the `mokv-request` header.
@@ -47,21 +58,65 @@ pub(super) async fn open_session<S: HttpService>(caller: &Caller<S>) -> Result<R
 
 fn parse(body: &[u8]) -> Result<TxnRequest, String> {
     let value: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
-    let message = DynamicMessage::deserialize(TXN.clone(), for_proto(value)).map_err(|error| error.to_string())?;
+    // The parser keeps only the last of two fields with the same name, which could drop a condition.
+    if fields_in_text(body) != fields_in(&value) {
+        return Err("an object has the same field twice".into());
+    }
+    let message = DynamicMessage::deserialize(TXN.clone(), for_proto(value)?).map_err(|error| error.to_string())?;
     TxnRequest::decode(&*message.encode_to_vec()).map_err(|error| error.to_string())
 }
 
-/// Rewrites the HTTP API's shorthand JSON as standard protobuf JSON.
-fn for_proto(value: Value) -> Value {
+/// Counts the fields in valid JSON text: each has one colon outside of strings.
+fn fields_in_text(json: &[u8]) -> usize {
+    let (mut bytes, mut is_in_string, mut colons) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => drop(bytes.next()),
+            b'"' => is_in_string = !is_in_string,
+            b':' if !is_in_string => colons += 1,
+            _ => {}
+        }
+    }
+    colons
+}
+
+fn fields_in(value: &Value) -> usize {
     match value {
-        Value::Array(items) => items.into_iter().map(for_proto).collect(),
-        Value::Object(fields) => Value::Object(fields.into_iter().map(field_for_proto).collect::<Map<_, _>>()),
-        other => other,
+        Value::Array(items) => items.iter().map(fields_in).sum(),
+        Value::Object(fields) => fields.values().map(|value| 1 + fields_in(value)).sum(),
+        _ => 0,
     }
 }
 
-fn field_for_proto((name, value): (String, Value)) -> (String, Value) {
-    match (name.as_str(), &value) {
+/// Rewrites the HTTP API's shorthand JSON as standard protobuf JSON.
+fn for_proto(value: Value) -> Result<Value, String> {
+    match value {
+        Value::Array(items) => items.into_iter().map(for_proto).collect(),
+        Value::Object(fields) => {
+            let mut rewritten = Map::new();
+            for field in fields {
+                let (name, value) = field_for_proto(field)?;
+                if rewritten.insert(name.clone(), value).is_some() {
+                    return Err(format!("{name} is given twice, under two of its names"));
+                }
+            }
+            Ok(rewritten.into())
+        }
+        other => Ok(other),
+    }
+}
+
+/// Returns whether a `set` says what its value is. Protobuf would read a missing or null value as an empty one.
+fn has_value(set: &Value) -> bool {
+    ["value", "value_base64"].iter().any(|name| !set[name].is_null())
+        || ["keep_value", "keepValue"].iter().any(|name| set[name] == true)
+}
+
+fn field_for_proto((name, value): (String, Value)) -> Result<(String, Value), String> {
+    Ok(match (name.as_str(), &value) {
+        ("set", Value::Object(_)) if !has_value(&value) => {
+            return Err("a set needs value or value_base64. To store an empty value, send \"value\": \"\"".into());
+        }
         ("value", Value::String(text)) => (name, BASE64_STANDARD.encode(text).into()),
         ("value_base64", _) => ("value".into(), value),
         ("operator", Value::String(sign)) => {
@@ -74,10 +129,16 @@ fn field_for_proto((name, value): (String, Value)) -> (String, Value) {
             };
             (name, operator.into())
         }
-        ("if", _) => ("compare".into(), for_proto(value)),
-        ("else", _) => ("otherwise".into(), for_proto(value)),
-        _ => (name, for_proto(value)),
-    }
+        ("if", _) => ("compare".into(), for_proto(value)?),
+        ("else", _) => ("otherwise".into(), for_proto(value)?),
+        _ => (name, for_proto(value)?),
+    })
+}
+
+/// Parses the body of `POST /v1/txn`.
+#[cfg(fuzzing)]
+pub fn fuzz_txn_json(data: &[u8]) {
+    drop(parse(data));
 }
 
 #[cfg(test)]
@@ -108,5 +169,20 @@ mod tests {
         assert_eq!(txn.otherwise.len(), 1);
         let wrong = parse(br#"{"thn": []}"#).expect_err("a typing error");
         assert!(wrong.contains("thn"), "{wrong}");
+    }
+
+    #[test]
+    fn set_must_have_exactly_one_value() {
+        let parse = |more: &str| {
+            parse(format!(r#"{{"else":[{{"txn":{{"then":[{{"set":{{"key":"a"{more}}}}}]}}}}]}}"#).as_bytes())
+        };
+        for more in ["", r#","value":null"#, r#","value_base64":null"#, r#","keep_value":false"#] {
+            assert!(parse(more).is_err_and(|error| error.contains("needs value")), "{more}");
+        }
+        assert!(parse(r#","value":"1","value_base64":"Mg==""#).is_err_and(|error| error.contains("twice")));
+        assert!(parse(r#","value":"1","value":"2""#).is_err_and(|error| error.contains("twice")));
+        for more in [r#","value":"""#, r#","value":"\\\":""#, r#","keep_value":true"#] {
+            parse(more).expect(more);
+        }
     }
 }

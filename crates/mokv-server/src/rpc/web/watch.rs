@@ -9,27 +9,27 @@
 //! | `progress` | no further changes up to this revision; also prevents proxy timeouts |
 //! | `reset` | missed changes are no longer available, so a full list follows |
 
-use std::fmt::Write;
-
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use mokv_proto::api::{WatchEvent, WatchRequest, WatchResponse};
+use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
-use tonic::{Status, Streaming};
 
 use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, Web, json};
 use crate::node::{Freshness, Node};
+use crate::rpc::call::http::{Reply, exactly};
 use crate::rpc::call::status;
 
 /// Interval between progress events. They prevent proxies from closing the connection, which typically happens after a
@@ -38,6 +38,8 @@ const PROGRESS_MS: u64 = 15_000;
 
 /// Delay before a browser reconnects after losing the event stream.
 const RETRY_MS: u64 = 1_000;
+
+const WATCH: &str = "/api.KV/Watch";
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -110,8 +112,8 @@ async fn has_reached(node: &Node, revision: u64) -> Result<bool, Problem> {
 /// The event that tells a client to start over. Its empty `id` field clears the browser's last event ID.
 const RESET: &str = "event: reset\nid:\ndata: {}\n\n";
 
-fn frame(text: String) -> Frame<Bytes> {
-    Frame::data(text.into())
+fn frame(text: impl Into<Vec<u8>>) -> Frame<Bytes> {
+    Frame::data(exactly(text))
 }
 
 /// The state of an HTTP watch, including the request needed to restart it.
@@ -125,31 +127,36 @@ struct Watch<S> {
 }
 
 impl<S: HttpService> Watch<S> {
-    async fn open(&self) -> Result<Streaming<WatchResponse>, Problem> {
-        Ok(self.caller.kv().watch(self.asked.clone()).await?.into_inner())
+    async fn open(&self) -> Result<Reply, Problem> {
+        self.caller.stream(WATCH, &self.asked).await
     }
 
-    async fn open_anew(&mut self) -> Result<Streaming<WatchResponse>, Problem> {
+    async fn open_anew(&mut self) -> Result<Reply, Problem> {
         self.needs_list = true;
         let asked = WatchRequest { start_revision: 0, list_first: true, ..self.asked.clone() };
-        Ok(self.caller.kv().watch(asked).await?.into_inner())
+        self.caller.stream(WATCH, &asked).await
     }
 
-    fn events(self, answers: Streaming<WatchResponse>) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
+    fn events(self, answers: Reply) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
         let events = stream::unfold(Some((self, answers)), |state| async move {
             let (mut watch, mut answers) = state?;
-            match answers.next().await? {
-                Ok(answer) => {
-                    let text = messages(&answer, !watch.asked.keys_only, watch.newest, watch.needs_list);
-                    watch.needs_list &= answer.more;
-                    watch.newest = watch.newest.max(answer.revision);
+            match answers.next().await.transpose()? {
+                Ok(fields) => {
+                    let (with_values, newest, needs_list) = (!watch.asked.keys_only, watch.newest, watch.needs_list);
+                    let format = move || {
+                        let answer = WatchResponse::decode(fields.data).ok()?;
+                        Some((messages(&answer, with_values, newest, needs_list), answer.more, answer.revision))
+                    };
+                    let (text, more, revision) = watch.caller.bill().format(format).await.ok()??;
+                    watch.needs_list &= more;
+                    watch.newest = watch.newest.max(revision);
                     Some((Ok(frame(text)), Some((watch, answers))))
                 }
                 // The client fell behind and its unread changes were compacted. Send a reset event and start over with
                 // a full list.
                 Err(status) if Problem::from(status.clone()).status() == StatusCode::GONE => {
                     let anew = watch.open_anew().await.ok()?;
-                    Some((Ok(frame(RESET.to_owned())), Some((watch, anew))))
+                    Some((Ok(frame(RESET)), Some((watch, anew))))
                 }
                 // End the stream on any other error. The browser reconnects and receives the error as an HTTP response.
                 Err(_) => None,
@@ -161,8 +168,8 @@ impl<S: HttpService> Watch<S> {
 
 /// Formats a watch response as server-sent events. `newest` is the revision of the previous response. `needs_list` is
 /// true until the initial list is complete.
-fn messages(answer: &WatchResponse, with_values: bool, newest: u64, needs_list: bool) -> String {
-    let mut text = String::new();
+fn messages(answer: &WatchResponse, with_values: bool, newest: u64, needs_list: bool) -> Vec<u8> {
+    let mut text = Vec::new();
     // Set the event ID only on the last part of a revision or key list. Browsers resume after the last ID they saw, so
     // a client that disconnects midway receives all parts again.
     let id = (!answer.more).then_some(answer.revision);
@@ -192,12 +199,11 @@ fn revision_of(event: &WatchEvent) -> u64 {
     event.pair.as_ref().map_or(0, |pair| pair.mod_revision)
 }
 
-fn message(text: &mut String, event: &str, id: Option<u64>, data: &Value) {
-    // Writing to a `String` cannot fail. Compact JSON contains no newlines, so it fits in one `data:` line.
-    let _ = match id {
-        Some(id) => write!(text, "event: {event}\nid: {id}\ndata: {data}\n\n"),
-        None => write!(text, "event: {event}\ndata: {data}\n\n"),
-    };
+fn message(text: &mut Vec<u8>, event: &str, id: Option<u64>, data: &Value) {
+    let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
+    text.extend_from_slice(format!("event: {event}\n{id}data: ").as_bytes());
+    // Compact JSON contains no newlines, so it fits in one `data:` line.
+    json::append(text, data, "\n\n");
 }
 
 #[cfg(test)]
@@ -215,7 +221,7 @@ mod tests {
     fn only_complete_revisions_get_an_event_id() {
         let answer = |events, revision, more| WatchResponse { revision, events, more, ..WatchResponse::default() };
         let ids = |answer: &WatchResponse| {
-            let text = messages(answer, true, 1, false);
+            let text = String::from_utf8(messages(answer, true, 1, false)).expect("text");
             let events = text.split("\n\n").filter(|event| !event.is_empty()).map(|event| {
                 let field =
                     |name: &str| event.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("-").to_owned();
@@ -227,7 +233,7 @@ mod tests {
         assert_eq!(ids(&answer(vec![put("a", 7), put("a", 8)], 8, true)), ["change 7", "change -"], "8 is partial");
         assert_eq!(ids(&answer(vec![put("a", 7)], 9, false)), ["change 7", "progress 9"]);
         assert_eq!(ids(&answer(vec![], 9, false)), ["progress 9"]);
-        let list = messages(&answer(vec![], 9, false), true, 1, true);
+        let list = String::from_utf8(messages(&answer(vec![], 9, false), true, 1, true)).expect("text");
         assert_eq!(
             list, "event: list\nid: 9\ndata: {\"revision\":9,\"items\":[],\"more\":false}\n\n",
             "there are no keys"

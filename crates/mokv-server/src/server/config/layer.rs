@@ -48,6 +48,10 @@ const NEAR: f64 = 0.75;
 /// variables only cause a warning, because scripts often define names such as `MOKV_VERSION`.
 const MISSPELT: usize = 2;
 
+/// Settings whose names are close to those that scripts define, such as `MOKV_HOME` and `MOKV_VOTERS`. A name that is
+/// close to one of these only causes a warning.
+const CLOSE_TO_COMMON_NAMES: &[&str] = &["MOKV_VOTER", "MOKV_ZONE"];
+
 /// The settings from one configuration source, such as the flags or the config file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Layer {
@@ -160,7 +164,10 @@ impl Layer {
                 let known = SETTINGS.iter().flat_map(Setting::variables);
                 let known: Vec<String> =
                     known.chain(VARIABLES_OF_THE_COMMAND_LINE.iter().map(|&name| name.to_owned())).collect();
-                if known.iter().any(|known| strsim::osa_distance(known, &name) <= MISSPELT) {
+                let is_misspelt = |known: &String| {
+                    !CLOSE_TO_COMMON_NAMES.contains(&known.as_str()) && strsim::osa_distance(known, &name) <= MISSPELT
+                };
+                if known.iter().any(is_misspelt) {
                     return Err(unknown("environment variable", &name, "the environment", known.into_iter()));
                 }
                 layer.warnings.push(format!("the environment variable {name} is not a mokv setting and is ignored"));

@@ -1,4 +1,4 @@
-//! Divides a node's memory budget among the stored data, the change history and the log cache.
+//! Divides a node's memory budget among the stored data, the change history, the log cache and the clients.
 
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
@@ -20,6 +20,21 @@ const LOG_CACHE: u64 = 8 << 20;
 /// Number of copies of the data that must fit in memory. While a snapshot is being installed, the old and the new state
 /// both exist.
 const STATES: u64 = 2;
+
+/// Minimum memory for the calls of clients in bytes, even if that exceeds the budget.
+const ACCOUNT_MIN: u64 = 32 << 20;
+
+/// The budget allows one client connection for this many bytes. An idle connection takes about a quarter of that.
+const BUDGET_PER_CONNECTION: u64 = 128 << 10;
+
+/// Number of client connections that even the smallest budget allows.
+const CONNECTIONS_MIN: u64 = 1024;
+
+/// Returns how many client connections `budget` allows.
+pub(in crate::server) fn connections_max(budget: Option<u64>) -> usize {
+    let allowed = budget.map(|budget| (budget / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN));
+    allowed.and_then(|allowed| usize::try_from(allowed).ok()).unwrap_or(usize::MAX)
+}
 
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +63,14 @@ impl MemoryPlan {
     /// twice the quota, because writes in flight can exceed the quota.
     pub(in crate::server) fn states(&self, budget: u64) -> u64 {
         budget.saturating_sub(BASE / 2 + self.history + self.log_cache).max(STATES * CACHE_MIN)
+    }
+
+    /// Returns how many bytes the calls of clients may use. The budget leaves room for a second copy of the store, and
+    /// clients borrow that room, because the copy exists only while a snapshot is installed or a backup is read.
+    pub(in crate::server) fn account(&self, budget: u64) -> usize {
+        let left = budget.saturating_sub(BASE + self.history + self.log_cache);
+        let room = left.saturating_sub(self.quota.unwrap_or(left / STATES));
+        usize::try_from(room.max(ACCOUNT_MIN)).unwrap_or(usize::MAX)
     }
 
     /// Returns true if installing a snapshot while the store is full could exceed `budget`.

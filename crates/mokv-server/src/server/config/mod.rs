@@ -6,7 +6,7 @@
 //! them in.
 
 mod layer;
-mod memory;
+pub(super) mod memory;
 mod settings;
 
 use std::net::IpAddr;
@@ -24,8 +24,8 @@ use crate::backup::{BackupOptions, place};
 use crate::cluster::bootstrap::core::Mode;
 use crate::node::Limits;
 pub use crate::types::units::EncryptKey;
-pub use crate::types::units::parse_duration;
 use crate::types::units::{self, HostPort, parse_bool};
+pub use crate::types::units::{parse_duration, parse_size};
 
 /// Maximum length of a node name. The limit comes from Serf.
 pub(super) const NODE_NAME_CHARS_MAX: usize = 128;
@@ -55,6 +55,15 @@ const BACKUP_KEEP_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Upper limit for `remove-failed-after`. The limit is high because a node may legitimately be offline for weeks.
 const FAILED_GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Upper limit for `read-lease`. A new leader waits out the old lease, and a paused virtual machine can serve stale reads
+/// for this long.
+const READ_LEASE_MAX: Duration = Duration::from_millis(200);
+/// Lower limit for `read-lease`, unless it is 0. Timers cannot renew a shorter lease in time.
+const READ_LEASE_MIN: Duration = Duration::from_millis(5);
+
+/// Maximum length of a zone's name, as for the value of a Kubernetes label.
+const ZONE_CHARS_MAX: usize = 63;
 
 /// The validated configuration of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,6 +96,12 @@ pub struct Config {
     pub pod_uid: Option<String>,
     /// Maximum number of voting members.
     pub max_voters: usize,
+    /// Whether this node may become a voter.
+    pub voter: bool,
+    /// The zone of this node.
+    pub zone: Option<String>,
+    /// The zone in which the leader should be.
+    pub leader_zone: Option<String>,
     /// Time after which an unreachable member is removed. `None` disables automatic removal.
     pub failed_grace: Option<Duration>,
     /// Source of the gossip encryption key, if one is configured explicitly.
@@ -116,6 +131,10 @@ pub struct Config {
     pub election_timeout_max: Duration,
     /// Whether the deprecated `lease-reads` setting is enabled. Its only effect is a warning at startup.
     pub lease_reads: bool,
+    /// Length of the leader's read lease. Zero disables leases.
+    pub read_lease: Duration,
+    /// Whether the read lease also serves the reads that ask for the default consistency level.
+    pub leases_all_reads: bool,
     /// Number of bytes that must be appended to the log before the next snapshot is taken.
     pub snapshot_log_bytes: u64,
     /// Size of each log segment file in bytes.
@@ -269,7 +288,9 @@ impl Config {
         let has_default_name = given_name.is_none();
         let node_name = given_name.unwrap_or_else(|| host.hostname.clone());
         let advertise = advertise_addr(&settings, &bind, rpc_port)?;
-        let mode = if may_bootstrap(&settings, &node_name)? { mode(&settings)? } else { Mode::Join };
+        let voter = settings.required("voter", parse_bool)?;
+        let mode = if may_bootstrap(&settings, &node_name)? { mode(&settings, voter)? } else { Mode::Join };
+        let read_lease = read_lease(&settings)?;
         let request_bytes = settings.size("max-request-bytes", MAX_REQUEST_BYTES_MIN, MAX_REQUEST_BYTES_MAX)?;
         let limits = Limits::of_request_bytes(usize::try_from(request_bytes).unwrap_or(usize::MAX));
         let memory_budget = memory_budget(&settings, host)?;
@@ -298,6 +319,9 @@ impl Config {
             rejoin_after_leave: settings.required("rejoin-after-leave", parse_bool)?,
             pod_uid: settings.optional("pod-uid", units::parse_word)?,
             max_voters: settings.required("max-voters", |text| count(text, 1))?,
+            voter,
+            zone: settings.optional("zone", zone)?,
+            leader_zone: settings.optional("leader-zone", zone)?,
             failed_grace: Some(settings.duration_up_to(FAILED_GRACE_MAX, "remove-failed-after", Duration::ZERO)?)
                 .filter(|grace| !grace.is_zero()),
             encrypt_key: encrypt_key(&settings)?,
@@ -313,6 +337,8 @@ impl Config {
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
             election_timeout_max: settings.short_duration("election-timeout-max", Duration::ZERO)?,
             lease_reads: settings.required("lease-reads", parse_bool)?,
+            read_lease,
+            leases_all_reads: settings.required("read-lease-reads", |text| leases_all_reads(text, read_lease))?,
             snapshot_log_bytes: settings.size("snapshot-threshold", LOG_SEGMENT_BYTES_MIN, u64::MAX)?,
             log_segment_bytes: settings.size("log-segment-size", LOG_SEGMENT_BYTES_MIN, 4 << 30)?,
             backup_to: settings.optional("backup-to", place::check)?,
@@ -442,7 +468,47 @@ fn memory_budget(settings: &Layers<'_>, host: &Host) -> Result<Option<u64>, Conf
     Ok(given.or(host.memory_limit.map(|limit| limit / 10 * 9)).filter(|budget| *budget > 0))
 }
 
-fn mode(settings: &Layers<'_>) -> Result<Mode, ConfigError> {
+fn read_lease(settings: &Layers<'_>) -> Result<Duration, ConfigError> {
+    settings.required("read-lease", |text| match units::parse_duration(text)? {
+        length if length.is_zero() || (READ_LEASE_MIN..=READ_LEASE_MAX).contains(&length) => Ok(length),
+        _ => Err(format!(
+            "{text:?} is out of range: expected {READ_LEASE_MIN:?} to {READ_LEASE_MAX:?}, or 0s for no lease"
+        )),
+    })
+}
+
+fn leases_all_reads(text: &str, read_lease: Duration) -> Result<bool, String> {
+    match text {
+        "requested" => Ok(false),
+        "all" if read_lease.is_zero() => Err("there is no read lease: also set read-lease, for example to 20ms".into()),
+        "all" => Ok(true),
+        _ => Err(format!("{text:?} is not valid: expected requested or all")),
+    }
+}
+
+fn zone(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    match text.len() <= ZONE_CHARS_MAX && text.chars().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "{text:?} is not a valid zone: expected up to {ZONE_CHARS_MAX} letters, digits, dashes, underscores or dots"
+        )),
+    }
+}
+
+/// Returns how this node gets into a cluster. A read replica may share `bootstrap-expect` with the voters, and ignores it.
+fn mode(settings: &Layers<'_>, voter: bool) -> Result<Mode, ConfigError> {
+    match (founding_mode(settings)?, voter) {
+        (mode, true) => Ok(mode),
+        (Mode::Join | Mode::Expect(_), false) => Ok(Mode::Join),
+        (Mode::Alone, false) => Err(settings.invalid(
+            "voter",
+            "a read replica cannot form a cluster by itself: remove bootstrap, and set retry-join".to_owned(),
+        )),
+    }
+}
+
+fn founding_mode(settings: &Layers<'_>) -> Result<Mode, ConfigError> {
     let alone = settings.required("bootstrap", parse_bool)?;
     match (alone, settings.required("bootstrap-expect", |text| count(text, 0))?) {
         (false, 0) => Ok(Mode::Join),

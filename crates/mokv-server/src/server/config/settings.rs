@@ -162,6 +162,28 @@ pub const SETTINGS: &[Setting] = &[
     )
     .formerly("voters-max"),
     value(
+        "voter",
+        "BOOL",
+        Some("true"),
+        "Whether this node may vote. With false, it is a read replica: it holds all data and serves clients, but never \
+         votes, leads or forms a cluster",
+    )
+    .switch(),
+    value(
+        "zone",
+        "NAME",
+        None,
+        "Availability zone of this node, or any other group of machines that can fail together. Voters are spread \
+         evenly over the zones",
+    ),
+    value(
+        "leader-zone",
+        "NAME",
+        None,
+        "Move the leadership to a voter in this zone once that voter has been up for a minute. Use the same value on \
+         all nodes",
+    ),
+    value(
         "remove-failed-after",
         "DURATION",
         Some("10m"),
@@ -276,13 +298,22 @@ pub const SETTINGS: &[Setting] = &[
         Some("1200ms"),
         "Maximum random election delay. See election-timeout-min",
     ),
+    value("lease-reads", "BOOL", Some("false"), "Deprecated and ignored. See read-lease").switch(),
     value(
-        "lease-reads",
-        "BOOL",
-        Some("false"),
-        "Deprecated and ignored. Leader-lease reads are served as linearizable reads",
-    )
-    .switch(),
+        "read-lease",
+        "DURATION",
+        Some("0s"),
+        "Let the leader answer lease reads without a round trip for this long after a majority has confirmed it. Such \
+         reads rely on the nodes' clocks. Choose at least four round-trip times, up to 200ms, and set it on all \
+         voters. 0s disables leases",
+    ),
+    value(
+        "read-lease-reads",
+        "WHICH",
+        Some("requested"),
+        "`requested` uses the read lease only for reads that ask for it. `all` also uses it for the default \
+         consistency level and for etcd's Range, which then rely on the nodes' clocks too",
+    ),
     value(
         "snapshot-threshold",
         "SIZE",

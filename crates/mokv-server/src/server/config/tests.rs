@@ -282,7 +282,7 @@ fn empty_value_counts_as_unset() {
 
 #[test]
 fn unknown_variables_warn_and_misspelled_ones_fail() {
-    let layer = env(&[("MOKV_VERSION", "0.1"), ("MOKV_HOME", "/opt/mokv"), ("MOKV_IMAGE", "mokv:0.1")]).expect("env");
+    let layer = env(&[("MOKV_VERSION", "0.1"), ("MOKV_HOME", "/opt/mokv"), ("MOKV_VOTERS", "3")]).expect("env");
     let config = Config::from_layers(&[layer], &host()).expect("config");
     assert_eq!(config.warnings.len(), 3);
     assert!(config.warnings[0].contains("MOKV_VERSION"), "{:?}", config.warnings);
@@ -343,4 +343,22 @@ fn raft_timings_require_a_unit() {
         assert!(message.contains("write 100ms or 100s"), "{message}");
     }
     assert_eq!(with_flags(&[("request-timeout", "5")]).expect("seconds").request_timeout, Duration::from_secs(5));
+}
+
+#[test]
+fn leases_replicas_and_zones_are_checked() {
+    let config = with_flags(&[("read-lease", "20ms"), ("read-lease-reads", "all"), ("zone", "eu-1a")]).expect("config");
+    assert_eq!((config.read_lease.as_millis(), config.leases_all_reads), (20, true));
+    let replica = with_flags(&[("voter", "false"), ("bootstrap-expect", "3")]).expect("config");
+    assert_eq!(replica.mode, Mode::Join);
+    let wrong: [(&[(&str, &str)], &str); 4] = [
+        (&[("read-lease", "1s")], "expected 5ms to 200ms"),
+        (&[("read-lease-reads", "all")], "also set read-lease"),
+        (&[("leader-zone", "a,b")], "not a valid zone"),
+        (&[("voter", "false"), ("bootstrap", "true")], "cannot form a cluster"),
+    ];
+    for (given, expected) in wrong {
+        let said = complaint(with_flags(given));
+        assert!(said.contains(expected), "{said}");
+    }
 }

@@ -1,5 +1,7 @@
 //! A set of keys, stored as a list of key ranges.
 
+use bytes::Bytes;
+
 use crate::store::KeyRange;
 
 /// A set of keys that a user or role may read or write. The ranges are sorted, and never overlap or touch.
@@ -38,6 +40,17 @@ impl KeySet {
     /// Returns the ranges of the set in ascending order.
     pub fn ranges(&self) -> &[KeyRange] {
         &self.0
+    }
+
+    /// Iterates over the non-empty ranges of keys that are not in the set.
+    pub fn gaps(&self) -> impl Iterator<Item = KeyRange> {
+        let starts = std::iter::once(Some(Bytes::new())).chain(self.0.iter().map(|range| range.end().cloned()));
+        let ends = self.0.iter().map(|range| Some(range.start().clone())).chain([None]);
+        let gaps = starts.zip(ends).filter_map(|(start, end)| {
+            let gap = KeyRange::all().starting_at(start?);
+            Some(end.into_iter().fold(gap, KeyRange::ending_before))
+        });
+        gaps.filter(|gap| !gap.is_empty())
     }
 
     /// Returns `true` if the set contains `key`.

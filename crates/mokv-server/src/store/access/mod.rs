@@ -4,8 +4,8 @@
 //! enforced, the state machine rejects the command if the rules have a different version when it is applied. A write
 //! can therefore never succeed under outdated rules, even if the leader was stale or the rules changed in the meantime.
 //!
-//! The state machine stores the rules as opaque bytes. Two releases might interpret the rules differently, and that
-//! must not cause replicas to diverge.
+//! The state machine never interprets users and roles. Two releases might interpret them differently, and that must not
+//! cause replicas to diverge. The rules also hold the limits of prefixes, which it does enforce.
 
 mod key_set;
 mod needs;
@@ -21,8 +21,8 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::key_set::KeySet;
-pub use self::needs::{Needs, is_of_client};
-pub use self::rules::{BACKUP, ROOT, Rights, Role, Rules, RulesError, User};
+pub use self::needs::{Needs, ROOT, is_of_client};
+pub use self::rules::{BACKUP, Rights, Role, Rules, RulesError, User};
 use super::hash;
 use crate::store::command::Op;
 
@@ -157,6 +157,14 @@ impl AccessState {
     pub(super) fn is_restoring(&self) -> bool {
         let rules = internal::AccessRules::decode(self.0.rules.clone());
         rules.is_ok_and(|rules| rules.restore() == internal::access_rules::Restore::UnderWay)
+    }
+
+    pub(super) fn prefixes(&self) -> Vec<internal::PrefixRule> {
+        internal::AccessRules::decode(self.0.rules.clone()).map(|rules| rules.prefixes).unwrap_or_default()
+    }
+
+    pub(super) fn is_enforced(&self) -> bool {
+        self.0.enforced
     }
 
     pub(super) fn version(&self) -> u64 {

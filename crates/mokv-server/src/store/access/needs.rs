@@ -2,9 +2,11 @@
 
 use mokv_proto::internal::{Txn, txn_op};
 
-use super::rules::ROOT;
 use crate::store::KeyRange;
 use crate::store::command::{Command, Op};
+
+/// Name of the built-in role that has all permissions.
+pub const ROOT: &str = "root";
 
 /// The permissions that a request requires.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,9 +15,8 @@ pub struct Needs {
     pub read: Vec<KeyRange>,
     /// Key ranges that the caller must be allowed to write in full.
     pub write: Vec<KeyRange>,
-    /// Keys attached to a lease. The caller needs read permission on all of them. Error messages omit these keys to
-    /// avoid leaking their names.
-    pub lease_keys: Vec<KeyRange>,
+    /// IDs of the leases whose keys the request reveals. The caller needs read permission on all of these keys.
+    pub read_leases: Vec<u64>,
     /// IDs of the leases that the caller must own.
     pub leases: Vec<u64>,
     /// IDs of the leases that the request revokes. Revoking a lease deletes its keys, so the caller needs write
@@ -26,6 +27,9 @@ pub struct Needs {
     pub session: Option<u64>,
     /// The role that the caller must have, if any.
     pub role: Option<&'static str>,
+    /// Set if the request takes a resource that all users share, which requires at least one role. The text completes
+    /// the error message "user X may not ...".
+    pub any_role: Option<&'static str>,
 }
 
 impl Needs {
@@ -69,7 +73,9 @@ impl Needs {
             Some(Op::RenewLeases(renew)) => needs.leases.extend(&renew.lease_ids),
             // Compaction discards the history of every key, so it needs write permission on all keys.
             Some(Op::Compact(_)) => needs.write.push(KeyRange::all()),
-            Some(Op::GrantLease(_) | Op::OpenSession(_) | Op::BeginRevisions(_)) => {}
+            Some(Op::GrantLease(_)) => needs.any_role = Some("grant a lease"),
+            Some(Op::OpenSession(_)) => needs.any_role = Some("open a session"),
+            Some(Op::BeginRevisions(_)) => {}
             // Internal and administrative commands require the root role.
             Some(
                 Op::SetAccess(_)

@@ -4,15 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{AccessPermission, AccessRole, AccessRules, AccessUser, BackupRecord};
+use mokv_proto::internal::{AccessPermission, AccessRole, AccessRules, AccessUser, BackupRecord, PrefixRule};
 use prost::Message;
 
 use super::key_set::KeySet;
-use super::needs::Needs;
+use super::needs::{Needs, ROOT};
 use crate::store::KeyRange;
-
-/// Name of the built-in role that has all permissions.
-pub const ROOT: &str = "root";
 
 /// Name of the built-in role that may save snapshots. A snapshot exposes all data in the store.
 pub const BACKUP: &str = "backup";
@@ -23,15 +20,21 @@ const NAME_CHARS_MAX: usize = 128;
 /// Maximum encoded size of the access rules, in bytes. Every change writes the complete rule set to the log.
 const BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of prefix rules. Each range delete checks all of them.
+const PREFIXES_MAX: usize = 1000;
+
+/// Maximum length of a prefix in a rule, in bytes.
+const PREFIX_BYTES_MAX: usize = 512;
+
 /// Error returned when a change to the access rules is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RulesError {
-    /// The user or role does not exist.
+    /// The user, role or prefix rule does not exist.
     #[error("{kind} {name:?} does not exist")]
     Missing {
-        /// Either `"user"` or `"role"`.
+        /// What is missing, such as `"user"`.
         kind: &'static str,
-        /// Name of the missing user or role.
+        /// Its name.
         name: String,
     },
     /// A user or role with this name already exists.
@@ -52,6 +55,8 @@ pub enum RulesError {
 pub struct Rights {
     /// Whether the user has the root role, which grants all permissions.
     pub is_root: bool,
+    /// Whether the user has any role at all.
+    pub has_role: bool,
     /// Whether the user may save snapshots.
     pub may_back_up: bool,
     /// The keys that the user may read.
@@ -90,6 +95,7 @@ pub struct Rules {
     backup: Option<BackupRecord>,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
+    prefixes: BTreeMap<Bytes, PrefixRule>,
 }
 
 impl Rights {
@@ -100,7 +106,7 @@ impl Rights {
 
     /// Describes the first permission in `needs` that the user lacks, or returns `None` if the user has them all.
     ///
-    /// The text completes the error message "user X may not ...". Lease and session ownership is not checked here.
+    /// The text completes the error message "user X may not ...". Leases and sessions are not checked here.
     pub fn missing(&self, needs: &Needs) -> Option<String> {
         if self.is_root {
             return None;
@@ -119,8 +125,7 @@ impl Rights {
             })
         };
         let named = missing(&self.write, &needs.write, "write").or_else(|| missing(&self.read, &needs.read, "read"));
-        let reads_all = needs.lease_keys.iter().all(|range| self.read.first_missing(range).is_none());
-        named.or_else(|| (!reads_all).then(|| "read all keys of the lease".to_owned()))
+        named.or_else(|| needs.any_role.filter(|_| !self.has_role).map(|action| format!("{action}: it has no role")))
     }
 }
 
@@ -173,6 +178,7 @@ impl Rules {
             backup: decoded.backup,
             users: users.collect(),
             roles: roles.collect(),
+            prefixes: decoded.prefixes.into_iter().map(|rule| (rule.prefix.clone(), rule)).collect(),
         };
         rules.recompute_rights();
         Ok(rules)
@@ -200,6 +206,7 @@ impl Rules {
             mode_is_chosen: self.is_mode_chosen,
             restore: self.restore.into(),
             backup: self.backup.clone(),
+            prefixes: self.prefixes.values().cloned().collect(),
         };
         match rules.encoded_len() {
             ..=BYTES_MAX => Ok(rules.encode_to_vec().into()),
@@ -242,6 +249,42 @@ impl Rules {
     /// Replaces what the cluster remembers about its continuous backup.
     pub fn set_backup(&mut self, record: BackupRecord) {
         self.backup = Some(record);
+    }
+
+    /// Changes the limits of a prefix. `None` keeps a limit as it is, and 0 removes it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the prefix is too long, if it would have no limit, or if there are too many rules.
+    pub fn set_prefix(
+        &mut self,
+        prefix: &Bytes,
+        max_keys: Option<u64>,
+        max_bytes: Option<u64>,
+    ) -> Result<(), RulesError> {
+        let old = self.prefixes.get(prefix).cloned().unwrap_or_default();
+        let (max_keys, max_bytes) = (max_keys.unwrap_or(old.max_keys), max_bytes.unwrap_or(old.max_bytes));
+        let problem = if prefix.is_empty() || prefix.len() > PREFIX_BYTES_MAX {
+            format!("a prefix must have 1 to {PREFIX_BYTES_MAX} bytes")
+        } else if max_keys == 0 && max_bytes == 0 {
+            "the prefix would have no limit: give one, or remove the rule with `mokv prefix remove`".into()
+        } else if self.prefixes.len() >= PREFIXES_MAX && !self.prefixes.contains_key(prefix) {
+            format!("at most {PREFIXES_MAX} prefixes can have limits: remove one first")
+        } else {
+            self.prefixes.insert(prefix.clone(), PrefixRule { prefix: prefix.clone(), max_keys, max_bytes });
+            return Ok(());
+        };
+        Err(RulesError::Invalid(problem))
+    }
+
+    /// Removes all limits of a prefix.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the prefix has no rule.
+    pub fn remove_prefix(&mut self, prefix: &[u8]) -> Result<(), RulesError> {
+        let name = String::from_utf8_lossy(prefix);
+        self.prefixes.remove(prefix).map(drop).ok_or_else(|| missing("a rule for the prefix", &name))
     }
 
     /// Returns all users, keyed by name.
@@ -380,6 +423,7 @@ impl Rules {
         for user in self.users.values_mut() {
             let mut rights = Rights {
                 is_root: user.roles.contains(ROOT),
+                has_role: !user.roles.is_empty(),
                 may_back_up: user.roles.contains(BACKUP),
                 ..Rights::default()
             };

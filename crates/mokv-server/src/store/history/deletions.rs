@@ -10,8 +10,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 use mokv_proto::internal;
 
-use super::key::common_prefix;
-use super::scan::KeyRange;
+use crate::store::record::key::common_prefix;
+use crate::store::scan::KeyRange;
 
 /// Maximum number of key ranges in the deletion index. Above this limit, half of the ranges are merged with their
 /// neighbours.
@@ -25,7 +25,7 @@ const BOUND_BYTES_MAX: usize = 64;
 ///
 /// Invariant: the ranges do not overlap.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Deletions {
+pub(in crate::store) struct Deletions {
     /// The ranges that contain deletions, indexed by start key.
     parts: BTreeMap<Bytes, Part>,
     /// The start key and extent of the range last passed to `note_all`. It is cached so that `note` can skip keys that
@@ -51,13 +51,13 @@ impl Part {
 
 impl Deletions {
     /// Creates an empty deletion index that has no information about deletions up to `revision`.
-    pub(super) fn unknown_until(revision: u64) -> Self {
+    pub(in crate::store) fn unknown_until(revision: u64) -> Self {
         Self { unknown_until: revision, ..Self::default() }
     }
 
     /// Loads the deletion index from a snapshot taken at `revision`. If the snapshot has no index, earlier deletions
     /// are treated as unknown.
-    pub(super) fn load(deletions: Option<&internal::Deletions>, revision: u64) -> Self {
+    pub(in crate::store) fn load(deletions: Option<&internal::Deletions>, revision: u64) -> Self {
         let Some(deletions) = deletions else { return Self::unknown_until(revision) };
         let mut loaded = Self::unknown_until(deletions.unknown_until);
         for part in &deletions.parts {
@@ -68,7 +68,7 @@ impl Deletions {
     }
 
     /// Exports the deletion index for a snapshot.
-    pub(super) fn export(&self) -> internal::Deletions {
+    pub(in crate::store) fn export(&self) -> internal::Deletions {
         let parts = self.parts.iter().map(|(start, part)| internal::DeletedPart {
             start: start.clone(),
             end: part.end.clone().unwrap_or_default(),
@@ -82,7 +82,7 @@ impl Deletions {
     ///
     /// Call this at the start of a large range delete. The `note` call for each key can then return without searching
     /// the index.
-    pub(super) fn note_all(&mut self, first: &[u8], last: &[u8], revision: u64) {
+    pub(in crate::store) fn note_all(&mut self, first: &[u8], last: &[u8], revision: u64) {
         let start = bound(first).start().clone();
         let whole = Part { end: bound(last).end().cloned(), revision };
         self.insert(start.clone(), whole.clone());
@@ -95,7 +95,7 @@ impl Deletions {
     /// Records that `key` was deleted at `revision`, unless a newer deletion is already recorded for it.
     ///
     /// A newer one can exist because the deletions of a very large write are indexed ahead of older deletions.
-    pub(super) fn note(&mut self, key: &[u8], revision: u64) {
+    pub(in crate::store) fn note(&mut self, key: &[u8], revision: u64) {
         if self.whole.as_ref().is_some_and(|(start, whole)| {
             whole.revision == revision && start[..] <= key[..key.len().min(BOUND_BYTES_MAX)] && whole.reaches(key)
         }) {
@@ -115,7 +115,7 @@ impl Deletions {
     }
 
     /// Merges another deletion index into this one.
-    pub(super) fn merge(&mut self, others: &Self) {
+    pub(in crate::store) fn merge(&mut self, others: &Self) {
         self.unknown_until = self.unknown_until.max(others.unknown_until);
         for (start, part) in &others.parts {
             self.insert(start.clone(), part.clone());
@@ -126,7 +126,7 @@ impl Deletions {
     }
 
     /// Returns the most recent revision that may have deleted a key in `range`.
-    pub(super) fn last_in(&self, range: &KeyRange) -> u64 {
+    pub(in crate::store) fn last_in(&self, range: &KeyRange) -> u64 {
         let is_before_end = |start: &[u8]| range.end().is_none_or(|end| start < &end[..]);
         // Also check the last entry that starts before `range`, because it may overlap `range`.
         let before = self.parts.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&range.start()[..]))).next_back();

@@ -10,17 +10,20 @@
 //! A single revision, such as a big range delete, can exceed the size limit. Such a revision is kept until watchers
 //! have had time to read it, and does not count towards the limit until then.
 
+pub(super) mod deletions;
+pub(super) mod segment;
+
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::deletions::Deletions;
-use super::page::SharedPage;
+use self::deletions::Deletions;
+use self::segment::{Entry, Segment};
+use super::map::page::SharedPage;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
-use super::segment::{Entry, Segment};
 
 /// Default size limit of the change history, in bytes. This holds a few hundred thousand small changes.
 pub const HISTORY_BYTES: u64 = 64 << 20;

@@ -6,31 +6,31 @@
 
 use std::ops::Range;
 
-use super::key::{Key, common_prefix};
+use crate::store::record::key::{Key, common_prefix};
 
 /// A compact index of a sorted list of keys. It does not store the full keys.
 ///
 /// It holds the prefix that all keys share. For each key, it also holds the four bytes that follow the prefix.
-pub(super) struct Hints {
+pub(in crate::store) struct Hints {
     prefix: Key,
     hints: Vec<u32>,
 }
 
 impl Hints {
     /// Computes the hints of `keys`, which must be in ascending order.
-    pub(super) fn new<'a>(keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> Self {
+    pub(in crate::store) fn new<'a>(keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> Self {
         let first = keys.clone().next().unwrap_or_default();
         let shared = common_prefix(first, keys.clone().next_back().unwrap_or_default());
         Self { prefix: Key::new(&first[..shared]), hints: keys.map(|key| hint(&key[shared..])).collect() }
     }
 
-    pub(super) fn as_slice(&self) -> &[u32] {
+    pub(in crate::store) fn as_slice(&self) -> &[u32] {
         &self.hints
     }
 
     /// Returns the range of indexes where `key` may be. Keys before that range are smaller than `key`, and keys after
     /// it are larger.
-    pub(super) fn candidates(&self, key: &[u8]) -> Range<usize> {
+    pub(in crate::store) fn candidates(&self, key: &[u8]) -> Range<usize> {
         let prefix = self.prefix.as_slice();
         let Some(rest) = key.strip_prefix(prefix) else {
             let index = if key < prefix { 0 } else { self.hints.len() };
@@ -45,13 +45,13 @@ impl Hints {
     /// Inserts the hint for a new key. Returns `false` if the key lacks the common prefix. The caller must then
     /// recompute all hints.
     #[must_use]
-    pub(super) fn try_insert(&mut self, index: usize, key: &[u8]) -> bool {
+    pub(in crate::store) fn try_insert(&mut self, index: usize, key: &[u8]) -> bool {
         let Some(rest) = key.strip_prefix(self.prefix.as_slice()) else { return false };
         self.hints.insert(index, hint(rest));
         true
     }
 
-    pub(super) fn remove(&mut self, indexes: Range<usize>) {
+    pub(in crate::store) fn remove(&mut self, indexes: Range<usize>) {
         self.hints.drain(indexes);
     }
 }

@@ -8,19 +8,19 @@ use std::hint::black_box;
 use triomphe::UniqueArc;
 
 use super::hints::Hints;
-use super::key::Key;
 use super::page::Page;
-use super::prefetch::prefetch;
-use super::scan::KeyRange;
+use crate::store::record::key::Key;
+use crate::store::record::prefetch::prefetch;
+use crate::store::scan::KeyRange;
 
 /// Number of pages at which a group is split. Unit tests use tiny groups, so that a few keys already cause splits.
 const GROUP_PAGES_MAX: usize = if cfg!(test) { 4 } else { 256 };
 
 /// A page and the key at which it starts.
-pub(super) struct Slot {
-    pub(super) start: Key,
+pub(in crate::store) struct Slot {
+    pub(in crate::store) start: Key,
     /// Stored in a `UniqueArc`, so that a deleted page can be turned into a shared `Arc` without copying it.
-    pub(super) page: UniqueArc<Page>,
+    pub(in crate::store) page: UniqueArc<Page>,
 }
 
 /// A non-empty list of consecutive pages, with hints for their start keys.
@@ -51,7 +51,7 @@ impl Group {
 ///
 /// A page holds all keys from its start key up to the start key of the next page. The first page starts at the empty
 /// key and always exists, so every key belongs to a page.
-pub(super) struct PageIndex {
+pub(in crate::store) struct PageIndex {
     /// The start key of each group's first page.
     starts: Vec<Key>,
     groups: Vec<Group>,
@@ -66,14 +66,14 @@ impl Default for PageIndex {
 
 impl PageIndex {
     /// Returns the page that `key` belongs to.
-    pub(super) fn find(&self, key: &[u8]) -> &Slot {
+    pub(in crate::store) fn find(&self, key: &[u8]) -> &Slot {
         let (group, slot) = self.position(key);
         &self.groups[group].slots[slot]
     }
 
     /// Returns the page of each key. This is faster than separate lookups, because it does each step for all keys at
-    /// once. The CPU can then wait for many cache misses in parallel.
-    pub(super) fn find_all<'a>(&self, keys: &[&'a [u8]]) -> Vec<(&Page, &'a [u8])> {
+    /// once. The CPU can then wait for many cache misses in parallel. Without this, a write takes 6 to 12% longer.
+    pub(in crate::store) fn find_all<'a>(&self, keys: &[&'a [u8]]) -> Vec<(&Page, &'a [u8])> {
         let groups: Vec<&Group> = keys.iter().map(|key| &self.groups[self.group_of(key)]).collect();
         for group in &groups {
             black_box((group.slots.len(), group.hints.as_slice().first().copied()));
@@ -86,14 +86,14 @@ impl PageIndex {
     }
 
     /// Returns the page that `key` belongs to, along with its start key.
-    pub(super) fn find_mut(&mut self, key: &[u8]) -> (&Key, &mut Page) {
+    pub(in crate::store) fn find_mut(&mut self, key: &[u8]) -> (&Key, &mut Page) {
         let (group, slot) = self.position(key);
         let Slot { start, page } = &mut self.groups[group].slots[slot];
         (start, page)
     }
 
     /// Iterates over the pages that cover `range`, including the page of its end key. The range must not be empty.
-    pub(super) fn covering(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Slot> + use<'_> {
+    pub(in crate::store) fn covering(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Slot> + use<'_> {
         let (first_group, first_slot) = self.position(range.start());
         let (last_group, last_slot) = range.end().map_or_else(|| self.last_position(), |end| self.position(end));
         (first_group..=last_group).flat_map(move |group| {
@@ -105,7 +105,7 @@ impl PageIndex {
     }
 
     /// Adds a page. Replaces any page that has the same start key.
-    pub(super) fn insert(&mut self, start: Key, page: Page) {
+    pub(in crate::store) fn insert(&mut self, start: Key, page: Page) {
         let (number, previous) = self.position(start.as_slice());
         let group = &mut self.groups[number];
         if group.slots[previous].start == start {
@@ -125,7 +125,7 @@ impl PageIndex {
     }
 
     /// Removes the page that `key` belongs to. Panics if that is the first page.
-    pub(super) fn remove(&mut self, key: &[u8]) -> Slot {
+    pub(in crate::store) fn remove(&mut self, key: &[u8]) -> Slot {
         let (number, slot) = self.position(key);
         assert_ne!((number, slot), (0, 0), "the first page cannot be removed");
         let group = &mut self.groups[number];
@@ -171,7 +171,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::record_map::tests::key;
+    use crate::store::map::record_map::tests::key;
 
     proptest! {
         #[test]

@@ -7,20 +7,22 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::num::NonZeroU64;
 
+use itertools::Itertools;
 use triomphe::UniqueArc;
 
-use super::key::Key;
 use super::page::{Page, SharedPage, Totals};
 use super::page_index::{PageIndex, Slot};
-use super::record::Stored;
-use super::scan::KeyRange;
+use super::size::Size;
+use crate::store::record::Stored;
+use crate::store::record::key::Key;
+use crate::store::scan::KeyRange;
 
 /// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
 const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
 
 /// Records ordered by key.
 #[derive(Default)]
-pub(super) struct RecordMap {
+pub(in crate::store) struct RecordMap {
     pages: PageIndex,
     /// One `(earliest expiry time, start key)` entry for each page that contains a key with a TTL.
     deadlines: BTreeSet<(NonZeroU64, Key)>,
@@ -28,26 +30,26 @@ pub(super) struct RecordMap {
 }
 
 impl RecordMap {
-    pub(super) fn totals(&self) -> Totals {
+    pub(in crate::store) fn totals(&self) -> Totals {
         self.totals
     }
 
-    pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
+    pub(in crate::store) fn pages(&self) -> impl Iterator<Item = &Page> {
         self.pages.covering(&KeyRange::all()).map(|slot| &*slot.page)
     }
 
     /// Returns the record whose TTL expires first. Ties go to the smallest key.
-    pub(super) fn next_expiring(&self) -> Option<&Stored> {
+    pub(in crate::store) fn next_expiring(&self) -> Option<&Stored> {
         let (deadline, start) = self.deadlines.first()?;
         self.pages.find(start.as_slice()).page.expiring_at(*deadline)
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Stored> {
+    pub(in crate::store) fn get(&self, key: &[u8]) -> Option<&Stored> {
         self.pages.find(key).page.get(key)
     }
 
     /// Loads the records of `keys` into the CPU cache, to speed up the writes that follow.
-    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         if self.totals.records < PREFETCH_RECORDS_MIN {
             return;
         }
@@ -61,13 +63,37 @@ impl RecordMap {
     }
 
     /// Iterates over the records in `range`, in key order.
-    pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Stored> {
+    pub(in crate::store) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = &Stored> {
         let slots = (!range.is_empty()).then(|| self.pages.covering(range));
         slots.into_iter().flatten().flat_map(|slot| slot.page.range(range))
     }
 
+    /// Returns the size of the first `keys_max` records in `range`. Only the first and the last page are read record by
+    /// record, so this is much faster than iterating over the range.
+    pub(in crate::store) fn measure(&self, range: &KeyRange, keys_max: u64) -> Size {
+        let mut size = Size::default();
+        let slots = (!range.is_empty()).then(|| self.pages.covering(range));
+        for (position, slot) in slots.into_iter().flatten().with_position() {
+            let (whole, left) = (Size::of_totals(&slot.page.totals()), keys_max - size.keys);
+            if !position.is_first && !position.is_last && whole.keys <= left {
+                size += whole;
+                continue;
+            }
+            let records = slot.page.range(range).iter().take(usize::try_from(left).unwrap_or(usize::MAX));
+            records.for_each(|record| size += Size::of_record(record));
+            if size.keys == keys_max {
+                break;
+            }
+        }
+        size
+    }
+
     /// Stores the record that `make` builds from the key's current record. Returns the new and the old record.
-    pub(super) fn put(&mut self, key: &[u8], make: impl FnOnce(Option<&Stored>) -> Stored) -> (Stored, Option<Stored>) {
+    pub(in crate::store) fn put(
+        &mut self,
+        key: &[u8],
+        make: impl FnOnce(Option<&Stored>) -> Stored,
+    ) -> (Stored, Option<Stored>) {
         let (records, upper) = self.update(key, |page| {
             let position = page.search(key);
             let new = make(position.ok().map(|index| &page.records()[index]));
@@ -79,14 +105,14 @@ impl RecordMap {
         records
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Stored> {
+    pub(in crate::store) fn remove(&mut self, key: &[u8]) -> Option<Stored> {
         let removed = self.update(key, |page| page.search(key).ok().map(|index| page.remove(index)))?;
         self.merge_if_sparse(key);
         Some(removed)
     }
 
     /// Removes all records in `range`, and returns them as non-empty pages in key order.
-    pub(super) fn remove_range(&mut self, range: &KeyRange) -> Vec<SharedPage> {
+    pub(in crate::store) fn remove_range(&mut self, range: &KeyRange) -> Vec<SharedPage> {
         if range.is_empty() {
             return Vec::new();
         }
@@ -159,7 +185,7 @@ impl RecordMap {
 
 /// Builds a [`RecordMap`] from records in strictly ascending key order.
 #[derive(Default)]
-pub(super) struct RecordMapBuilder {
+pub(in crate::store) struct RecordMapBuilder {
     pages: Vec<Page>,
     len: usize,
     /// The records of the next page.
@@ -168,21 +194,21 @@ pub(super) struct RecordMapBuilder {
 }
 
 impl RecordMapBuilder {
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::store) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn first_key(&self) -> Option<&[u8]> {
+    pub(in crate::store) fn first_key(&self) -> Option<&[u8]> {
         self.pages.first().map(Page::first_key).or_else(|| self.pending.first().map(Stored::key))
     }
 
     /// Returns whether `key` is larger than all keys added so far.
-    pub(super) fn ends_before(&self, key: &[u8]) -> bool {
+    pub(in crate::store) fn ends_before(&self, key: &[u8]) -> bool {
         let last = self.pending.last().map(Stored::key).or_else(|| self.pages.last().map(Page::last_key));
         last.is_none_or(|last| last < key)
     }
 
-    pub(super) fn push(&mut self, record: Stored) {
+    pub(in crate::store) fn push(&mut self, record: Stored) {
         if Page::is_full_at(self.pending.len() + 1, self.pending_bytes) {
             self.close_page();
         }
@@ -192,7 +218,7 @@ impl RecordMapBuilder {
     }
 
     /// Adds all records of `next`, whose keys must be larger than all keys added so far.
-    pub(super) fn append(&mut self, mut next: Self) {
+    pub(in crate::store) fn append(&mut self, mut next: Self) {
         self.close_page();
         next.close_page();
         self.len += next.len;
@@ -200,14 +226,14 @@ impl RecordMapBuilder {
     }
 
     /// Turns the pending records into a page, which includes hashing them.
-    pub(super) fn close_page(&mut self) {
+    pub(in crate::store) fn close_page(&mut self) {
         if !self.pending.is_empty() {
             self.pages.push(Page::new(mem::take(&mut self.pending)));
             self.pending_bytes = 0;
         }
     }
 
-    pub(super) fn finish(mut self) -> RecordMap {
+    pub(in crate::store) fn finish(mut self) -> RecordMap {
         self.close_page();
         let mut map = RecordMap::default();
         self.pages.into_iter().for_each(|page| map.add_page(page));
@@ -223,7 +249,7 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::meta::{Ends, Meta};
+    use crate::store::record::meta::{Ends, Meta};
 
     /// Generates keys with shared prefixes, trailing zeros and equal hints, both shorter and longer than inline keys.
     pub(in crate::store) fn key() -> impl Strategy<Value = Vec<u8>> {

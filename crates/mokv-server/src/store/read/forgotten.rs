@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Shared;
-use super::history::{Changes, Compacted, Cursor};
-use super::scan::{ChunkLimit, KeyRange, Order};
 use crate::environment::mutants::mutant;
+use crate::store::Shared;
+use crate::store::history::{Changes, Compacted, Cursor};
+use crate::store::scan::{ChunkLimit, KeyRange, Order};
 
 /// Maximum number of search attempts. A search restarts if the history it is reading gets evicted.
 const ATTEMPTS_MAX: u32 = 5;
@@ -31,7 +31,7 @@ pub struct Search {
 }
 
 impl Search {
-    pub(super) fn new(shared: &Arc<Shared>, after: u64, range: &KeyRange) -> Result<Self, Compacted> {
+    pub(in crate::store) fn new(shared: &Arc<Shared>, after: u64, range: &KeyRange) -> Result<Self, Compacted> {
         let (shared, range) = (shared.clone(), range.clone());
         let mut search =
             Self { shared, after, range, oldest: 0, keys: None, changes: Cursor::after(after), attempts: 0 };

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use mokv_proto::internal;
 use prost::Message;
 
-use super::cluster_time::ClusterTime;
-use super::hash::StateHash;
-use super::record::Record;
-use super::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
-use super::sessions::ByClient;
-use super::state::{State, garbage_bytes};
-use super::{Position, Shared};
+use crate::store::cluster_time::ClusterTime;
+use crate::store::hash::StateHash;
+use crate::store::record::Record;
+use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
+use crate::store::sessions::ByClient;
+use crate::store::state::{State, garbage_bytes};
+use crate::store::{Position, Shared};
 
 /// Maximum number of old records to clean up per lock acquisition when a read view is dropped. One batch takes tens of
 /// microseconds.
@@ -33,12 +33,12 @@ pub struct ReadView {
 }
 
 impl ReadView {
-    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+    pub(in crate::store) fn new(shared: &Arc<Shared>) -> Self {
         Self::locked(shared, &mut shared.write())
     }
 
     /// Creates a view of the current revision for a caller that already holds the write lock.
-    pub(super) fn locked(shared: &Arc<Shared>, state: &mut State) -> Self {
+    pub(in crate::store) fn locked(shared: &Arc<Shared>, state: &mut State) -> Self {
         Self { shared: Arc::clone(shared), generation: state.generation, revision: state.pairs.pin() }
     }
 
@@ -75,7 +75,7 @@ impl ReadView {
         (count, next.map(|key| Bytes::copy_from_slice(key.as_slice())))
     }
 
-    pub(super) fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
+    pub(in crate::store) fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
         self.shared.read().pairs_of(self.generation).scan(self.revision, range, limit, order)
     }
 }
@@ -100,24 +100,24 @@ impl Drop for ReadView {
 
 /// A consistent view of the entire state between two log entries, used to write a snapshot.
 pub struct Checkpoint {
-    pub(super) pin: ReadView,
-    pub(super) applied: Position,
-    pub(super) membership: Bytes,
-    pub(super) keys: usize,
-    pub(super) state_hash: StateHash,
-    pub(super) next_client_id: u64,
-    pub(super) sessions: Arc<ByClient>,
-    pub(super) starts: Vec<internal::MemberStart>,
-    pub(super) cluster_time: ClusterTime,
-    pub(super) next_lease_id: u64,
-    pub(super) leases: Vec<internal::Lease>,
-    pub(super) feature_level: u32,
-    pub(super) deletions: internal::Deletions,
-    pub(super) access: Option<internal::Access>,
-    pub(super) compacted: u64,
-    pub(super) last_changes: Option<internal::LastChanges>,
+    pub(in crate::store) pin: ReadView,
+    pub(in crate::store) applied: Position,
+    pub(in crate::store) membership: Bytes,
+    pub(in crate::store) keys: usize,
+    pub(in crate::store) state_hash: StateHash,
+    pub(in crate::store) next_client_id: u64,
+    pub(in crate::store) sessions: Arc<ByClient>,
+    pub(in crate::store) starts: Vec<internal::MemberStart>,
+    pub(in crate::store) cluster_time: ClusterTime,
+    pub(in crate::store) next_lease_id: u64,
+    pub(in crate::store) leases: Vec<internal::Lease>,
+    pub(in crate::store) feature_level: u32,
+    pub(in crate::store) deletions: internal::Deletions,
+    pub(in crate::store) access: Option<internal::Access>,
+    pub(in crate::store) compacted: u64,
+    pub(in crate::store) last_changes: Option<internal::LastChanges>,
     /// Exclusive upper bound for the keys in the checkpoint. Set only during a restore.
-    pub(super) end: Option<Bytes>,
+    pub(in crate::store) end: Option<Bytes>,
 }
 
 impl Checkpoint {
@@ -126,7 +126,7 @@ impl Checkpoint {
         self.applied
     }
 
-    /// Returns the encoded membership last passed to [`Store::apply_membership`](super::Store::apply_membership), or
+    /// Returns the encoded membership last passed to [`Store::apply_membership`](crate::store::Store::apply_membership), or
     /// empty bytes if there is none.
     pub fn membership(&self) -> &Bytes {
         &self.membership

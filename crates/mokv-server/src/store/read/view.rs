@@ -2,8 +2,9 @@
 //!
 //! To read an older revision, a view starts from the current data and undoes all changes made since that revision.
 //! Nothing is copied when the view is created. Instead, the changes are undone each time a chunk is read, which takes
-//! tens of nanoseconds per change.
+//! tens of nanoseconds per change. If there are many, [`View::index`] sorts them once, and chunks become fast.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
@@ -11,12 +12,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Shared;
-use super::history::{Compacted, Past};
-use super::key::Key;
 use super::pin::ReadView;
-use super::record::{Record, Stored};
-use super::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
+use crate::store::Shared;
+use crate::store::history::segment::Entry as Change;
+use crate::store::history::{Compacted, Past};
+use crate::store::record::key::Key;
+use crate::store::record::{Record, Stored};
+use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order, Pair};
 
 /// Error returned when the requested revision cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,21 +43,29 @@ pub struct View {
     revision: u64,
     /// The changes made between `revision` and the creation of this view, or `None` if there are none. Reads undo these
     /// changes to recover the older values.
-    past: Option<Past>,
+    past: Option<Undo>,
+    /// Dropped with the view. See [`View::keep`].
+    kept: Option<Box<dyn Any + Send + Sync>>,
+}
+
+enum Undo {
+    History(Past),
+    /// The first change of each key in the range that the view was indexed for, in key order.
+    Index(Vec<Change>),
 }
 
 impl View {
-    pub(super) fn new(shared: &Arc<Shared>, revision: u64) -> Result<Self, ViewError> {
+    pub(in crate::store) fn new(shared: &Arc<Shared>, revision: u64) -> Result<Self, ViewError> {
         let mut state = shared.write();
         let newest = state.pairs.revision();
         let past = match revision {
             0 => None,
             future if future > newest => return Err(ViewError::Future { newest }),
             present if present == newest => None,
-            old => Some(state.pairs.past(old)?),
+            old => Some(Undo::History(state.pairs.past(old)?)),
         };
         let revision = if revision == 0 { newest } else { revision };
-        Ok(Self { pin: ReadView::locked(shared, &mut state), revision, past })
+        Ok(Self { pin: ReadView::locked(shared, &mut state), revision, past, kept: None })
     }
 
     /// Returns the revision that this view reads from.
@@ -63,10 +73,46 @@ impl View {
         self.revision
     }
 
+    /// Returns whether the view keeps a part of the history in memory.
+    pub fn is_of_past(&self) -> bool {
+        self.past.is_some()
+    }
+
+    /// Returns the number of changes that each read goes through.
+    pub fn unsorted_changes(&self) -> usize {
+        match &self.past {
+            Some(Undo::History(past)) => past.segments().map(|segment| segment.len()).sum(),
+            Some(Undo::Index(_)) | None => 0,
+        }
+    }
+
+    /// Sorts the changes within `range`, and returns the memory that they take. Afterwards, only that range may be
+    /// read.
+    pub fn index(&mut self, range: &KeyRange) -> usize {
+        let Some(Undo::History(past)) = &self.past else { return 0 };
+        let mut changes: Vec<Change> = past.entries(range).map(Change::cloned).collect();
+        // Use a stable sort, so that a key's first change stays first even if a transaction changed the key twice.
+        changes.sort_by(|a, b| a.as_ref().key().cmp(b.as_ref().key()));
+        changes.dedup_by(|later, first| later.as_ref().key() == first.as_ref().key());
+        changes.shrink_to_fit();
+        let bytes = size_of_val(&changes[..]);
+        self.past = Some(Undo::Index(changes));
+        bytes
+    }
+
+    /// Keeps `value` for as long as the view exists, such as a reservation for its index.
+    pub fn keep(&mut self, value: impl Any + Send + Sync) {
+        self.kept = Some(Box::new(value));
+    }
+
     /// Returns the record for `key` as of the view's revision.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
         let range = KeyRange::key(Bytes::copy_from_slice(key));
-        let changed = self.past.as_ref().and_then(|past| past.entries(&range).next());
+        let changed = match &self.past {
+            Some(Undo::History(past)) => past.entries(&range).next(),
+            Some(Undo::Index(changes)) => within(changes, &range).first().map(Change::as_ref),
+            None => None,
+        };
         match changed {
             Some(entry) => entry.old.cloned().map(Record::from),
             None => self.pin.get(key),
@@ -76,6 +122,17 @@ impl View {
     /// Returns the next chunk of pairs in `range`, in ascending key order. See [`ReadView::scan`].
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.find(range, limit, Order::Ascending).into()
+    }
+
+    /// Iterates over the pairs in `range`, in ascending key order, one chunk at a time.
+    pub fn chunks(&self, range: KeyRange) -> impl Iterator<Item = Vec<Pair>> {
+        let mut rest = Some(range);
+        std::iter::from_fn(move || {
+            let range = rest.take()?;
+            let Chunk { pairs, next } = self.scan(&range, ChunkLimit::default());
+            rest = next.map(|next| range.starting_at(next));
+            Some(pairs)
+        })
     }
 
     /// Returns the next chunk of pairs in `range`, in descending key order. See [`ReadView::scan_back`].
@@ -100,23 +157,10 @@ impl View {
         if let Some(next) = present.next {
             part.end_at(next);
         }
-        let mut undone: BTreeMap<Key, Option<Stored>> = BTreeMap::new();
-        for segment in past.segments() {
-            let range = part.range.clone();
-            for entry in segment.range(&range) {
-                if entry.revision <= self.revision || !part.range.contains(entry.key()) {
-                    continue;
-                }
-                // If a key changed several times after the view's revision, use only the first change. The value before
-                // that change is the one that the view must return.
-                if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
-                    place.insert(entry.old.cloned());
-                    if undone.len() > limit.entries_max.max(1) {
-                        part.leave_last(&mut undone);
-                    }
-                }
-            }
-        }
+        let undone = match past {
+            Undo::History(past) => part.undo_history(past, self.revision, limit),
+            Undo::Index(changes) => part.undo_index(changes, limit),
+        };
         let mut pairs: BTreeMap<Key, Stored> =
             present.pairs.into_iter().map(|record| (Key::new(record.key()), record)).collect();
         pairs.retain(|key, _| part.range.contains(key.as_slice()));
@@ -144,7 +188,49 @@ struct Part {
     order: Order,
 }
 
+/// The record that each changed key had at a view's revision, or `None` if it did not exist.
+type Undone = BTreeMap<Key, Option<Stored>>;
+
+/// Returns those of the sorted `changes` that lie in `range`.
+fn within<'a>(changes: &'a [Change], range: &KeyRange) -> &'a [Change] {
+    let from = &changes[changes.partition_point(|change| change.as_ref().key() < &range.start()[..])..];
+    &from[..from.partition_point(|change| range.contains(change.as_ref().key()))]
+}
+
 impl Part {
+    /// Finds the keys that changed after `revision`. Shortens the part if there are more than `limit` allows.
+    fn undo_history(&mut self, past: &Past, revision: u64, limit: ChunkLimit) -> Undone {
+        let mut undone = Undone::new();
+        for segment in past.segments() {
+            let range = self.range.clone();
+            for entry in segment.range(&range) {
+                if entry.revision <= revision || !self.range.contains(entry.key()) {
+                    continue;
+                }
+                // If a key changed several times after the view's revision, use only the first change. The value before
+                // that change is the one that the view must return.
+                if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
+                    place.insert(entry.old.cloned());
+                    if undone.len() > limit.entries_max.max(1) {
+                        self.leave_last(&mut undone);
+                    }
+                }
+            }
+        }
+        undone
+    }
+
+    /// Like [`Part::undo_history`], for a view that has an index.
+    fn undo_index(&mut self, changes: &[Change], limit: ChunkLimit) -> Undone {
+        let keys_max = limit.entries_max.max(1);
+        let first = self.order.apply(within(changes, &self.range).iter()).take(keys_max.saturating_add(1));
+        let mut undone: Undone = first.map(|change| (Key::new(change.as_ref().key()), change.old.clone())).collect();
+        if undone.len() > keys_max {
+            self.leave_last(&mut undone);
+        }
+        undone
+    }
+
     fn end_at(&mut self, next: Key) {
         let bound = Bytes::copy_from_slice(next.as_slice());
         let range = self.range.clone();

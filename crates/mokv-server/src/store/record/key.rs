@@ -19,25 +19,25 @@ const INLINE_SIZE: usize = INLINE_MAX + 1;
 /// Inline keys can therefore be ordered by comparing their whole buffers. If two keys differ only in trailing zeros,
 /// the final length byte breaks the tie.
 #[derive(Clone)]
-pub(super) enum Key {
+pub(in crate::store) enum Key {
     Inline([u8; INLINE_SIZE]),
     Heap(Box<[u8]>),
 }
 
 impl Key {
-    pub(super) fn new(bytes: &[u8]) -> Self {
+    pub(in crate::store) fn new(bytes: &[u8]) -> Self {
         Self::inline(bytes).unwrap_or_else(|| Self::Heap(bytes.into()))
     }
 
     /// Creates an inline key without allocating. Returns `None` if `bytes` is too long.
-    pub(super) fn inline(bytes: &[u8]) -> Option<Self> {
+    pub(in crate::store) fn inline(bytes: &[u8]) -> Option<Self> {
         let mut padded = [0; INLINE_SIZE];
         padded[..INLINE_MAX].get_mut(..bytes.len())?.copy_from_slice(bytes);
         padded[INLINE_MAX] = bytes.len() as u8;
         Some(Self::Inline(padded))
     }
 
-    pub(super) fn as_slice(&self) -> &[u8] {
+    pub(in crate::store) fn as_slice(&self) -> &[u8] {
         match self {
             Self::Inline(padded) => &padded[..usize::from(padded[INLINE_MAX])],
             Self::Heap(bytes) => bytes,
@@ -45,7 +45,7 @@ impl Key {
     }
 
     /// Returns the number of bytes that the key occupies on the heap.
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(in crate::store) fn heap_bytes(&self) -> usize {
         match self {
             Self::Inline(_) => 0,
             Self::Heap(bytes) => bytes.len(),
@@ -62,7 +62,7 @@ fn words(padded: &[u8; INLINE_SIZE]) -> (u128, u64) {
 }
 
 /// Returns the length of the longest common prefix of `a` and `b`.
-pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+pub(in crate::store) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 

@@ -8,22 +8,22 @@ use mokv_proto::internal::{Pair, TxnOutcome, TxnResult, txn_result};
 use crate::store::command::{Outcome, OutcomeResult};
 
 /// Estimated overhead per allocation: an 8-byte header, plus 8 bytes of padding on average for 16-byte alignment.
-pub(super) const ALLOCATION_BYTES: usize = 16;
+pub(in crate::store) const ALLOCATION_BYTES: usize = 16;
 
 /// Estimates the memory used by one `BTreeMap` entry of `size` bytes.
 ///
 /// On average, 7 of a node's 11 slots are in use. The added constant covers node headers and child pointers.
-pub(super) const fn map_entry_bytes(size: usize) -> usize {
+pub(in crate::store) const fn map_entry_bytes(size: usize) -> usize {
     size * 11 / 7 + 6
 }
 
 /// Estimates the memory used by the root node of a `BTreeMap`. The first insert allocates all 11 slots.
-pub(super) const fn map_node_bytes(size: usize) -> usize {
+pub(in crate::store) const fn map_node_bytes(size: usize) -> usize {
     size * 11 + ALLOCATION_BYTES
 }
 
 /// Estimates the memory used by one element of a growing `Vec`, whose buffer is 75% full on average.
-pub(super) const fn vec_entry_bytes(size: usize) -> usize {
+pub(in crate::store) const fn vec_entry_bytes(size: usize) -> usize {
     size * 4 / 3
 }
 
@@ -33,12 +33,12 @@ pub(super) const fn vec_entry_bytes(size: usize) -> usize {
 const OUTCOME_PART_BYTES: usize = 128;
 
 /// Returns the number of bytes charged for a key-value pair in an outcome.
-pub(super) fn outcome_pair_bytes(key: &[u8], value: &[u8]) -> usize {
+pub(in crate::store) fn outcome_pair_bytes(key: &[u8], value: &[u8]) -> usize {
     OUTCOME_PART_BYTES + key.len() + value.len()
 }
 
 /// Estimates the heap size of an outcome, including returned pairs and transaction results.
-pub(super) fn outcome_bytes(outcome: &Outcome) -> usize {
+pub(in crate::store) fn outcome_bytes(outcome: &Outcome) -> usize {
     match &outcome.result {
         Some(OutcomeResult::Set(set)) => pair_bytes(set.previous.as_ref()),
         Some(OutcomeResult::Delete(delete)) => pair_bytes(delete.previous.as_ref()),

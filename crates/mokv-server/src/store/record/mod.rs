@@ -1,16 +1,22 @@
 //! Records, which store a key, its value and its metadata in a single allocation.
 
+pub(super) mod key;
+pub(super) mod memory;
+pub(super) mod meta;
+pub(super) mod pair_ref;
+pub(super) mod prefetch;
+
 use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal;
 use triomphe::{Arc, ThinArc};
 
+use self::memory::ALLOCATION_BYTES;
+use self::meta::{Ends, Meta};
+use self::pair_ref::PairRef;
+use self::prefetch::prefetch;
 use super::cluster_time::ClusterTime;
-use super::memory::ALLOCATION_BYTES;
-use super::meta::{Ends, Meta};
-use super::pair_ref::PairRef;
-use super::prefetch::prefetch;
 
 /// A value and its metadata, as returned to readers. Later writes to the key do not affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -64,7 +70,8 @@ impl Stored {
     /// Replaces this record with `new`, and returns the old record.
     ///
     /// If possible, this swaps the bytes of the two records instead of their pointers. The live record then keeps its
-    /// address, so overwriting random keys does not fragment the heap.
+    /// address, so overwriting random keys does not fragment the heap. Without this, a scan of 2 million keys takes
+    /// two to three times as long after 4 million random writes.
     pub(super) fn replace(&mut self, mut new: Self) -> Self {
         if !self.try_swap_contents(&mut new) {
             mem::swap(self, &mut new);
@@ -211,7 +218,7 @@ impl From<Stored> for Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::page::Totals;
+    use crate::store::map::page::Totals;
 
     fn stored(value: &[u8], mod_revision: u64) -> Stored {
         Stored::new(b"key", value, Meta { mod_revision, ..Meta::default() })

@@ -24,9 +24,9 @@ const DEADLINE_MS: u32 = 7;
 /// A borrowed key and value, with their metadata.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PairRef<'a> {
-    pub(super) key: &'a [u8],
-    pub(super) value: &'a [u8],
-    pub(super) meta: Meta,
+    pub(in crate::store) key: &'a [u8],
+    pub(in crate::store) value: &'a [u8],
+    pub(in crate::store) meta: Meta,
 }
 
 impl<'a> PairRef<'a> {

@@ -124,7 +124,7 @@ fn keys_are_deleted_with_their_lease() {
     }
     log.one(command::set("c", "without"));
     log.one(with("a", "again", |set| set.lease_id = 1));
-    assert_eq!(log.store.lease_keys(2), Some(vec![Bytes::from("b")]));
+    assert_eq!(log.store.lease_keys(2, Bytes::new()), Some(vec![Bytes::from("b")]));
     log.one(with("d", "v", |set| set.lease_id = 2));
     let OutcomeResult::RevokeLease(revoked) = log.one(command::revoke_lease(2)) else { panic!("not revoked") };
     assert_eq!((revoked.revision, revoked.deleted), (7, 2));

@@ -8,9 +8,9 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::store::history::History;
-use crate::store::meta::Meta;
+use crate::store::history::segment::Entry;
 use crate::store::record::Stored;
-use crate::store::segment::Entry;
+use crate::store::record::meta::Meta;
 
 type Map = BTreeMap<Bytes, Record>;
 

@@ -403,6 +403,7 @@ fn set_revision(result: &mut OutcomeResult, revision: u64) {
         | OutcomeResult::BeginRevisions(_)
         | OutcomeResult::Install(_)
         | OutcomeResult::RaiseLevel(_)
+        | OutcomeResult::PrefixFull(_)
         | OutcomeResult::Rejected(_) => {}
     }
 }
@@ -727,7 +728,7 @@ impl Run {
         assert!(leases.eq(store.leases()));
         for id in 0..6 {
             assert_eq!(store.lease(id), store.leases().into_iter().find(|lease| lease.id == id));
-            assert_eq!(store.lease_keys(id), model.leases.get(&id).map(|_| keys(id)));
+            assert_eq!(store.lease_keys(id, Bytes::new()), model.leases.get(&id).map(|_| keys(id)));
         }
         let Stats { revision, keys, sessions, leases, cluster_time, .. } = store.stats();
         assert_eq!((revision, keys), (model.revision(), now.len() as u64));

@@ -112,7 +112,11 @@ fn a_range_delete_detaches_exactly_its_keys_from_their_leases() {
         for lease in 1..=3 {
             let attached = (0..100).filter(|n| lease_of(*n) == lease).map(long_key);
             let left = attached.filter(|key| !key.starts_with(prefix.as_bytes()));
-            assert_eq!(log.store.lease_keys(lease), Some(left.collect()), "{leases} leases, prefix {prefix}");
+            assert_eq!(
+                log.store.lease_keys(lease, Bytes::new()),
+                Some(left.collect()),
+                "{leases} leases, prefix {prefix}"
+            );
         }
     }
 }

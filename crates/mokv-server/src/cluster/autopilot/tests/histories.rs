@@ -175,7 +175,9 @@ impl History {
             Change::RemoveLearner(id) => self.check_removal(*id),
             Change::AddLearner(id, _) => assert!(self.is_up(*id)),
             Change::UpdateInfo(..) => {}
-            Change::FinishJoint { .. } | Change::HandOver => panic!("nothing was interrupted: {change:?}"),
+            Change::FinishJoint { .. } | Change::HandOver | Change::MoveLeader(_) => {
+                panic!("nothing was interrupted: {change:?}")
+            }
         }
     }
 

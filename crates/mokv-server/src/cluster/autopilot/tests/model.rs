@@ -27,6 +27,7 @@ pub(super) struct Record {
 pub(super) struct World {
     pub(super) now: Instant,
     pub(super) leader: NodeId,
+    pub(super) leads_since: Instant,
     pub(super) members: BTreeMap<NodeId, Record>,
     pub(super) state: MembersState,
     pub(super) peers: Peers,
@@ -47,6 +48,7 @@ impl World {
         let mut world = Self {
             now: Instant::now(),
             leader: voters[0],
+            leads_since: Instant::now(),
             members: BTreeMap::new(),
             state: MembersState::Settled,
             peers: Peers::new(),
@@ -84,6 +86,7 @@ impl World {
             rpc_addr: addr(id),
             version: "1".into(),
             has_keys: false,
+            role: Default::default(),
         };
         let peer = Peer {
             name: name.to_owned(),
@@ -143,6 +146,7 @@ impl World {
         self.look();
         let view = View {
             node_id: self.leader,
+            leads_since: self.leads_since,
             cluster_id: OURS,
             members: &self.membership(),
             heard_within: HEARD_WITHIN,
@@ -177,7 +181,9 @@ impl World {
     /// Applies a change to the membership. Added nodes catch up instantly unless they are listed in `behind`.
     pub(super) fn apply(&mut self, change: &Change) {
         match change {
-            Change::FinishJoint { .. } | Change::HandOver => panic!("change not supported by the model: {change:?}"),
+            Change::FinishJoint { .. } | Change::HandOver | Change::MoveLeader(_) => {
+                panic!("change not supported by the model: {change:?}")
+            }
             Change::UpdateInfo(id, info) => self.members.get_mut(id).expect("a member").info = info.clone(),
             Change::RemoveLearner(id) => {
                 let removed = self.members.remove(id).expect("a member");

@@ -358,3 +358,82 @@ fn s29_two_of_five_fail_and_one_flaps() {
     assert!(removed_at >= GRACE && removed_at < GRACE + MINUTE, "{removed_at:?}");
     assert_eq!(world.voters(), [1, 2, 3]);
 }
+
+/// Gives each node the zone that the letter at its position names, and starts those that are not running.
+fn place(world: &mut World, zones: &str) {
+    for (node, zone) in (1..).zip(zones.chars()) {
+        if !world.members.contains_key(&node) {
+            world.up(node);
+        }
+        world.tags(node).role.zone = Some(zone.into());
+    }
+    world.pass(SECOND);
+}
+
+#[test]
+fn voters_are_spread_over_the_zones() {
+    let mut world = World::new(&[1, 2, 3]);
+    world.policy.max_voters = 3;
+    place(&mut world, "aaabbc");
+    world.settle();
+    assert_eq!(world.voters(), [1, 4, 6]);
+
+    // The voter of a lost zone is replaced after the grace period, and the zone gets a voter again when it is back.
+    world.set_state(6, PeerState::Failed);
+    assert_eq!(world.settle(), []);
+    world.pass(GRACE);
+    world.settle();
+    assert_eq!(world.voters(), [1, 2, 4]);
+    place(&mut world, "aaabbc");
+    world.settle();
+    assert_eq!(world.voters(), [1, 4, 6]);
+}
+
+#[test]
+fn read_replicas_get_no_vote() {
+    let mut world = World::new(&[1, 2, 3]);
+    for node in [4, 5] {
+        world.up(node);
+        world.tags(node).role.never_votes = true;
+    }
+    world.set_state(3, PeerState::Failed);
+    world.pass(GRACE);
+    world.settle();
+    assert_eq!((world.voters(), world.learners()), (vec![1, 2, 3], vec![4, 5]));
+}
+
+#[test]
+fn a_voter_that_becomes_a_read_replica_votes_until_it_is_replaced() {
+    let mut world = World::new(&[1, 2, 3]);
+    world.tags(3).role.never_votes = true;
+    let plan = world.plan();
+    assert_eq!((plan.change, plan.waiting), (None, BTreeSet::from([BlockedChange::ReplicasVote(vec![name(3)])])));
+    world.up(4);
+    world.pass(SECOND);
+    world.settle();
+    assert_eq!((world.voters(), world.learners()), (vec![1, 2, 4], vec![3]));
+    world.tags(1).role.never_votes = true;
+    assert_eq!(world.change(), Some(Change::HandOver));
+}
+
+#[test]
+fn the_leader_moves_to_its_zone_after_a_stable_minute() {
+    let mut world = World::new(&[1, 2, 3]);
+    place(&mut world, "abc");
+    world.policy.leader_zone = Some("d".into());
+    assert_eq!(world.plan().waiting, BTreeSet::from([BlockedChange::NoVoterIn("d".into())]));
+    world.policy.leader_zone = Some("a".into());
+    assert_eq!(world.change(), None);
+    world.policy.leader_zone = Some("c".into());
+    let disturbances: [fn(&mut World); 2] =
+        [|world| world.set_state(3, PeerState::Alive), |world| world.leads_since = world.now];
+    for disturb in disturbances {
+        disturb(&mut world);
+        world.pass(MINUTE - SECOND);
+        assert_eq!(world.change(), None);
+        world.pass(SECOND);
+        assert_eq!(world.change(), Some(Change::MoveLeader(3)));
+    }
+    world.behind.insert(3);
+    assert_eq!(world.change(), None);
+}

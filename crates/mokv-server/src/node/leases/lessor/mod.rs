@@ -253,9 +253,9 @@ impl Inner {
 
     /// Confirms this node's leadership with a quorum, then waits until all previously acknowledged writes are applied.
     async fn confirm(&self) -> Result<(), ReadIndexError> {
-        let index = self.gate.read_index().await?.index;
+        let index = self.gate.read_index().await?;
         let mut progress = self.progress.clone();
-        let applied = progress.wait_for(|progress| progress.applied.is_some_and(|at| at.index >= index)).await;
+        let applied = progress.wait_for(|progress| progress.covers(index)).await;
         applied.map(drop).map_err(|_| ReadIndexError::NotLeader)
     }
 

@@ -4,35 +4,38 @@
 //! Each JSON request is converted to an in-process gRPC call, and the response is converted back to JSON. The request
 //! body is read only after the caller has been authorized. `web` checks the request's origin and adds its credentials.
 
+mod json;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use mokv_proto::ETCD_DESCRIPTORS;
-use prost::Message;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
-};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::header::CONTENT_TYPE;
-use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
-use super::{Release, caller, error};
+use self::json::Object;
 use crate::node::{Limits, Node, Readiness};
-use crate::rpc::call::http::{BodyError, read_body, text};
+use crate::rpc::call::bill::{Bill, PARSE_SLOWDOWN};
+use crate::rpc::call::caller;
+use crate::rpc::call::http::{
+    BodyError, Content, Fields, Reply, exactly, framed, grpc_call, has_too_many_values, read_body, text,
+};
+use crate::rpc::call::shape::JsonShape;
+use crate::rpc::etcd::{Release, error};
 use crate::rpc::metrics::http::Pages;
 
 /// Maps each JSON gateway path under `/v3/` to the name of its gRPC method.
-const PATHS: &[(&str, &str)] = &[
+pub(in crate::rpc) const PATHS: &[(&str, &str)] = &[
     ("kv/range", "etcdserverpb.KV/Range"),
     ("kv/put", "etcdserverpb.KV/Put"),
     ("kv/deleterange", "etcdserverpb.KV/DeleteRange"),
@@ -104,8 +107,8 @@ const STATUS: &str = "/mokv.cluster.v1.Cluster/Status";
 
 const JSON: &str = "application/json";
 
-/// Size of the gRPC message prefix: a 1-byte compression flag and a 4-byte length.
-const PREFIX_BYTES: usize = 5;
+/// Maximum size of one message in a streaming request. Such a message holds at most two keys.
+const STREAMED_BYTES_MAX: usize = 256 << 10;
 
 /// Factor by which a JSON request may exceed the gRPC request size limit. This allows for field names and base64
 /// encoding.
@@ -118,12 +121,12 @@ where
 {
     let path = request.uri().path().to_owned();
     match (request.method(), &*path) {
-        (&Method::GET, "/version") => {
+        (&Method::GET | &Method::HEAD, "/version") => {
             let Release { server, cluster } = Release::of(node.store());
             return page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster }));
         }
-        (&Method::GET, "/health") => return health(node, request.uri().query().unwrap_or_default()),
-        (&Method::GET, "/metrics") => return metrics(grpc, pages).await,
+        (&Method::GET | &Method::HEAD, "/health") => return health(node, request.uri().query().unwrap_or_default()),
+        (&Method::GET | &Method::HEAD, "/metrics") => return metrics(grpc, pages).await,
         _ => {}
     }
     let method = ["/v3/", "/v3beta/"].iter().find_map(|version| METHODS.get(path.strip_prefix(version)?));
@@ -134,8 +137,8 @@ where
         let said = "Method Not Allowed";
         return page(StatusCode::METHOD_NOT_ALLOWED, &json!({ "error": said, "message": said, "code": 12 }));
     }
-    let body_error = Arc::new(OnceLock::new());
-    let call = match call_of(method, request.into_body(), node.limits(), body_error.clone()) {
+    let (bill, body_error) = (Bill::of(request.extensions()), Arc::new(OnceLock::new()));
+    let call = match call_of(method, bill.clone(), request.into_body(), *node.limits(), body_error.clone()) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
     };
@@ -143,35 +146,25 @@ where
     if let Some(wrong) = body_error.get() {
         return failed(wrong);
     }
-    if let Some(status) = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok) {
-        return failed(&status);
-    }
-    let mut answers = Answers { body: response.into_body(), read: BytesMut::new(), kind: method.output() };
-    if !method.is_server_streaming() {
-        return match answers.next().await {
-            Some(Ok(answer)) => page(StatusCode::OK, &answer),
-            Some(Err(status)) => failed(&status),
-            None => failed(&Status::internal("the gRPC service returned no response")),
-        };
-    }
-    let pieces = stream::unfold(Some(answers), |answers| async move {
-        let mut answers = answers?;
-        let (value, rest) = match answers.next().await? {
-            Ok(answer) => (json!({ "result": answer }), Some(answers)),
-            Err(status) => (json!({ "error": in_stream(&status) }), None),
-        };
-        // Send each line as a separate HTTP chunk, because some clients expect one JSON message per chunk.
-        Some((Ok::<_, Status>(Frame::data(Bytes::from(format!("{value}\n")))), rest))
-    });
-    text(StatusCode::OK, JSON, "").map(|_| Body::new(StreamBody::new(pieces.boxed())))
+    let reply = match Reply::new(response) {
+        Ok(reply) => reply,
+        Err(refused) => return failed(&refused),
+    };
+    let answers = Answers { reply, bill, kind: method.output(), object: None };
+    let body = match method.is_server_streaming() {
+        true => Ok(answers.lines()),
+        false => answers.document().await,
+    };
+    body.map_or_else(|status| failed(&status), |body| text(StatusCode::OK, JSON, "").map(|_| body))
 }
 
 /// Converts a JSON request to a gRPC request. The body is converted lazily when the service reads it, and a conversion
 /// error is stored in `body_error`.
 fn call_of(
     method: &MethodDescriptor,
+    bill: Bill,
     body: Body,
-    limits: &Limits,
+    limits: Limits,
     body_error: Arc<OnceLock<Status>>,
 ) -> Result<Request<Body>, Status> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
@@ -180,11 +173,11 @@ fn call_of(
         false => JSON_TIMES * limits.request_bytes_max,
     };
     let body = match method.is_client_streaming() {
-        true => Body::new(StreamBody::new(messages(body, method.input(), bytes_max))),
+        true => Body::new(StreamBody::new(messages(bill, body, method.input(), limits))),
         false => {
-            let (kind, arrives_within) = (method.input(), limits.request_timeout);
+            let kind = method.input();
             let message = async move {
-                let message = only_message(body, kind, bytes_max, arrives_within).await;
+                let message = only_message(&bill, body, kind, bytes_max, &limits).await;
                 message.map(Frame::data).inspect_err(|wrong| drop(body_error.set(wrong.clone())))
             };
             Body::new(StreamBody::new(stream::once(message.boxed())))
@@ -193,22 +186,12 @@ fn call_of(
     grpc_call(&path, body)
 }
 
-fn grpc_call(path: &str, body: Body) -> Result<Request<Body>, Status> {
-    let mut call = Request::new(body);
-    (*call.uri_mut(), *call.method_mut()) =
-        (Uri::try_from(path).map_err(|error| Status::internal(error.to_string()))?, Method::POST);
-    *call.version_mut() = Version::HTTP_2;
-    call.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    Ok(call)
-}
-
 /// Serves the Prometheus metrics if the caller is allowed to read the node's status.
 async fn metrics<S>(mut grpc: S, pages: &Pages) -> Response<Body>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
 {
-    let no_fields = Bytes::from_static(&[0; PREFIX_BYTES]);
-    let call = match grpc_call(STATUS, Body::new(Full::new(no_fields))) {
+    let call = match grpc_call(STATUS, Body::new(Full::new(framed(&())))) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
     };
@@ -221,113 +204,126 @@ where
 
 /// Reads a JSON body and translates it into one gRPC message.
 async fn only_message(
+    bill: &Bill,
     body: Body,
     kind: MessageDescriptor,
     bytes_max: usize,
-    arrives_within: Duration,
+    limits: &Limits,
 ) -> Result<Bytes, Status> {
-    let text = read_body(body, bytes_max, arrives_within).await.map_err(|wrong| match wrong {
-        BodyError::TooLarge => error::too_large(),
+    let text = read_body(bill, body, Content::Json, bytes_max, limits).await.map_err(|wrong| match wrong {
+        BodyError::TooLarge | BodyError::TooManyValues => error::too_large(),
         BodyError::TooSlow => {
-            Status::deadline_exceeded(format!("the request did not arrive within {arrives_within:?}"))
+            Status::deadline_exceeded(format!("the request did not arrive within {:?}", limits.request_timeout))
         }
+        BodyError::Refused(refusal) => refusal,
     })?;
     let text = if text.trim_ascii().is_empty() { Bytes::from_static(b"{}") } else { text };
-    let mut values = serde_json::Deserializer::from_slice(&text);
-    let message = read(&mut values, kind)?;
-    values.end().map_err(|error| Status::invalid_argument(error.to_string()))?;
-    Ok(message)
+    bill.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, kind)).await?
 }
 
 /// Parses one JSON value and encodes it as a length-prefixed gRPC message.
-fn read<'de, R: serde_json::de::Read<'de>>(
-    values: &mut serde_json::Deserializer<R>,
-    kind: MessageDescriptor,
-) -> Result<Bytes, Status> {
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let message = DynamicMessage::deserialize_with_options(kind, values, &options);
-    let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.encoded_len());
-    framed.put_u8(0);
-    framed.put_u32(u32::try_from(message.encoded_len()).map_err(|_| error::too_large())?);
-    message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(framed.freeze())
+fn read(text: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
+    let (mut values, options) = (serde_json::Deserializer::from_slice(text), DeserializeOptions::new());
+    let message = DynamicMessage::deserialize_with_options(kind, &mut values, &options.deny_unknown_fields(false));
+    let message = message.and_then(|message| values.end().map(|()| message));
+    message.map(|message| framed(&message)).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 /// Converts a streaming JSON body to gRPC messages, yielding each message as soon as it has fully arrived.
-fn messages(body: Body, kind: MessageDescriptor, bytes_max: usize) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
-    let reading = (Some(body), BytesMut::new(), kind);
-    let messages = stream::unfold(reading, move |(mut body, mut text, kind)| async move {
-        loop {
-            let start = text.len() - text.trim_ascii_start().len();
-            text.advance(start);
-            let mut values = serde_json::Deserializer::from_slice(&text).into_iter::<Value>();
-            match values.next() {
-                Some(Ok(value)) => {
-                    let read_bytes = values.byte_offset();
-                    text.advance(read_bytes);
-                    let whole = value.to_string();
-                    let message = read(&mut serde_json::Deserializer::from_str(&whole), kind.clone());
-                    return Some((message.map(Frame::data), (body, text, kind)));
+fn messages(
+    bill: Bill,
+    body: Body,
+    kind: MessageDescriptor,
+    limits: Limits,
+) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
+    let messages =
+        stream::try_unfold((bill, body, kind, Bytes::new()), move |(bill, mut body, kind, mut unread)| async move {
+            let (mut text, mut shape, mut _kept) = (Vec::new(), JsonShape::default(), None);
+            loop {
+                if text.is_empty() {
+                    unread = unread.slice_ref(unread.trim_ascii_start());
                 }
-                Some(Err(error)) if !error.is_eof() || body.is_none() => {
-                    let wrong = Status::invalid_argument(error.to_string());
-                    return Some((Err(wrong), (None, BytesMut::new(), kind)));
+                let end = shape.read(&unread);
+                text.extend_from_slice(&unread.split_to(end.unwrap_or(unread.len())));
+                if text.len() > STREAMED_BYTES_MAX || has_too_many_values(&shape, &limits) {
+                    return Err(error::too_large());
                 }
-                None if body.is_none() => return None,
-                Some(Err(_)) | None => {}
+                if end.is_some() || text.first().is_some_and(|first| *first != b'{') {
+                    break;
+                }
+                (unread, _kept) = (Bytes::new(), None);
+                _kept = Some(bill.keep(text.capacity())?);
+                match body.frame().await {
+                    Some(Ok(frame)) => unread = frame.into_data().unwrap_or_default(),
+                    Some(Err(_)) | None if text.is_empty() => return Ok(None),
+                    Some(Err(_)) | None => break,
+                }
             }
-            match body.as_mut()?.frame().await {
-                Some(Ok(frame)) if text.len() <= bytes_max => {
-                    frame.into_data().into_iter().for_each(|data| text.extend_from_slice(&data));
-                }
-                Some(Ok(_)) => return Some((Err(error::too_large()), (None, BytesMut::new(), kind))),
-                Some(Err(_)) | None => body = None,
-            }
-        }
-    });
+            let of_message = kind.clone();
+            let message = bill.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, of_message)).await??;
+            Ok(Some((Frame::data(message), (bill, body, kind, unread))))
+        });
     messages.boxed()
 }
 
-/// Reads the messages of a gRPC response body and converts them to JSON.
+/// Reads the messages of a gRPC response and converts them to JSON.
 struct Answers {
-    body: Body,
-    read: BytesMut,
+    reply: Reply,
+    bill: Bill,
     kind: MessageDescriptor,
+    /// The JSON object being written, while the rest of its message has not arrived yet.
+    object: Option<Object>,
 }
 
 impl Answers {
-    async fn next(&mut self) -> Option<Result<Value, Status>> {
-        loop {
-            if let Some(length) = self.read.get(1..PREFIX_BYTES).map(|mut length| length.get_u32() as usize)
-                && self.read.len() >= PREFIX_BYTES + length
-            {
-                self.read.advance(PREFIX_BYTES);
-                let message = DynamicMessage::decode(self.kind.clone(), self.read.split_to(length).freeze());
-                return Some(
-                    message.map_err(|error| Status::internal(error.to_string())).and_then(|message| written(&message)),
-                );
+    /// Converts the next fields, and appends them to `text`. Returns `None` at the end of the response.
+    async fn next(&mut self, mut text: Vec<u8>) -> Result<Option<Vec<u8>>, Status> {
+        let Some(Fields { data, end_message }) = self.reply.next().await? else { return Ok(None) };
+        let mut object = self.object.take().unwrap_or_else(|| Object::begin(self.kind.clone(), &mut text));
+        let convert = move || {
+            text.reserve(data.len() / 2 * 3);
+            object.add(data, &mut text)?;
+            if !end_message {
+                return Ok((text, Some(object)));
             }
-            match self.body.frame().await? {
-                Err(status) => return Some(Err(status)),
-                Ok(frame) => match frame.into_data() {
-                    Ok(data) => self.read.extend_from_slice(&data),
-                    Err(frame) => {
-                        let status = frame.trailers_ref().and_then(Status::from_header_map);
-                        return status.filter(|status| status.code() != Code::Ok).map(Err);
-                    }
-                },
-            }
-        }
+            object.end(&mut text);
+            Ok::<_, Status>((text, None))
+        };
+        (text, self.object) = self.bill.format(convert).await??;
+        Ok(Some(text))
     }
-}
 
-/// Serializes a message in etcd's JSON format: 64-bit integers become strings, and fields with default values are
-/// omitted.
-fn written(message: &DynamicMessage) -> Result<Value, Status> {
-    let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(true);
-    let value = message.serialize_with_options(serde_json::value::Serializer, &options.skip_default_fields(true));
-    value.map_err(|error| Status::internal(error.to_string()))
+    /// Returns the only message. A large one is converted while the client reads it, and an error then ends the
+    /// connection.
+    async fn document(mut self) -> Result<Body, Status> {
+        let first = self.next(Vec::new()).await?;
+        let first = first.ok_or_else(|| Status::internal("the gRPC service returned no response"))?;
+        if self.object.is_none() {
+            return Ok(Body::new(Full::new(exactly(first))));
+        }
+        let rest = stream::try_unfold(self, async |mut answers| {
+            let text = if answers.object.is_some() { answers.next(Vec::new()).await? } else { None };
+            Ok::<_, Status>(text.map(|text| (text, answers)))
+        });
+        let pieces = stream::iter([Ok(first)]).chain(rest).map_ok(|text| Frame::data(exactly(text)));
+        Ok(Body::new(StreamBody::new(pieces.boxed())))
+    }
+
+    /// Returns one line for each message. Each line is a separate HTTP chunk, because some clients expect that.
+    fn lines(self) -> Body {
+        let lines = stream::unfold(Some(self), async |answers| {
+            let mut answers = answers?;
+            let (line, rest) = match answers.next(br#"{"result":"#.to_vec()).await.transpose()? {
+                Ok(mut line) => {
+                    line.extend_from_slice(b"}\n");
+                    (line, Some(answers))
+                }
+                Err(status) => (format!("{}\n", json!({ "error": in_stream(&status) })).into_bytes(), None),
+            };
+            Some((Ok::<_, Status>(Frame::data(exactly(line))), rest))
+        });
+        Body::new(StreamBody::new(lines.boxed()))
+    }
 }
 
 /// Serves `/health`. As in etcd, a node that is out of space is unhealthy unless the query contains `exclude=NOSPACE`.
@@ -348,7 +344,10 @@ fn health(node: &Node, query: &str) -> Response<Body> {
 /// they use.
 pub(in crate::rpc) fn failed(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
-    page(http_status(status.code()), &json!({ "error": message, "message": message, "code": code }))
+    // Return 413 for a request that is too large, as `/v1/` does. Its gRPC code alone would give 400.
+    let is_too_large = message == error::too_large().message();
+    let http = if is_too_large { StatusCode::PAYLOAD_TOO_LARGE } else { http_status(status.code()) };
+    page(http, &json!({ "error": message, "message": message, "code": code }))
 }
 
 fn in_stream(status: &Status) -> Value {
@@ -375,4 +374,15 @@ fn http_status(code: Code) -> StatusCode {
 
 fn page(status: StatusCode, value: &Value) -> Response<Body> {
     text(status, JSON, value.to_string())
+}
+
+/// Parses a request to the gateway, whose path the first byte selects. Checks that the end of the request is found where
+/// the JSON parser finds it.
+#[cfg(fuzzing)]
+pub fn fuzz_gateway_json(data: &[u8]) {
+    let Some((path, text)) = data.split_first() else { return };
+    let end = JsonShape::default().read(text);
+    if read(text, METHODS[PATHS[usize::from(*path) % PATHS.len()].0].input()).is_ok() {
+        assert_eq!(end, Some(text.trim_ascii_end().len()));
+    }
 }

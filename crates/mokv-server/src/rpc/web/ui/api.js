@@ -44,7 +44,7 @@ export async function send(method, url, { headers, body, signal } = {}) {
     response = await fetch(url, { method, headers, body, signal: either, cache: "no-store" });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Problem(0, "NO_ANSWER", "This node does not answer");
+    throw new Problem(0, "NO_ANSWER", "This node is not responding");
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));

@@ -83,7 +83,7 @@ export function showDiff({ name: oldName, text: oldText }, { name: newName, text
   const shown = [];
   let skipped = 0;
   const flush = () => {
-    if (skipped > 0) shown.push(h("span.skipped", `${count(skipped)} equal ${skipped === 1 ? "line" : "lines"}\n`));
+    if (skipped > 0) shown.push(h("span.skipped", `${count(skipped)} unchanged ${skipped === 1 ? "line" : "lines"}\n`));
     skipped = 0;
   };
   lines.forEach(({ sign, text }, at) => {

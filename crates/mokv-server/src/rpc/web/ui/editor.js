@@ -77,25 +77,27 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
     };
     const isDeleted = theirs.revision === 0;
     const what = isDeleted
-      ? "Others have deleted this key"
-      : `Others have changed this key, in revision ${count(theirs.revision)}`;
+      ? "Another client has deleted this key"
+      : `Another client has changed this key in revision ${count(theirs.revision)}`;
     const buttons = [
       isDeleted
         ? h("button", { onclick: () => end(cancel) }, "Leave it deleted")
-        : h("button", { onclick: () => end(reopen) }, "Take theirs"),
+        : h("button", { onclick: () => end(reopen) }, "Discard my changes"),
       h("button.danger", { onclick: overwrite }, isDeleted ? "Create it again" : "Overwrite"),
     ];
     const difference =
       theirs.text === null
-        ? h("p", "Their value is not text, or too large to show.")
-        : showDiff({ ...theirs, name: "theirs" }, { name: "yours", text: text() });
+        ? h("p", "The stored value is binary or too large to show.")
+        : showDiff({ ...theirs, name: "stored value" }, { name: "your edit", text: text() });
     return [notice(what, h("div.buttons", buttons)), !isDeleted && difference].filter(Boolean);
   };
 
   field.value = found.text;
   if (lineEnd === null) {
     place.replaceChildren(
-      notice("This value has mixed line ends, which a browser would change. Edit it as a file."),
+      notice(
+        "This value has mixed line endings, which the browser would change. Download it, edit the file and store it with mokv set.",
+      ),
       h("div.buttons", h("button", { onclick: cancel }, "Close")),
     );
     return { changedByOthers: () => {} };
@@ -114,8 +116,8 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
       // Ignore changes while saving, because the change may be this editor's own write.
       if (revision <= base.revision || isSaving || editing.signal.aborted) return;
       const what = isDeleted
-        ? "Others have just deleted this key"
-        : `Others have just changed this key, in revision ${count(revision)}`;
+        ? "Another client has just deleted this key"
+        : `Another client has just changed this key in revision ${count(revision)}`;
       news.replaceChildren(notice(what, h("button", { onclick: showTheirs }, "Show the difference")));
     },
   };
@@ -140,7 +142,7 @@ export function showNewKey(place, back, start, { prefix, refresh, signal }) {
       if (signal.aborted) return;
       const link = h("a.button", { href: url }, "Open it");
       news.replaceChildren(
-        isConflict(problem) ? notice(`${visible(key)} has a value already`, link) : notice(problem.message),
+        isConflict(problem) ? notice(`${visible(key)} already exists`, link) : notice(problem.message),
       );
     }
   };
@@ -158,7 +160,7 @@ export function showNewKey(place, back, start, { prefix, refresh, signal }) {
       h("label", "Value", h("textarea", { name: "value", spellcheck: "false", autocapitalize: "none", wrap: "off" })),
       h(
         "label",
-        "Expires after (empty: never)",
+        "TTL (leave empty for no expiry)",
         h("input", { name: "ttl", placeholder: "30s", size: 8, autocomplete: "off" }),
       ),
       news,

@@ -29,7 +29,7 @@ export function showFrame(screens, shown, access, { findings, nodes, problem }) 
     critical.map(({ kind, summary }) => alert(kind + summary, h("strong", "Critical: "), summary)),
     access.mode === "off" && openToAll(),
     access.mode === "report-only" &&
-      h("p.mode", { "data-key": "mode" }, "Permissions are only reported: nothing is refused yet."),
+      h("p.mode", { "data-key": "mode" }, "Access control is in report-only mode: violations are logged, but allowed."),
   );
 }
 
@@ -48,11 +48,8 @@ function openToAll() {
   return h(
     "details.mode",
     { "data-key": "mode" },
-    h("summary", "Everybody who reaches these nodes can read and write all keys"),
-    h(
-      "p",
-      "To change that, give the nodes certificates (TLS), add a user with the role root, and turn permissions on:",
-    ),
+    h("summary", "Access control is off: anyone who can connect can read and write all keys"),
+    h("p", "To turn it on, enable TLS on the nodes, add a user with the root role, and run:"),
     command("mokv auth enable"),
   );
 }

@@ -13,7 +13,7 @@ const EVENTS_MAX = 50;
 const SAME_EVENT_MS = 5_000;
 
 export function show(place, _, { signal }) {
-  place.append(h("p.quiet", "Asking the nodes…"));
+  place.append(h("p.quiet", "Loading…"));
   onCluster((cluster) => {
     if (cluster.read_ms > 0) update(place, content(cluster));
   }, signal);
@@ -36,7 +36,7 @@ function content(cluster) {
       findings.length > 0 ? findings.map(finding) : h("p.quiet", "Nothing needs attention."),
     ),
     h("h2", { "data-key": "events-title" }, "Events"),
-    h("section", { "data-key": "events" }, events.length > 0 ? eventTable(events) : h("p.quiet", "None yet.")),
+    h("section", { "data-key": "events" }, events.length > 0 ? eventTable(events) : h("p.quiet", "No events yet.")),
   ];
 }
 
@@ -52,9 +52,9 @@ function hasCritical(findings) {
 function headline({ findings, nodes, voters, tolerates }) {
   if (!leaderOf(nodes)) return "No leader: writes fail";
   if (hasCritical(findings)) return "Some requests fail, or data is at risk";
-  if (voters === 1) return "One node serves all requests";
+  if (voters === 1) return "Single node: if it fails, the cluster is down";
   if (tolerates === 0) return "If one more node fails, writes stop";
-  return `${tolerates === 1 ? "One node" : `${tolerates} nodes`} can fail without harm`;
+  return `The cluster can tolerate ${tolerates === 1 ? "one node failure" : `${tolerates} node failures`}`;
 }
 
 function mood({ findings, nodes, voters, tolerates }) {
@@ -65,8 +65,8 @@ function mood({ findings, nodes, voters, tolerates }) {
 function summary({ nodes, voters }) {
   const silent = nodes.filter((node) => node.answers === false).map((node) => node.name);
   if (silent.length === 0)
-    return voters === 1 ? "A cluster of three survives the loss of one." : `All ${voters} voters answer.`;
-  return `No answer from ${silent.join(", ")}. The cluster has ${voters} voters.`;
+    return voters === 1 ? "Run three nodes to tolerate the failure of one." : `All ${voters} voters are responding.`;
+  return `No response from ${silent.join(", ")}. The cluster has ${voters} voters.`;
 }
 
 function figures({ nodes, events }) {
@@ -75,12 +75,12 @@ function figures({ nodes, events }) {
   const elected = events.findLast((event) => event.kind === "leader" && event.term === leader?.term);
   return [
     ["Leader", leader ? leader.name : "none"],
-    ["Leads for", duration(elected && Math.max(0, Date.now() - elected.time_ms))],
-    ["Term", count(leader?.term)],
+    ["Time since election", duration(elected && Math.max(0, Date.now() - elected.time_ms))],
+    ["Raft term", count(leader?.term)],
     ["Writes per second", rate(leader?.writes_per_second)],
     ["Write latency, p99", duration(leader?.write_p99_us && leader.write_p99_us / 1000)],
     ["Keys", count(leader?.keys)],
-    ["Data", bytes(leader?.memory_bytes)],
+    ["Data size", bytes(leader?.memory_bytes)],
   ];
 }
 
@@ -115,12 +115,17 @@ function merge(events) {
   return merged;
 }
 
+/** Rewords the event `NAME leads`. The nodes keep that form, because they parse it to explain elections. */
+function wording(kind, text) {
+  return kind === "leader" ? text.replace(/ leads$/, " is the leader") : text;
+}
+
 function eventTable(events) {
   const rows = merge(events)
     .slice(0, EVENTS_MAX)
-    .map(({ time_ms, nodes, text, term }) => ({
+    .map(({ time_ms, nodes, kind, text, term }) => ({
       key: `${time_ms} ${text}`,
-      cells: [h("time", time(time_ms)), count(term || null), [...nodes].sort().join(", "), text],
+      cells: [h("time", time(time_ms)), count(term || null), [...nodes].sort().join(", "), wording(kind, text)],
     }));
-  return table("Events, the newest first", ["Time (UTC)", "#Term", "Node", "Event"], rows, "log");
+  return table("Events, newest first", ["Time (UTC)", "#Term", "Reported by", "Event"], rows, "log");
 }

@@ -17,14 +17,12 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
     try {
       const { changes, more, oldest_revision } = await getJson(`history/${encodeURIComponent(key)}`, {}, signal);
       content.replaceChildren(
-        changes.length > 0
-          ? table("Changes, the newest first", ["#Revision", "Change", "Value"], changes.map(row))
-          : "",
+        changes.length > 0 ? table("Changes, newest first", ["#Revision", "Change", "Value"], changes.map(row)) : "",
         h(
           "p.quiet",
           more
-            ? `The newest ${count(changes.length)} changes.`
-            : `The nodes remember changes since revision ${count(oldest_revision)}.`,
+            ? `Only the latest ${count(changes.length)} changes are shown.`
+            : `The history goes back to revision ${count(oldest_revision)}.`,
         ),
       );
     } catch (problem) {
@@ -51,14 +49,15 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
       return;
     }
     const canShow = earlier.text !== null && now.text !== null;
-    const name = now.revision === 0 ? "now: no value" : `now: revision ${count(now.revision)}`;
+    const name = now.revision === 0 ? "current (deleted)" : `current (revision ${count(now.revision)})`;
     const difference = canShow
       ? showDiff({ ...now, name }, { ...earlier, name: `revision ${count(revision)}` })
-      : h("p", "These values are not text, or too large to show.");
+      : h("p", "These values are binary or too large to compare.");
     const buttons = mayWrite
       ? [{ label: `Restore revision ${count(revision)}`, value: "restore", class: "primary" }]
       : [];
-    if ((await ask(`Revision ${count(revision)}`, difference, buttons)) !== "restore") return;
+    const expiry = mayWrite && now.revision === 0 && h("p.quiet", "The restored key will have no TTL or lease.");
+    if ((await ask(`Revision ${count(revision)}`, [difference, expiry], buttons)) !== "restore") return;
     try {
       await write(key, earlier.body, now.revision);
       restored();

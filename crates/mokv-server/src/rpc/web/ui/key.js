@@ -32,7 +32,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
       if (!signal.aborted) value.replaceChildren(notice(problem.message, h("button", { onclick: load }, "Try again")));
       return;
     }
-    update(facts, pair ? factsOf(pair) : h("div", h("dt", "This key has no value.")));
+    update(facts, pair ? factsOf(pair) : h("div", h("dt", "This key does not exist.")));
     value.replaceChildren(h("div.buttons", pair ? actions() : create()));
   };
   const canShow = () => pair.isText && pair.bytes <= SHOWN_BYTES_MAX;
@@ -41,7 +41,11 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     canShow() && mayWrite && h("button", { onclick: () => open(true) }, "Edit"),
     h("a.button", { href: valueUrl(key).href, download: key.split("/").pop() || "value" }, "Download"),
     mayWrite && h("button.danger", { onclick: deleteKey }, "Delete"),
-    !canShow() && h("p.quiet", pair.isText ? "Too large to show here." : "Not text: only for download."),
+    !canShow() &&
+      h(
+        "p.quiet",
+        pair.isText ? "The value is too large to show here." : "The value is binary. Download it to view it.",
+      ),
   ];
   const create = () => mayWrite && h("button", { onclick: () => edit({ revision: 0, text: "" }) }, "Create it");
 
@@ -76,7 +80,12 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     editor = showEditor(value, key, found, { done, cancel: load, reopen: () => open(true), signal });
   };
   const deleteKey = async () => {
-    const content = h("p", "This deletes ", h("code", visible(key)), ". Its history stays for a while.");
+    const content = h(
+      "p",
+      "This deletes ",
+      h("code", visible(key)),
+      ". You can restore it from its history until that is compacted.",
+    );
     const answer = await ask("Delete this key?", content, [{ label: "Delete", value: "delete", class: "danger" }]);
     if (answer !== "delete") return;
     try {
@@ -94,7 +103,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     if (revision <= (pair?.revision ?? 0)) return;
     if (editor) editor.changedByOthers(revision, type === "delete");
     else if (value.querySelector("pre")) {
-      const text = type === "delete" ? "The key was deleted" : `There is a newer value, of revision ${count(revision)}`;
+      const text = type === "delete" ? "The key was deleted" : `There is a newer value at revision ${count(revision)}`;
       news.replaceChildren(
         notice(text, h("button", { onclick: () => (type === "delete" ? load() : open(false)) }, "Show")),
       );
@@ -117,12 +126,12 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
 /** @param {import("./pair.js").Pair} pair */
 function factsOf(pair) {
   const facts = [
-    ["Revision", count(pair.revision)],
+    ["Modified", `revision ${count(pair.revision)}`],
+    ["Created", `revision ${count(pair.created)}`],
     ["Version", count(pair.version)],
-    ["Created at", count(pair.created)],
     ["Size", bytes(pair.bytes)],
     ["Expires", pair.ttl_ms ? `in ${duration(pair.ttl_ms)}` : pair.lease ? "with its lease" : "never"],
-    pair.lease && ["Lease", pair.lease],
+    pair.lease && ["Lease ID", pair.lease],
   ];
   return facts.filter(Boolean).map(([name, value]) => h("div", h("dt", name), h("dd", value)));
 }

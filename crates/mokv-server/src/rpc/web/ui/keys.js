@@ -14,7 +14,7 @@ import { linkTo } from "./route.js";
 const DELIMITER = "/";
 
 export function show(place, parameters, { access, signal }) {
-  const list = h("section.list", { "aria-label": "Keys of the prefix" });
+  const list = h("section.list", { "aria-label": "Keys with this prefix" });
   const detail = h("section.detail", { "aria-label": "Key" });
   const beginList = newest(signal);
   const beginDetail = newest(signal);
@@ -74,7 +74,7 @@ async function readPage(prefix, page, access, signal) {
   ];
   entries.sort((one, other) => (one.order < other.order ? -1 : Number(one.order > other.order)));
   const shown =
-    entries.length === 0 ? "No keys here." : `${count(entries.length)} shown${next ? ", there are more" : ""}.`;
+    entries.length === 0 ? "No keys here." : `${count(entries.length)} shown${next ? ", more on the next page" : ""}.`;
   return [
     toolbar(prefix, access),
     entries.length > 0 && entryTable(entries.map(({ row }) => row)),
@@ -150,13 +150,13 @@ function deletePrefix(prefix) {
   return h(
     "details.quiet",
     h("summary", `Delete all keys under ${visible(prefix)}`),
-    h("p", "See first what would go. The same command without --dry-run deletes it."),
+    h("p", "This command lists the keys that would be deleted. Run it without --dry-run to delete them."),
     command(`mokv delete --prefix=${quote(prefix)} --dry-run`),
   );
 }
 
 function listProblem(problem, prefix) {
   const isOld = problem.status === 410;
-  const text = isOld ? "This list is of a revision that the nodes have compacted." : problem.message;
+  const text = isOld ? "This list is out of date: its revision has been compacted." : problem.message;
   return notice(text, isOld && h("a.button", { href: linkTo("keys", { prefix }) }, "Show the current keys"));
 }

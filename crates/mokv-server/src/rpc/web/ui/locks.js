@@ -22,9 +22,9 @@ export function show(place, _, { signal }) {
 }
 
 function content({ locks, more }) {
-  if (locks.length === 0) return h("p.quiet", "No locks are held. To acquire one, run: mokv lock NAME COMMAND");
+  if (locks.length === 0) return h("p.quiet", "No locks are held. To acquire one, run: mokv lock NAME -- COMMAND");
   return [
-    table("Locks", ["Name", "Holder", "Lease", "Left", "Waiting"], locks.map(row), "cards"),
+    table("Locks", ["Name", "Holder", "Lease ID", "Time left", "Waiting"], locks.map(row), "cards"),
     more && h("p.quiet", `Only the first ${count(locks.length)} locks are shown.`),
   ];
 }
@@ -44,7 +44,7 @@ function row({ name, places }) {
       h("code", holder.lease_id),
       left,
       waiting.length === 0
-        ? "nobody"
+        ? "none"
         : h(
             "details",
             h("summary", count(waiting.length)),

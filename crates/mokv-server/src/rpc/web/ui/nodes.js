@@ -5,10 +5,21 @@ import { ask, command } from "./dialog.js";
 import { bar, h, table, update } from "./dom.js";
 import { bytes, count, duration, quote, rate, time } from "./format.js";
 
-const COLUMNS = ["Name", "State", "#Lag", "#Heard", "#Sync p99", "#Writes/s", "#Disk", "#Memory", "#Uptime", "Version"];
+const COLUMNS = [
+  "Name",
+  "State",
+  "#Lag",
+  "#Last contact",
+  "#Disk sync p99",
+  "#Writes/s",
+  "#Disk used",
+  "#Memory",
+  "#Uptime",
+  "Version",
+];
 
 export function show(place, _, { signal }) {
-  place.append(h("h1", "Nodes"), h("p.quiet", "Asking the nodes…"));
+  place.append(h("h1", "Nodes"), h("p.quiet", "Loading…"));
   onCluster((cluster) => {
     if (cluster.read_ms > 0) update(place, content(cluster));
   }, signal);
@@ -19,7 +30,10 @@ function content({ nodes, problem, read_ms }) {
     h("h1", "Nodes"),
     problem && h("p.quiet", `As of ${time(read_ms)} UTC.`),
     table("Nodes of the cluster", COLUMNS, nodes.map(row), "cards"),
-    h("p.quiet", "Lag: log entries that a node lacks. Sync: how long the disk takes to store a write."),
+    h(
+      "p.quiet",
+      "Lag is the number of log entries that a node is behind the leader. Last contact is when it last responded to the leader.",
+    ),
   ];
 }
 
@@ -45,7 +59,7 @@ function row(node) {
 }
 
 function stateOf({ answers, state, ready, not_ready_reason }) {
-  if (answers === false) return h("strong.critical", "no answer");
+  if (answers === false) return h("strong.critical", "not responding");
   if (ready === false) return [state, h("strong.warning", { title: not_ready_reason }, ", not ready")];
   return state;
 }
@@ -65,14 +79,14 @@ function describe(node) {
   const expires = node.certificate_expires_ms;
   const facts = [
     ["Address", node.rpc_addr],
-    ["Node id", node.node_id],
+    ["Node ID", node.node_id],
     ["Not ready", node.ready === false && node.not_ready_reason],
     ["Warning", node.warning],
     ["Revision", count(node.revision)],
     ["Keys", count(node.keys)],
-    ["Data", bytes(node.memory_bytes)],
+    ["Data size", bytes(node.memory_bytes)],
     ["Process memory", bytes(node.process_memory_bytes)],
-    ["Free disk", bytes(node.disk_free_bytes)],
+    ["Free disk space", bytes(node.disk_free_bytes)],
     ["Certificate", expires ? `expires on ${new Date(expires).toISOString().split("T")[0]}` : "none"],
   ];
   ask(node.name, [
@@ -80,8 +94,8 @@ function describe(node) {
       "dl.facts",
       facts.filter(([, value]) => value).map(([name, value]) => h("div", h("dt", name), h("dd", value))),
     ),
-    h("h3", "Remove it from the cluster"),
-    h("p", "Only if its machine or disk is lost for good. If it runs, use mokv leave on it."),
+    h("h3", "Remove this node from the cluster"),
+    h("p", "Do this only if its machine or disk is permanently lost. To remove a running node, use mokv leave."),
     command(`mokv member remove ${quote(node.name)}`),
   ]);
 }

@@ -31,5 +31,5 @@ export function rootTable(screen, access) {
     const name = h("a.name", { href: linkTo(isKey ? "keys" : screen, root) }, visible(root.key ?? root.prefix));
     return { cells: [name, isKey ? "key" : "prefix"] };
   });
-  return table("What you may read", ["You may read", "Kind"], rows);
+  return table("Keys and prefixes that you can read", ["You can read", "Type"], rows);
 }

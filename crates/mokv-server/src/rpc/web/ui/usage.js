@@ -1,4 +1,4 @@
-// The Usage screen, which shows data size and request rates by prefix.
+// The Usage screen, which shows data size and request rates by prefix, and how full the limited prefixes are.
 
 import { getJson } from "./api.js";
 import { notice } from "./dialog.js";
@@ -11,6 +11,8 @@ import { linkTo } from "./route.js";
 const DELIMITER = "/";
 
 const COLUMNS = ["Prefix", "#Keys", "#Size", "#Reads/s", "#Writes/s"];
+
+const LIMIT_COLUMNS = ["Prefix", "#Keys", "#Size"];
 
 export function show(place, parameters, { access, signal }) {
   const begin = newest(signal);
@@ -25,7 +27,8 @@ export function show(place, parameters, { access, signal }) {
     place.replaceChildren(...head, h("p.quiet", "Counting…"));
     let content;
     try {
-      content = answer(prefix, await getJson("usage", { prefix, delimiter: DELIMITER }, reading));
+      const usage = await getJson("usage", { prefix, delimiter: DELIMITER }, reading);
+      content = [answer(prefix, usage), limits(usage)].flat();
     } catch (problem) {
       content = notice(problem.message);
     }
@@ -42,12 +45,32 @@ function answer(prefix, { items, revision }) {
     const isFolder = item.prefix !== prefix && item.prefix?.endsWith(DELIMITER);
     const name = isFolder
       ? h("a.name", { href: linkTo("usage", { prefix: item.prefix }) }, nameOf(item, "prefix"))
-      : `keys directly in ${prefix || "the root"}`;
+      : prefix
+        ? `keys directly under ${prefix}`
+        : "keys without a prefix";
     const size = bar(item.bytes / total, bytes(item.bytes));
     return { cells: [name, count(item.keys), size, rate(item.reads_per_second), rate(item.writes_per_second)] };
   });
   return [
-    table("Usage by prefix, the largest first", COLUMNS, rows, "cards sizes"),
-    h("p.quiet", `Keys and values at revision ${count(revision)}. Rates are those of the node that serves this page.`),
+    table("Usage by prefix, largest first", COLUMNS, rows, "cards sizes"),
+    h(
+      "p.quiet",
+      `Size of keys and values at revision ${count(revision)}. Rates are measured on the node that serves this page.`,
+    ),
   ];
+}
+
+// A node of an older release sends no limits.
+function limits({ limits = [] }) {
+  if (limits.length === 0) return [];
+  const filled = (used, max, format) =>
+    max ? bar(Math.min(used / max, 1), `${format(used)} of ${format(max)}`) : format(used);
+  const rows = limits.map((limit) => ({
+    cells: [
+      nameOf(limit, "prefix"),
+      filled(limit.keys, limit.max_keys, count),
+      filled(limit.bytes, limit.max_bytes, bytes),
+    ],
+  }));
+  return [h("h2", "Limits"), table("Prefixes that have limits", LIMIT_COLUMNS, rows, "cards sizes")];
 }

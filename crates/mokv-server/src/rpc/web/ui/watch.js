@@ -28,7 +28,7 @@ export function show(place, parameters, { access, signal }) {
       ? `, ${count(waiting.length)}${waiting.length === ROWS_MAX ? "+" : ""} since the pause`
       : "";
     number.textContent =
-      seen === 0 ? "No change yet." : `${count(seen)} ${seen === 1 ? "change" : "changes"}${paused}.`;
+      seen === 0 ? "No changes yet." : `${count(seen)} ${seen === 1 ? "change" : "changes"}${paused}.`;
     if (isPaused || waiting.length === 0) return;
     body.prepend(...waiting.reverse().map((change) => change()));
     waiting = [];
@@ -45,10 +45,10 @@ export function show(place, parameters, { access, signal }) {
   };
   const onGap = (revision) =>
     add(() =>
-      h("tr", h("td", { colspan: COLUMNS.length }, `Changes after revision ${count(revision)} are missing here.`)),
+      h("tr", h("td", { colspan: COLUMNS.length }, `Some changes after revision ${count(revision)} were missed.`)),
     );
   const onState = (now, problem) => {
-    const text = now === "open" ? "Connected." : "Connecting again…";
+    const text = now === "open" ? "Connected." : "Reconnecting…";
     if (problem) state.replaceChildren(notice(problem.message));
     else if (state.textContent !== text) state.textContent = text;
   };
@@ -70,7 +70,7 @@ export function show(place, parameters, { access, signal }) {
   pause.onclick = () => {
     isPaused = !isPaused;
     pause.setAttribute("aria-pressed", String(isPaused));
-    pause.textContent = isPaused ? "Go on" : "Pause";
+    pause.textContent = isPaused ? "Resume" : "Pause";
     flush();
   };
   const form = h(
@@ -85,7 +85,7 @@ export function show(place, parameters, { access, signal }) {
     pause,
     h("p", state, " ", number),
   );
-  const changes = table("Changes, the newest first", COLUMNS, [], "log");
+  const changes = table("Changes, newest first", COLUMNS, [], "log");
   changes.tBodies[0].replaceWith(body);
   place.append(h("h1", "Watch"), form, changes);
   const timer = setInterval(flush, INTERVAL_MS);

@@ -1,0 +1,206 @@
+//! Tests of the account: who gets memory when, who is disconnected, and how connections take turns.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::{sleep, timeout};
+
+use super::stalls::{PATIENCE, STALL};
+use super::turns::QUANTUM;
+use super::*;
+use crate::environment::runtime::DiskTasks;
+
+const MIB: usize = 1 << 20;
+
+/// Returns an account in which requests, results and responses have about 9 MiB each, and a reserve of 5 MiB.
+fn account() -> Account {
+    Account::start(&Tasks::new(1, DiskTasks::Inline), 100 * MIB)
+}
+
+fn used(account: &Account, part: Part) -> usize {
+    account.stats()[part as usize].used
+}
+
+#[tokio::test]
+async fn small_calls_pass_while_large_ones_wait() {
+    let account = account();
+    let (hog, other) = (account.open(None), account.open(None));
+    let held = hog.reserve(Part::Responses, 100 * MIB).await;
+    assert!(held.bytes() < 12 * MIB, "an oversized amount should count as the whole pool");
+    let mut large = pin!(other.reserve(Part::Responses, 2 * MIB));
+    assert!(large.as_mut().now_or_never().is_none());
+    assert!(other.try_reserve(Part::Responses, MIB).is_some() && hog.try_reserve(Part::Responses, 1000).is_none());
+    drop(held);
+    assert_eq!(large.await.bytes(), 2 * MIB);
+    assert_eq!(used(&account, Part::Responses), 0);
+}
+
+#[tokio::test]
+async fn many_connections_cannot_use_up_the_reserve() {
+    let account = account();
+    let _all = account.open(None).reserve(Part::Responses, 100 * MIB).await;
+    let held: Vec<_> = (0..1000).filter_map(|_| account.open(None).try_reserve(Part::Responses, 32 << 10)).collect();
+    assert!((10..200).contains(&held.len()), "{}", held.len());
+    assert!(account.open(None).try_reserve(Part::Responses, 1000).is_some());
+}
+
+#[tokio::test]
+async fn connection_with_many_waiters_gets_no_more_turns() {
+    let account = account();
+    let (hog, other) = (account.open(None), account.open(None));
+    let first = hog.reserve(Part::Results, 100 * MIB).await;
+    let mut of_hog: Vec<_> = (0..10).map(|_| Box::pin(hog.reserve(Part::Results, 100 * MIB))).collect();
+    of_hog.iter_mut().for_each(|waiting| assert!(waiting.now_or_never().is_none()));
+    let mut of_other = pin!(other.reserve(Part::Results, 100 * MIB));
+    assert!(of_other.as_mut().now_or_never().is_none());
+    drop(first);
+    drop(of_hog.remove(0).await);
+    assert!(of_other.now_or_never().is_some(), "it should not wait for the hog's other nine calls");
+}
+
+#[tokio::test]
+async fn waiter_that_gives_up_lets_the_next_one_in() {
+    let (account, part) = (account(), Part::Requests);
+    let (holder, waiter) = (account.open(None), account.open(None));
+    let _held = holder.reserve(part, 5 * MIB).await;
+    let (mut large, mut medium) = (Box::pin(waiter.reserve(part, 10 * MIB)), pin!(waiter.reserve(part, 2 * MIB)));
+    assert!(large.as_mut().now_or_never().is_none() && medium.as_mut().now_or_never().is_none());
+    drop(large);
+    assert!(medium.now_or_never().is_some());
+    assert_eq!(used(&account, part), 5 * MIB);
+}
+
+#[tokio::test]
+async fn smaller_waiter_passes_large_ones_but_they_do_not_starve() {
+    let (account, part) = (account(), Part::Requests);
+    let mut held = account.open(None).reserve(part, 100 * MIB).await;
+    let wait = |bytes| {
+        let payer = account.open(None);
+        let mut waiting = Box::pin(async move { payer.reserve(part, bytes).await });
+        assert!(waiting.as_mut().now_or_never().is_none());
+        waiting
+    };
+    let mut large = [(); 16].map(|()| wait(100 * MIB));
+    let mut passed = 0;
+    while large[0].as_mut().now_or_never().is_none() {
+        let smaller = wait(5 * MIB);
+        drop(held);
+        let Some(granted) = smaller.now_or_never() else {
+            return assert!(passed > 0 && large[0].as_mut().now_or_never().is_some());
+        };
+        (held, passed) = (granted, passed + 1);
+        assert!(passed < 100);
+    }
+    panic!("a large waiter was served while the pool was in use");
+}
+
+#[tokio::test]
+async fn streams_leaked_on_many_connections_leave_room_for_others() {
+    let account = account();
+    let open = |user: Option<&str>, part| {
+        let payer = account.open(None);
+        user.into_iter().for_each(|user| payer.note_user(&user.into()));
+        std::iter::from_fn(|| payer.try_reserve(part, CALL_BYTES)).collect::<Vec<_>>()
+    };
+    let _of_one_user: Vec<_> = (0..50).map(|_| open(Some("clumsy"), Part::Streams)).collect();
+    assert!(open(Some("other"), Part::Streams).len() > 500);
+    let _of_unknown_clients: Vec<_> = (0..50).map(|_| open(None, Part::Streams)).collect();
+    assert_eq!(open(None, Part::Streams).len(), 4);
+    assert!(open(None, Part::Calls).len() > 2000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_client_is_evicted_before_the_waiting_calls_time_out() {
+    let account = account();
+    let (slow, waiting) = (account.open(None), account.open(None));
+    let _held = [slow.reserve(Part::Results, 100 * MIB).await, slow.reserve(Part::Responses, 1000).await];
+    let mut waiter = pin!(waiting.reserve(Part::Results, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    let began = tokio::time::Instant::now();
+    while timeout(STALL / 2, slow.evicted()).await.is_err() {
+        slow.note_moved(MIB);
+        assert!(began.elapsed() < Duration::from_secs(9));
+    }
+    assert!(began.elapsed() >= PATIENCE);
+}
+
+#[tokio::test]
+async fn connection_with_fewer_calls_still_gets_some() {
+    let account = account();
+    let open = |payer: Payer| std::iter::from_fn(|| payer.try_reserve(Part::Streams, CALL_BYTES)).collect::<Vec<_>>();
+    let (first, second) = (open(account.open(None)), open(account.open(None)));
+    assert!(first.len() > account.watches_max() && second.len() > 500, "{}, {}", first.len(), second.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_stalled_client_is_evicted_and_only_if_others_wait() {
+    let account = account();
+    let [stalled, reading, waiting] = [(); 3].map(|()| account.open(None));
+    stalled.blame(Culprit { user: Some("app".into()), call: "/api.KV/List" });
+    let _held = [stalled.reserve(Part::Responses, 4 * MIB).await, reading.reserve(Part::Responses, 4 * MIB).await];
+    assert!(timeout(10 * STALL, stalled.evicted()).await.is_err(), "nobody waits yet");
+
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(STALL / 2).await;
+    reading.note_moved(MIB);
+    timeout(STALL, stalled.evicted()).await.expect("the stalled client should be evicted");
+    assert!(reading.evicted().now_or_never().is_none());
+    let offender = &account.offenders().list()[0];
+    assert_eq!((&*offender.user, &*offender.call), ("app", "api.KV/List"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_waits_for_the_cluster_is_not_evicted() {
+    let account = account();
+    let (writer, waiting) = (account.open(None), account.open(None));
+    let _write = writer.reserve(Part::Requests, 10 * MIB).await;
+    let mut waiter = pin!(waiting.reserve(Part::Requests, 10 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    assert!(timeout(20 * STALL, writer.evicted()).await.is_err());
+    let _incomplete = writer.receiving();
+    timeout(2 * STALL, writer.evicted()).await.expect("a client that stops sending should be evicted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let (payer, order) = (Account::start(&tasks, 100 * MIB).open(None), Arc::new(Mutex::new(String::new())));
+    let slices = [(); 20].map(|()| {
+        let (payer, order) = (payer.clone(), order.clone());
+        tasks.spawn(poll_fn(move |cx| {
+            payer.poll_in_turn(cx, &mut Duration::default(), |_| {
+                // The clock moves as soon as this future is polled.
+                tokio::time::advance(QUANTUM).now_or_never();
+                lock(&order).push('s');
+                Poll::Ready(())
+            })
+        }))
+    });
+    let heartbeats = order.clone();
+    tasks.spawn(async move {
+        loop {
+            lock(&heartbeats).push('h');
+            tokio::task::yield_now().await;
+        }
+    });
+    futures_util::future::try_join_all(slices).await.expect("slices");
+    let order = lock(&order).clone();
+    assert!(order.matches('s').count() == 20 && !order.contains("sss"), "{order}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn frequent_offender_is_not_pushed_out_by_many_rare_ones() {
+    let account = account();
+    let report =
+        |user: String| account.open(None).report(&Culprit { user: Some(user.into()), call: "/a/B" }, "refused");
+    (0..3).for_each(|_| report("frequent".into()));
+    (0..100).for_each(|number| report(format!("rare-{number}")));
+    let offenders = account.offenders().list();
+    assert_eq!((offenders.len(), &*offenders[0].user, offenders[0].count), (32, "frequent", 3));
+    sleep(Duration::from_secs(3600)).await;
+    assert_eq!(account.offenders().list(), []);
+}

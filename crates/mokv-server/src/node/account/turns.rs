@@ -1,0 +1,218 @@
+//! Shares the runtime's threads between busy connections and everything else.
+//!
+//! Long work is written in slices, but a thousand runnable slices would still delay a heartbeat by a second. So a
+//! connection that has used a [`QUANTUM`] stops until its next turn. Each thread gives one turn, then runs all other
+//! tasks, then gives the next. Work that cannot be sliced runs on a few threads of its own.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use super::{Account, CALL_BYTES, Part, Payer, lock};
+
+/// Time that a connection may use in one turn.
+pub(super) const QUANTUM: Duration = Duration::from_millis(1);
+
+/// Time that a connection used more than this long ago no longer counts against it.
+const MEMORY: Duration = Duration::from_millis(20);
+
+/// A shorter step is not counted, so ordinary calls never wait for a turn.
+const SHORT: Duration = Duration::from_micros(50);
+
+/// Once a call has used this much time, even its short steps are counted.
+const LONG_CALL: Duration = Duration::from_micros(250);
+
+/// Number of open calls from which even the short steps of a connection are counted.
+const MANY_CALLS: usize = 512;
+
+/// Time that it takes to receive a call and to start its task.
+const CALL_START: Duration = Duration::from_micros(10);
+
+/// A connection that was quiet may use this much time before it queues behind the busy ones.
+const HEAD_START: Duration = Duration::from_millis(5);
+
+/// Maximum number of calls that are woken in one turn. If a thread's queue overflows, tokio moves half of its tasks to
+/// a queue that it rarely checks.
+const WOKEN_MAX: usize = 96;
+
+/// Maximum number of times that a turn is put off for tasks that other threads have woken.
+const DELAYS_MAX: usize = 8;
+
+pub(super) struct Turns {
+    queue: Mutex<Queue>,
+    queued: Notify,
+    /// One permit for each job that may run on its own thread.
+    threads: Semaphore,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// The connections that wait for a turn, by position and ID. The one that has used the least time goes first.
+    waiting: BTreeMap<(Duration, u64), Payer>,
+    /// The highest position that has had its turn.
+    reached: Duration,
+}
+
+/// The time that one connection has used.
+#[derive(Default)]
+pub(super) struct Debt {
+    /// Whether the connection must wait for a turn.
+    is_due: AtomicBool,
+    state: Mutex<DebtState>,
+    /// Held while a job of the connection waits for a thread or runs on one.
+    computing: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct DebtState {
+    spent: Duration,
+    /// Number of steps that `spent` covers.
+    steps: u32,
+    since: Option<Instant>,
+    /// The connection's latest position in the queue. Each turn moves it back by the time used.
+    position: Duration,
+    /// The calls that wait for a turn. The connection is in the queue if and only if there are any.
+    wakers: VecDeque<Waker>,
+}
+
+fn workers() -> usize {
+    Handle::current().metrics().num_workers()
+}
+
+impl Turns {
+    pub(super) fn new() -> Self {
+        let threads = Semaphore::new(workers().div_ceil(2));
+        Self { queue: Mutex::default(), queued: Notify::new(), threads }
+    }
+
+    fn push(&self, payer: &Payer, state: &mut DebtState) {
+        let mut queue = lock(&self.queue);
+        state.position = state.position.max(queue.reached.saturating_sub(HEAD_START)) + state.spent.max(QUANTUM);
+        queue.waiting.insert((state.position, payer.0.id), payer.clone());
+        self.queued.notify_one();
+    }
+
+    fn pop(&self) -> Option<Payer> {
+        let mut queue = lock(&self.queue);
+        let ((position, _), payer) = queue.waiting.pop_first()?;
+        queue.reached = queue.reached.max(position);
+        Some(payer)
+    }
+}
+
+pub(super) fn start(account: &Account) {
+    for _ in 0..workers() {
+        account.0.tasks.spawn(give_turns(account.clone()));
+    }
+}
+
+async fn give_turns(account: Account) {
+    let (turns, runtime) = (&account.0.turns, Handle::current().metrics());
+    loop {
+        // The runtime resumes this task only after it has run the other tasks and checked the sockets and timers.
+        yield_now().await;
+        for _ in (0..DELAYS_MAX).take_while(|_| runtime.global_queue_depth() > 0) {
+            yield_now().await;
+        }
+        let Some(payer) = turns.pop() else {
+            turns.queued.notified().await;
+            continue;
+        };
+        let woken: Vec<_> = {
+            let mut state = lock(&payer.0.debt.state);
+            // Wake about as many calls as fit into the turn.
+            let step = state.spent.checked_div(state.steps).unwrap_or_default();
+            let fitting = QUANTUM.as_nanos().checked_div(step.as_nanos()).map_or(WOKEN_MAX, |steps| steps as usize + 1);
+            let count = state.wakers.len().min(fitting).min(WOKEN_MAX);
+            (state.spent, state.steps) = (Duration::ZERO, 0);
+            payer.0.debt.is_due.store(false, Ordering::Relaxed);
+            if state.wakers.len() > count {
+                turns.push(&payer, &mut state);
+            }
+            state.wakers.drain(..count).collect()
+        };
+        woken.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Payer {
+    /// Runs one step of a call, unless the connection must first wait for its turn. Adds the step's time to `spent`.
+    pub fn poll_in_turn<T>(
+        &self,
+        cx: &mut Context<'_>,
+        spent: &mut Duration,
+        step: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        ready!(self.poll_turn(cx));
+        let began = Instant::now();
+        let polled = step(cx);
+        let took = began.elapsed();
+        *spent += took;
+        if took >= SHORT || *spent >= LONG_CALL || self.has_many_calls() {
+            self.spend(began, took);
+        }
+        polled
+    }
+
+    /// Returns `Pending` if the connection has used up its [`QUANTUM`] and must wait for a turn.
+    pub fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.0.debt.is_due.load(Ordering::Relaxed) {
+            return Poll::Ready(());
+        }
+        let mut state = lock(&self.0.debt.state);
+        state.wakers.push_back(cx.waker().clone());
+        if state.wakers.len() == 1 {
+            self.account().0.turns.push(self, &mut state);
+        }
+        Poll::Pending
+    }
+
+    /// Records that a call has arrived, so that a flood of calls is read in turns, too.
+    pub fn note_call(&self) {
+        if self.has_many_calls() {
+            self.spend(Instant::now(), CALL_START);
+        }
+    }
+
+    fn has_many_calls(&self) -> bool {
+        self.held(Part::Calls) + self.held(Part::Streams) >= MANY_CALLS * CALL_BYTES
+    }
+
+    fn spend(&self, began: Instant, took: Duration) {
+        let mut state = lock(&self.0.debt.state);
+        if state.since.is_none_or(|since| began - since > MEMORY) {
+            (state.spent, state.steps, state.since) = (Duration::ZERO, 0, Some(began));
+        }
+        (state.spent, state.steps) = (state.spent + took, state.steps + 1);
+        self.0.debt.is_due.fetch_or(state.spent >= QUANTUM, Ordering::Relaxed);
+    }
+}
+
+impl Payer {
+    /// Runs a job that would keep a thread of the runtime busy for too long. Jobs wait for one of a few threads, which
+    /// the connections get in rotation. Returns `None` if the job panicked, no thread could be started, or the node is
+    /// stopping.
+    pub async fn compute<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (mut done, result) = oneshot::channel();
+        let payer = self.clone();
+        // Wait in a task, because a caller that is no longer polled would keep its place for ever.
+        self.account().0.tasks.spawn(async move {
+            let account = &payer.account().0;
+            let turn = async { (payer.0.debt.computing.lock().await, account.turns.threads.acquire().await) };
+            let _turn = tokio::select! {
+                biased;
+                () = done.closed() => return,
+                turn = turn => turn,
+            };
+            drop(account.tasks.compute("client-work", move || drop(done.send(job()))).await);
+        });
+        result.await.ok()
+    }
+}

@@ -1,0 +1,75 @@
+//! Records the user and keys of each write in the audit log, if `audit-writes` is set.
+
+use bytes::Bytes;
+use mokv_proto::internal::Txn;
+
+use super::Node;
+use crate::store::KeyRange;
+use crate::store::access::{AUDIT, Asker, Needs};
+use crate::store::command::{self, Command, Op, Outcome, OutcomeResult};
+
+/// A write that is being proposed. Dropping it writes the entry, so a write is recorded even if its caller hangs up.
+pub(super) struct AuditedWrite<'a> {
+    asker: &'a Asker,
+    /// The keys and ranges that the write changes, as the entry names them. If this is empty, no entry is written.
+    keys: Vec<String>,
+    /// How many of `keys` belong to the first branch of a transaction. The others belong to the second.
+    then_keys: usize,
+    result: &'static str,
+}
+
+impl<'a> AuditedWrite<'a> {
+    /// Call this before the proposal, while a revoked lease still has its keys.
+    pub(super) fn begin(node: &Node, asker: &'a Asker, command: &Command) -> Self {
+        let (mut keys, mut then_keys) = (Vec::new(), 0);
+        if node.options().audits_writes {
+            let needs = Needs::of_command(command);
+            keys.extend(needs.write.iter().map(KeyRange::in_words));
+            keys.extend(needs.ended_leases.iter().flat_map(|lease_id| keys_of_lease(node, *lease_id)));
+            if let Some(Op::Txn(txn)) = &command.op {
+                let then = Txn { then: txn.then.clone(), ..Txn::default() };
+                then_keys = Needs::of_command(&command::of(Op::Txn(then))).write.len();
+            }
+        }
+        Self { asker, keys, then_keys, result: "unknown" }
+    }
+
+    pub(super) fn end(mut self, outcome: &Outcome) {
+        self.result = match &outcome.result {
+            Some(OutcomeResult::Rejected(_) | OutcomeResult::PrefixFull(_)) => "refused",
+            Some(OutcomeResult::Set(set)) if set.unmet => "refused",
+            Some(OutcomeResult::Delete(delete)) if delete.unmet => "refused",
+            Some(OutcomeResult::Txn(txn)) => {
+                let otherwise = self.keys.split_off(self.then_keys);
+                if !txn.succeeded {
+                    self.keys = otherwise;
+                }
+                "ok"
+            }
+            _ => "ok",
+        };
+    }
+
+    /// Records nothing, because the write had no effect and is tried again.
+    pub(super) fn cancel(mut self) {
+        self.keys.clear();
+    }
+}
+
+impl Drop for AuditedWrite<'_> {
+    fn drop(&mut self) {
+        let Self { asker, keys, result, .. } = self;
+        if !keys.is_empty() {
+            tracing::info!(target: AUDIT, user = %asker, call = "write", result, detail = keys.join(", "));
+        }
+    }
+}
+
+/// Lists a lease and its keys for the audit log. A long list is cut off, and ends with the number of omitted keys.
+fn keys_of_lease(node: &Node, lease_id: u64) -> Vec<String> {
+    let keys = node.store().lease_keys(lease_id, Bytes::new()).unwrap_or_default();
+    let more = node.store().lease(lease_id).map_or(0, |lease| lease.keys.saturating_sub(keys.len()));
+    let named = keys.into_iter().map(|key| KeyRange::key(key).in_words());
+    let rest = (more > 0).then(|| format!("and {more} more of the lease's keys"));
+    [format!("lease {lease_id}")].into_iter().chain(named).chain(rest).collect()
+}

@@ -1,0 +1,112 @@
+//! What a node is started with: its settings and its external dependencies.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::{Limits, account};
+use crate::cluster::bootstrap::GossipView;
+use crate::cluster::bootstrap::core::Mode;
+use crate::environment::disk::Disk;
+use crate::environment::runtime::{Tasks, WallClock};
+use crate::peer::PeerNetwork;
+use crate::raft::RaftOptions;
+use crate::raft::log::LogOptions;
+
+/// A node's external dependencies. All nondeterminism enters through them, so that a simulator can control it.
+pub struct Environment {
+    /// Task spawner and source of random numbers.
+    pub tasks: Tasks,
+    /// Access to the file system.
+    pub disk: Arc<dyn Disk>,
+    /// Network connections to other nodes.
+    pub peers: Arc<dyn PeerNetwork>,
+    /// The other nodes as seen through gossip. If `None`, a bootstrapping node can only form a single-node cluster, and
+    /// does so immediately.
+    pub surroundings: Option<GossipView>,
+}
+
+/// Configuration of a node.
+#[derive(Debug, Clone)]
+pub struct NodeOptions {
+    /// Directory that holds all of the node's persistent data.
+    pub data_dir: PathBuf,
+    /// Human-readable name of the node.
+    pub name: String,
+    /// The `host:port` address at which other nodes reach this node.
+    pub rpc_addr: String,
+    /// Determines how the node forms or joins a cluster when its data directory is empty.
+    pub mode: Mode,
+    /// Raft consensus settings.
+    pub raft: RaftOptions,
+    /// Whether the leader's read lease also serves the reads that ask for the default consistency level.
+    pub leases_all_reads: bool,
+    /// Whether this node is a read replica, which never becomes a voter.
+    pub never_votes: bool,
+    /// Settings for the on-disk Raft log.
+    pub log: LogOptions,
+    /// Size and time limits for client requests.
+    pub limits: Limits,
+    /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
+    pub memory_quota: Option<u64>,
+    /// Memory in bytes that the store and a copy loaded from the backup may use together.
+    pub states_bytes_max: u64,
+    /// Memory limit of the process in bytes. `None` means no limit.
+    pub memory_budget: Option<u64>,
+    /// Memory in bytes for everything that clients cause, apart from the data that they store. See [`account`].
+    pub account_bytes: usize,
+    /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that
+    /// is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
+    pub snapshot_log_bytes: u64,
+    /// Maximum size of the change history in bytes. The history serves reads at older revisions, and watches that lag
+    /// or start in the past.
+    pub history_bytes: u64,
+    /// UID of the Kubernetes pod that this node runs in, if any.
+    pub pod_uid: Option<String>,
+    /// Whether all connections must use TLS.
+    pub requires_tls: bool,
+    /// Whether a new cluster enables permissions before serving clients.
+    pub begins_with_permissions: bool,
+    /// Whether a new cluster is restored from a backup before serving clients. See
+    /// [`backup::revive`](crate::backup::revive).
+    pub begins_with_backup: bool,
+    /// Whether every write is recorded in the audit log.
+    pub audits_writes: bool,
+    /// Web origins allowed to use the HTTP API, such as `https://mokv.example.com`. The node also accepts requests
+    /// addressed to these host names.
+    pub http_origins: Vec<String>,
+    /// Whether to serve the web console at `/ui/`.
+    pub has_console: bool,
+    /// Clock used to timestamp log entries. The timestamps are only used for point-in-time restores from a backup.
+    pub wall_clock: WallClock,
+}
+
+impl NodeOptions {
+    /// Returns the default options for a node that joins an existing cluster.
+    pub fn new(name: impl Into<String>, rpc_addr: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
+        Self {
+            data_dir: data_dir.into(),
+            name: name.into(),
+            rpc_addr: rpc_addr.into(),
+            mode: Mode::Join,
+            raft: RaftOptions::default(),
+            leases_all_reads: false,
+            never_votes: false,
+            log: LogOptions::default(),
+            limits: Limits::default(),
+            memory_quota: None,
+            states_bytes_max: u64::MAX,
+            memory_budget: None,
+            account_bytes: account::DEFAULT_BYTES,
+            snapshot_log_bytes: 64 << 20,
+            history_bytes: 64 << 20,
+            pod_uid: None,
+            requires_tls: false,
+            begins_with_permissions: false,
+            begins_with_backup: false,
+            audits_writes: false,
+            http_origins: Vec::new(),
+            has_console: true,
+            wall_clock: WallClock::System,
+        }
+    }
+}

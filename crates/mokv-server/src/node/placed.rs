@@ -1,0 +1,23 @@
+//! The way from the proposer back to the follower that forwarded a write.
+
+use mokv_proto::internal::{LogId, Placement};
+use tokio::sync::mpsc;
+
+/// Tells the follower that forwarded a write where the write is in the log, so that it can commit the write early.
+#[derive(Debug, Clone)]
+pub struct Placed {
+    /// The follower's number for the write.
+    pub number: u64,
+    /// The queue of the follower's stream.
+    pub follower: mpsc::UnboundedSender<Placement>,
+}
+
+impl Placed {
+    /// Tells the follower that its write is the command at position `command` of `entry`.
+    pub(super) fn tell(self, entry: LogId, command: usize) {
+        if let Ok(command) = u32::try_from(command) {
+            // A closed stream needs no placement.
+            self.follower.send(Placement { number: self.number, entry: Some(entry), command }).unwrap_or_default();
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Reads and changes the list of voters and learners.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, Instant, Precondition, RaftMetrics};
+
+use super::Raft;
+use super::types::{self, MemberInfo, NodeId, TypeConfig};
+use crate::environment::mutants::mutant;
+
+/// A member of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The member's node ID.
+    pub node_id: NodeId,
+    /// The member's name and address.
+    pub info: MemberInfo,
+    /// `true` for a voter, `false` for a learner.
+    pub is_voter: bool,
+    /// Number of log entries by which the member is behind. Only available on the leader.
+    pub lag: Option<u64>,
+    /// Time since the member last responded. Only available on the leader.
+    pub last_heard: Option<Duration>,
+    /// Whether the member has acknowledged any log entry to the leader.
+    ///
+    /// If not, the member may still need a full snapshot, even when its `lag` is small.
+    pub has_entries: bool,
+}
+
+/// Maximum number of log entries by which a learner may be behind when it is promoted to voter. The learner can catch
+/// up on this many entries in one or two round trips.
+const PROMOTE_LAG_MAX: u64 = 64;
+
+impl Member {
+    /// Returns `true` if the member's node has ever joined the cluster. A member that is added in advance has no name
+    /// until its node starts.
+    pub fn has_started(&self) -> bool {
+        !self.info.name.is_empty()
+    }
+
+    /// Returns `true` if the member has replicated enough of the log to become a voter. Only meaningful on the leader.
+    pub fn has_caught_up(&self) -> bool {
+        self.has_entries && self.lag.is_some_and(|lag| lag <= PROMOTE_LAG_MAX)
+    }
+
+    /// Returns `true` if the member last responded less than `limit` ago. Only meaningful on the leader.
+    pub fn was_heard_within(&self, limit: Duration) -> bool {
+        self.last_heard.is_some_and(|ago| ago < limit)
+    }
+}
+
+/// The latest membership in a node's log. [`Raft::change_members`] uses it to detect concurrent changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Members {
+    /// All voters and learners.
+    pub members: Vec<Member>,
+    /// Whether the membership is committed or a change is still in progress.
+    pub state: MembersState,
+    /// ID of the log entry that contains this membership.
+    log_id: Option<types::LogId>,
+}
+
+/// The progress of the latest membership change.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum MembersState {
+    /// The membership is committed and no change is in progress.
+    #[default]
+    Settled,
+    /// The membership is not committed yet, so its promotions and removals may still be rolled back.
+    Uncommitted,
+    /// The cluster is in joint consensus. Decisions need a quorum of both the old and the new voters.
+    Joint {
+        /// Nodes that will stop being voters when the membership change completes.
+        leaving: BTreeSet<NodeId>,
+    },
+}
+
+impl Members {
+    /// Creates a membership without a log ID, for tests.
+    #[cfg(test)]
+    pub(crate) fn of(members: Vec<Member>, state: MembersState) -> Self {
+        Self { members, state, log_id: None }
+    }
+
+    /// Returns the member with the given node ID.
+    pub fn get(&self, node_id: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.node_id == node_id)
+    }
+
+    /// Returns an iterator over the voting members.
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.is_voter)
+    }
+
+    /// Returns the log index of this membership, or 0 if the cluster is not initialized.
+    pub fn index(&self) -> u64 {
+        self.log_id.map_or(0, |log_id| log_id.index)
+    }
+}
+
+/// A change to the cluster membership.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MembersChange {
+    /// Adds a node as a learner, which replicates the data but does not vote.
+    AddLearner(NodeId, MemberInfo),
+    /// Updates a member's name or address.
+    SetInfo(NodeId, MemberInfo),
+    /// Adds and removes voters atomically, using joint consensus.
+    Voters {
+        /// Learners to promote to voters.
+        add: BTreeSet<NodeId>,
+        /// Nodes to remove from the set of voters.
+        remove: BTreeSet<NodeId>,
+        /// Whether removed voters remain in the cluster as learners.
+        keep_removed: bool,
+    },
+    /// Removes a learner from the cluster.
+    RemoveLearner(NodeId),
+    /// Completes a membership change that was interrupted during joint consensus.
+    Finish {
+        /// Whether removed voters remain in the cluster as learners.
+        keep_removed: bool,
+    },
+}
+
+/// An error from changing the cluster membership.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// This node is not the leader. The change had no effect.
+    #[error("this node is not the leader")]
+    NotLeader,
+    /// Another change is in progress, or the membership has changed since the caller read it. The request had no
+    /// effect.
+    #[error("another membership change is in progress")]
+    InProgress,
+    /// The change is invalid for the current membership and had no effect.
+    #[error("{0}")]
+    Refused(String),
+    /// The outcome is unknown. The change may still be committed.
+    #[error("{0}")]
+    Unknown(String),
+}
+
+impl Raft {
+    /// Returns `true` if this node has ever been part of a cluster.
+    pub async fn is_initialized(&self) -> bool {
+        self.raft.is_initialized().await.unwrap_or(false)
+    }
+
+    /// Initializes a new cluster with `members` as its voters. Several nodes may call this, provided that they all pass
+    /// the same members.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node is already in a cluster or its log has failed.
+    pub async fn initialize(&self, members: BTreeMap<NodeId, MemberInfo>) -> Result<(), ChangeError> {
+        self.raft.initialize(members).await.map_err(|error| ChangeError::Refused(error.to_string()))
+    }
+
+    /// Returns the current members, excluding any whose node has never started.
+    pub fn members(&self) -> Vec<Member> {
+        let mut members = self.membership().members;
+        members.retain(Member::has_started);
+        members
+    }
+
+    /// Returns the latest membership in this node's log, which may be uncommitted.
+    pub fn membership(&self) -> Members {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let stored = &metrics.membership_config;
+        let state = match &stored.membership().get_joint_config()[..] {
+            [old, new] => MembersState::Joint { leaving: old.difference(new).copied().collect() },
+            _ if *stored.log_id() <= metrics.cluster_committed || mutant!(MembershipUncommitted) => {
+                MembersState::Settled
+            }
+            _ => MembersState::Uncommitted,
+        };
+        Members { members: self.members_in(&metrics), state, log_id: *stored.log_id() }
+    }
+
+    fn members_in(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<Member> {
+        let membership = metrics.membership_config.membership();
+        let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
+        let last_log = metrics.last_log_index.unwrap_or(0);
+        let is_leader = |id: &NodeId| *id == self.node_id && metrics.replication.is_some();
+        let matched = |id: &NodeId| metrics.replication.as_ref()?.get(id).copied();
+        let lag = |id: &NodeId| match is_leader(id) {
+            true => Some(0),
+            false => Some(last_log.saturating_sub(matched(id)?.map_or(0, |log_id| log_id.index))),
+        };
+        let heard = |id: &NodeId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
+        membership
+            .nodes()
+            .map(|(id, info)| Member {
+                node_id: *id,
+                info: info.clone(),
+                is_voter: voters.contains(id),
+                lag: lag(id),
+                last_heard: if *id == self.node_id { Some(Duration::ZERO) } else { heard(id) },
+                has_entries: is_leader(id) || matched(id).is_some_and(|log_id| log_id.is_some()),
+            })
+            .collect()
+    }
+
+    /// Applies `change` if the current membership is still `on`. Returns the index of the log entry that completed the
+    /// change.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ChangeError`] if the change was rejected or its outcome is unknown.
+    pub async fn change_members(&self, on: &Members, change: MembersChange) -> Result<u64, ChangeError> {
+        let Ok(_alone) = self.changing.try_lock() else { return Err(ChangeError::InProgress) };
+        let ids = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<NodeId>>();
+        let (change, keep_removed) = match change {
+            MembersChange::AddLearner(id, info) => (ChangeMembers::AddNodes(BTreeMap::from([(id, info)])), true),
+            MembersChange::SetInfo(id, info) => (ChangeMembers::SetNodes(BTreeMap::from([(id, info)])), true),
+            MembersChange::RemoveLearner(id) => (ChangeMembers::RemoveNodes(ids(&[id])), true),
+            MembersChange::Voters { add, remove, keep_removed } => {
+                let voters = on.voters().map(|member| member.node_id).chain(add);
+                (ChangeMembers::ReplaceAllVoters(voters.filter(|id| !remove.contains(id)).collect()), keep_removed)
+            }
+            MembersChange::Finish { keep_removed } => (ChangeMembers::AddVoterIds(ids(&[])), keep_removed),
+        };
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: on.log_id };
+        match self.raft.change_membership_if(change, keep_removed, [unchanged]).await {
+            Ok(done) => Ok(done.log_id.index),
+            Err(RaftError::APIError(error)) => Err(match error {
+                ClientWriteError::ForwardToLeader(_) if self.membership().log_id != on.log_id => {
+                    ChangeError::Unknown("the leader changed during the membership change; retry the request".into())
+                }
+                ClientWriteError::ForwardToLeader(_) => ChangeError::NotLeader,
+                ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
+                | ClientWriteError::PreconditionFailed(_) => ChangeError::InProgress,
+                ClientWriteError::ChangeMembershipError(error) => ChangeError::Refused(error.to_string()),
+                error @ ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown(error.to_string()),
+            }),
+            Err(RaftError::Fatal(fatal)) => Err(ChangeError::Unknown(fatal.to_string())),
+        }
+    }
+}

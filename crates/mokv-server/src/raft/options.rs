@@ -1,0 +1,89 @@
+//! The timing of Raft, and the settings that mökv gives openraft.
+
+use std::time::Duration;
+
+use openraft::{Config, SnapshotPolicy};
+
+use super::network::NetworkOptions;
+use super::term_state::LeaseOptions;
+use crate::environment::mutants::mutant;
+use crate::types::units::millis;
+
+/// Maximum number of entries in one append request. The log reader separately limits the size in bytes.
+const APPEND_ENTRIES_MAX: u64 = 1024;
+
+/// Timing configuration for Raft.
+#[derive(Debug, Clone)]
+pub struct RaftOptions {
+    /// Interval at which the leader sends heartbeats to its followers.
+    pub heartbeat_interval: Duration,
+    /// Lower bound of the randomized election timeout.
+    ///
+    /// A follower that loses contact with the leader first waits for the leader lease (`election_timeout_max`) to
+    /// expire. It then waits for the election timeout before starting an election.
+    pub election_timeout_min: Duration,
+    /// Upper bound of the randomized election timeout. Also used as the duration of the leader lease.
+    pub election_timeout_max: Duration,
+    /// Timeouts for RPCs between members.
+    pub network: NetworkOptions,
+    /// The leader's read lease, which is off by default.
+    pub lease: LeaseOptions,
+}
+
+impl Default for RaftOptions {
+    fn default() -> Self {
+        Self {
+            heartbeat_interval: Duration::from_millis(150),
+            election_timeout_min: Duration::from_millis(600),
+            election_timeout_max: Duration::from_millis(1200),
+            network: NetworkOptions::default(),
+            lease: LeaseOptions::default(),
+        }
+    }
+}
+
+impl RaftOptions {
+    pub(super) fn config(&self) -> Result<Config, openraft::ConfigError> {
+        Config {
+            cluster_name: "mokv".into(),
+            heartbeat_interval: millis(self.heartbeat_interval),
+            election_timeout_min: millis(self.election_timeout_min),
+            election_timeout_max: millis(self.election_timeout_max),
+            install_snapshot_timeout: millis(Duration::from_secs(24 * 3600)),
+            max_payload_entries: APPEND_ENTRIES_MAX,
+            // Disable openraft's count-based snapshots and purging. `node::compaction` triggers both based on the log's
+            // size in bytes.
+            snapshot_policy: SnapshotPolicy::Never,
+            max_in_snapshot_log_to_keep: u64::MAX,
+            // Make the leader detect when it has lost its quorum. Without this check, a leader that reaches only some
+            // nodes could stay in charge while being unable to commit (openraft #2080).
+            quorum_loss_probe_interval: Some(2 * millis(self.election_timeout_max)),
+            enable_pre_vote: Some(true),
+            // Keep elections disabled until this node has checked with its peers that it has not lost data (see
+            // `rejoin_check`). Before that, it must not vote, even for itself.
+            enable_elect: false,
+            // Require a restarted leader to win a new election. It may have lost entries that it had replicated but not
+            // yet synced. If it resumed its old term, it could write different entries with the same log IDs.
+            enable_leader_restore: Some(mutant!(LeaderRestored)),
+            ..Config::default()
+        }
+        .validate()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks the settings that override openraft's defaults. Reverting any of them risks data loss or unavailability.
+    #[test]
+    fn config_overrides_unsafe_defaults() {
+        let options = RaftOptions { election_timeout_max: Duration::from_millis(1000), ..RaftOptions::default() };
+        let config = options.config().expect("valid");
+        assert_eq!(config.enable_leader_restore, Some(false));
+        assert_eq!(config.enable_pre_vote, Some(true));
+        assert!(!config.enable_elect);
+        assert_eq!(config.quorum_loss_probe_interval, Some(2000));
+        assert_eq!(config.snapshot_policy, SnapshotPolicy::Never);
+    }
+}

@@ -1,0 +1,270 @@
+//! The table of all gRPC methods that clients can call, except health checks and reflection.
+//!
+//! Each row says what bounds the method's time and memory, how its request is read, who handles it, and how its response
+//! is written. Every request is read by [`Incoming`] and every response is written by [`Outgoing`], so both are charged
+//! to the node's account in one place.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+
+use futures_util::future::BoxFuture;
+use mokv_proto::auth::auth_server::Auth;
+use mokv_proto::cluster::cluster_server::Cluster;
+use mokv_proto::etcd::etcdserverpb::auth_server::Auth as EtcdAuth;
+use mokv_proto::etcd::etcdserverpb::cluster_server::Cluster as EtcdCluster;
+use mokv_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
+use mokv_proto::etcd::v3electionpb::election_server::Election;
+use mokv_proto::etcd::v3lockpb::lock_server::Lock;
+use mokv_proto::inspect::inspect_server::Inspect;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::{Request, Response};
+use tonic::metadata::MetadataMap;
+
+use super::auth::AuthService;
+use super::call::bill::Bill;
+use super::call::caller::STRANGER_REQUEST_BYTES_MAX;
+use super::call::incoming::{Incoming, uses_gzip};
+use super::call::outgoing::Outgoing;
+use super::call::shape::Shape;
+use super::cluster::ClusterService;
+use super::etcd::Etcd;
+use super::inspect::InspectService;
+use super::kv::KvService;
+use crate::node::Limits;
+use crate::store::access::Asker;
+
+/// What bounds the time and memory of a method, beyond the size of its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bound {
+    /// It reads one key, or a few values that do not grow with the data.
+    Small,
+    /// It proposes one command. The command's cost is checked and its result is reserved for first.
+    Command,
+    /// It reads a range in slices, and reserves memory for whatever it keeps.
+    Slices,
+    /// It reads in slices and keeps about this many MiB, which are reserved before it starts.
+    Report(usize),
+    /// It streams, and reads only as fast as the client does.
+    Stream,
+    /// It waits for a lock, for any length of time.
+    Waits,
+    /// It reads or changes the access rules, which have at most 1 MiB.
+    Rules,
+    /// It checks a password. Only a few are checked at a time, on their own threads.
+    Password,
+    /// It copies the store. Only one or two copies exist at a time, and the memory budget has room for them.
+    Backup,
+}
+
+impl Bound {
+    /// Returns whether a call can stay open for a long time. It must then not hold memory that others wait for.
+    fn lasts(self) -> bool {
+        matches!(self, Self::Stream | Self::Waits | Self::Backup)
+    }
+
+    fn result_bytes(self) -> usize {
+        if let Self::Report(mib) = self { mib << 20 } else { 0 }
+    }
+}
+
+/// The handlers of all methods.
+pub(super) struct Services {
+    pub(super) kv: KvService,
+    pub(super) etcd: Etcd,
+    pub(super) auth: AuthService,
+    pub(super) cluster: ClusterService,
+    pub(super) inspect: InspectService,
+    pub(super) limits: Limits,
+}
+
+impl fmt::Debug for Services {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Services").finish_non_exhaustive()
+    }
+}
+
+type Answer = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+/// One gRPC method.
+pub(super) struct Route {
+    pub(super) path: &'static str,
+    shape: Shape,
+    serve: fn(Arc<Services>, Parts, Incoming, Outgoing) -> Answer,
+}
+
+impl Route {
+    pub(super) fn find(path: &str) -> Option<&'static Self> {
+        ROUTES.get(path)
+    }
+
+    /// Starts a call. The request's extensions must hold its [`Bill`].
+    pub(super) fn call(&self, services: &Arc<Services>, request: Request<Body>) -> Result<Answer, Status> {
+        let (head, body) = request.into_parts();
+        let (bill, uses_gzip, mut limits) = (Bill::of(&head.extensions), uses_gzip(&head.headers)?, services.limits);
+        if matches!(head.extensions.get(), Some(Asker::Unknown(_))) {
+            limits.request_bytes_max = STRANGER_REQUEST_BYTES_MAX;
+        }
+        let incoming = Incoming::new(body, bill.clone(), self.shape, limits, uses_gzip);
+        Ok((self.serve)(services.clone(), head, incoming, Outgoing { bill, uses_gzip }))
+    }
+}
+
+macro_rules! read {
+    (only, $incoming:ident, $bound:ident) => {
+        $incoming.only($bound.lasts()).await?
+    };
+    ($stream:ident, $incoming:ident, $bound:ident) => {
+        $incoming.$stream()
+    };
+}
+
+macro_rules! routes {
+    ($($path:literal: $bound:expr, $read:ident => $kind:ident::$handler:ident($service:ident) => $write:ident;)*) => {
+        static ROUTES: LazyLock<BTreeMap<&str, Route>> = LazyLock::new(|| {
+            use Bound::*;
+            BTreeMap::from([$(($path, Route {
+                path: $path,
+                shape: Shape::of_request($path).expect("every route should be a method of a public service"),
+                serve: |services, head, incoming, outgoing| Box::pin(async move {
+                    const BOUND: Bound = $bound;
+                    let message = read!($read, incoming, BOUND);
+                    let metadata = MetadataMap::from_headers(head.headers);
+                    let request = tonic::Request::from_parts(metadata, head.extensions, message);
+                    outgoing.bill.reserve_result(BOUND.result_bytes()).await;
+                    let response = $kind::$handler(&services.$service, request).await?;
+                    outgoing.$write(response).await
+                }),
+            }),)*])
+        });
+    };
+}
+
+routes! {
+    "/api.KV/Get": Small, only => KvService::get(kv) => one;
+    "/api.KV/Set": Command, only => KvService::set(kv) => one;
+    "/api.KV/Delete": Command, only => KvService::delete(kv) => one;
+    "/api.KV/List": Stream, only => KvService::list(kv) => stream;
+    "/api.KV/Browse": Report(1), only => KvService::browse(kv) => one;
+    "/api.KV/GetServers": Small, only => KvService::get_servers(kv) => one;
+    "/api.KV/OpenSession": Command, only => KvService::open_session(kv) => one;
+    "/api.KV/DeleteRange": Command, only => KvService::delete_range(kv) => one;
+    "/api.KV/Increment": Command, only => KvService::increment(kv) => one;
+    "/api.KV/Txn": Command, only => KvService::txn(kv) => one;
+    "/api.KV/Count": Slices, only => KvService::count(kv) => one;
+    "/api.KV/Watch": Stream, only => KvService::watch(kv) => stream;
+    "/api.KV/Pipeline": Stream, in_pieces => KvService::pipeline(kv) => stream;
+    "/api.KV/GrantLease": Command, only => KvService::grant_lease(kv) => one;
+    "/api.KV/RevokeLease": Command, only => KvService::revoke_lease(kv) => one;
+    "/api.KV/KeepLeaseAlive": Stream, all => KvService::keep_lease_alive(kv) => stream;
+    "/api.KV/GetLease": Slices, only => KvService::get_lease(kv) => one;
+    "/api.KV/ListLeases": Report(6), only => KvService::list_leases(kv) => one;
+    "/etcdserverpb.KV/Range": Slices, only => Etcd::range(etcd) => large;
+    "/etcdserverpb.KV/RangeStream": Stream, only => Etcd::range_stream(etcd) => stream;
+    "/etcdserverpb.KV/Put": Command, only => Etcd::put(etcd) => one;
+    "/etcdserverpb.KV/DeleteRange": Command, only => Etcd::delete_range(etcd) => one;
+    "/etcdserverpb.KV/Txn": Command, only => Etcd::txn(etcd) => one;
+    "/etcdserverpb.KV/Compact": Command, only => Etcd::compact(etcd) => one;
+    "/etcdserverpb.Watch/Watch": Stream, all => Etcd::watch(etcd) => stream;
+    "/etcdserverpb.Lease/LeaseGrant": Command, only => Etcd::lease_grant(etcd) => one;
+    "/etcdserverpb.Lease/LeaseRevoke": Command, only => Etcd::lease_revoke(etcd) => one;
+    "/etcdserverpb.Lease/LeaseKeepAlive": Stream, all => Etcd::lease_keep_alive(etcd) => stream;
+    "/etcdserverpb.Lease/LeaseTimeToLive": Slices, only => Etcd::lease_time_to_live(etcd) => one;
+    "/etcdserverpb.Lease/LeaseLeases": Report(6), only => Etcd::lease_leases(etcd) => one;
+    "/etcdserverpb.Cluster/MemberAdd": Small, only => EtcdCluster::member_add(etcd) => one;
+    "/etcdserverpb.Cluster/MemberRemove": Small, only => EtcdCluster::member_remove(etcd) => one;
+    "/etcdserverpb.Cluster/MemberUpdate": Small, only => EtcdCluster::member_update(etcd) => one;
+    "/etcdserverpb.Cluster/MemberList": Small, only => EtcdCluster::member_list(etcd) => one;
+    "/etcdserverpb.Cluster/MemberPromote": Small, only => EtcdCluster::member_promote(etcd) => one;
+    "/etcdserverpb.Maintenance/Alarm": Small, only => Maintenance::alarm(etcd) => one;
+    "/etcdserverpb.Maintenance/Status": Small, only => Maintenance::status(etcd) => one;
+    "/etcdserverpb.Maintenance/Defragment": Small, only => Maintenance::defragment(etcd) => one;
+    "/etcdserverpb.Maintenance/Hash": Report(1), only => Maintenance::hash(etcd) => one;
+    "/etcdserverpb.Maintenance/HashKV": Report(1), only => Maintenance::hash_kv(etcd) => one;
+    "/etcdserverpb.Maintenance/Snapshot": Small, only => Maintenance::snapshot(etcd) => stream;
+    "/etcdserverpb.Maintenance/MoveLeader": Small, only => Maintenance::move_leader(etcd) => one;
+    "/etcdserverpb.Maintenance/Downgrade": Small, only => Maintenance::downgrade(etcd) => one;
+    "/etcdserverpb.Auth/AuthEnable": Rules, only => EtcdAuth::auth_enable(etcd) => one;
+    "/etcdserverpb.Auth/AuthDisable": Rules, only => EtcdAuth::auth_disable(etcd) => one;
+    "/etcdserverpb.Auth/AuthStatus": Small, only => EtcdAuth::auth_status(etcd) => one;
+    "/etcdserverpb.Auth/Authenticate": Password, only => EtcdAuth::authenticate(etcd) => one;
+    "/etcdserverpb.Auth/UserAdd": Rules, only => EtcdAuth::user_add(etcd) => one;
+    "/etcdserverpb.Auth/UserGet": Rules, only => EtcdAuth::user_get(etcd) => one;
+    "/etcdserverpb.Auth/UserList": Rules, only => EtcdAuth::user_list(etcd) => one;
+    "/etcdserverpb.Auth/UserDelete": Rules, only => EtcdAuth::user_delete(etcd) => one;
+    "/etcdserverpb.Auth/UserChangePassword": Rules, only => EtcdAuth::user_change_password(etcd) => one;
+    "/etcdserverpb.Auth/UserGrantRole": Rules, only => EtcdAuth::user_grant_role(etcd) => one;
+    "/etcdserverpb.Auth/UserRevokeRole": Rules, only => EtcdAuth::user_revoke_role(etcd) => one;
+    "/etcdserverpb.Auth/RoleAdd": Rules, only => EtcdAuth::role_add(etcd) => one;
+    "/etcdserverpb.Auth/RoleGet": Rules, only => EtcdAuth::role_get(etcd) => one;
+    "/etcdserverpb.Auth/RoleList": Rules, only => EtcdAuth::role_list(etcd) => one;
+    "/etcdserverpb.Auth/RoleDelete": Rules, only => EtcdAuth::role_delete(etcd) => one;
+    "/etcdserverpb.Auth/RoleGrantPermission": Rules, only => EtcdAuth::role_grant_permission(etcd) => one;
+    "/etcdserverpb.Auth/RoleRevokePermission": Rules, only => EtcdAuth::role_revoke_permission(etcd) => one;
+    "/v3lockpb.Lock/Lock": Waits, only => Lock::lock(etcd) => one;
+    "/v3lockpb.Lock/Unlock": Command, only => Lock::unlock(etcd) => one;
+    "/v3electionpb.Election/Campaign": Waits, only => Election::campaign(etcd) => one;
+    "/v3electionpb.Election/Proclaim": Command, only => Election::proclaim(etcd) => one;
+    "/v3electionpb.Election/Leader": Slices, only => Election::leader(etcd) => one;
+    "/v3electionpb.Election/Observe": Stream, only => Election::observe(etcd) => stream;
+    "/v3electionpb.Election/Resign": Command, only => Election::resign(etcd) => one;
+    "/mokv.auth.v1.Auth/LogIn": Password, only => Auth::log_in(auth) => one;
+    "/mokv.auth.v1.Auth/WhoAmI": Rules, only => Auth::who_am_i(auth) => one;
+    "/mokv.auth.v1.Auth/GetRules": Rules, only => Auth::get_rules(auth) => one;
+    "/mokv.auth.v1.Auth/Change": Rules, only => Auth::change(auth) => one;
+    "/mokv.cluster.v1.Cluster/Status": Small, only => Cluster::status(cluster) => one;
+    "/mokv.cluster.v1.Cluster/ListMembers": Small, only => Cluster::list_members(cluster) => one;
+    "/mokv.cluster.v1.Cluster/AddMember": Small, only => Cluster::add_member(cluster) => one;
+    "/mokv.cluster.v1.Cluster/PromoteMember": Small, only => Cluster::promote_member(cluster) => one;
+    "/mokv.cluster.v1.Cluster/RemoveMember": Small, only => Cluster::remove_member(cluster) => one;
+    "/mokv.cluster.v1.Cluster/TransferLeader": Small, only => Cluster::transfer_leader(cluster) => one;
+    "/mokv.cluster.v1.Cluster/Leave": Small, only => Cluster::leave(cluster) => one;
+    "/mokv.cluster.v1.Cluster/SaveSnapshot": Backup, only => Cluster::save_snapshot(cluster) => stream;
+    "/mokv.cluster.v1.Cluster/SetPrefix": Rules, only => Cluster::set_prefix(cluster) => one;
+    "/mokv.cluster.v1.Cluster/RemovePrefix": Rules, only => Cluster::remove_prefix(cluster) => one;
+    "/mokv.inspect.v1.Inspect/ListLocks": Report(6), only => Inspect::list_locks(inspect) => one;
+    "/mokv.inspect.v1.Inspect/Diagnose": Report(1), only => Inspect::diagnose(inspect) => one;
+    "/mokv.inspect.v1.Inspect/GetUsage": Report(6), only => Inspect::get_usage(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ListPrefixes": Report(1), only => Inspect::list_prefixes(inspect) => one;
+    "/mokv.inspect.v1.Inspect/GetBackup": Report(1), only => Inspect::get_backup(inspect) => one;
+    "/mokv.inspect.v1.Inspect/TryBackup": Backup, only => Inspect::try_backup(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ReadPast": Backup, only => Inspect::read_past(inspect) => stream;
+}
+
+#[cfg(test)]
+mod tests {
+    use mokv_proto::{ETCD_DESCRIPTORS, PUBLIC_DESCRIPTORS};
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    /// A method is served only if it has a row in the table, and a row cannot be written without a [`Bound`].
+    #[test]
+    fn every_method_states_how_its_time_and_memory_are_bounded() {
+        let pools = [PUBLIC_DESCRIPTORS, ETCD_DESCRIPTORS].map(|set| DescriptorPool::decode(set).expect("descriptors"));
+        let mut paths = Vec::new();
+        for service in pools.iter().flat_map(DescriptorPool::services) {
+            paths.extend(service.methods().map(|method| format!("/{}/{}", service.full_name(), method.name())));
+        }
+        paths.sort();
+        assert_eq!(paths, ROUTES.keys().copied().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn every_http_route_is_served_by_bounded_methods() {
+        let of_v1 = crate::rpc::web::ROUTES.iter().flat_map(|(_, methods)| *methods);
+        for method in of_v1.chain(crate::rpc::web::gateway::PATHS.iter().map(|(_, method)| method)) {
+            assert!(Route::find(&format!("/{method}")).is_some(), "{method}");
+        }
+    }
+
+    #[test]
+    fn every_http_route_is_in_the_openapi_description() {
+        let paths =
+            crate::rpc::web::OPENAPI.lines().filter_map(|line| line.strip_prefix("  /")?.split(['/', ':']).next());
+        let routes = crate::rpc::web::ROUTES.iter().map(|(name, _)| *name);
+        assert_eq!(paths.collect::<std::collections::BTreeSet<_>>(), routes.collect());
+    }
+}

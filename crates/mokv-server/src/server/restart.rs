@@ -1,0 +1,315 @@
+//! Turns a [`Config`] into a [`Server`], runs it, and starts it again if its name, address or cluster changes.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::config::{Config, EncryptKey, KeySource};
+use super::listeners::{GossipPort, open_ports};
+use super::{
+    BackupSetup, ExitReason, GossipSetup, RunError, Server, default_name, open_files, own_address, permissions,
+    systemd, tls,
+};
+use crate::backup::place::{self, Place, PlaceOptions};
+use crate::backup::target::Target;
+use crate::cluster::discovery::NodeRole;
+use crate::cluster::gossip::{self, GossipOptions};
+use crate::cluster::policy::Policy;
+use crate::environment::disk::{self, OsDisk};
+use crate::environment::runtime::Tasks;
+use crate::identity::{DataDir, etcd_data};
+use crate::node::account;
+use crate::node::{Environment, Limits, NodeError, NodeOptions};
+use crate::raft::log::LogOptions;
+use crate::raft::network::NetworkOptions;
+use crate::raft::{LeaseOptions, RaftOptions};
+use crate::rpc;
+
+/// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
+const APPEND_TIMEOUT_PART: u32 = 2;
+
+/// Maximum time to wait for the old ports to be released after an in-process restart.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Name of the file in `tls-dir` that holds the gossip encryption key.
+const GOSSIP_KEY: &str = "gossip.key";
+
+/// Maximum time to wait for a previous pod to release the data directory. Kubernetes replaces a force-deleted pod
+/// immediately, even if its container is still shutting down.
+const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
+
+/// Runs a node until `shutdown` completes or the node leaves its cluster. Needs a tokio runtime with I/O and timers.
+///
+/// To stop the node, complete `shutdown` and wait for this function to return. Dropping the future skips the graceful
+/// shutdown, and may leave the node's tasks running.
+///
+/// # Errors
+///
+/// Returns a [`RunError`] if the server fails to start or has to stop unexpectedly.
+pub async fn run(config: Config, shutdown: impl Future<Output = ()> + Send) -> Result<(), RunError> {
+    run_boxed(config, Box::pin(shutdown)).await
+}
+
+/// Boxes the server's future, so that it is compiled once in this crate instead of in every crate that awaits it.
+#[inline(never)]
+fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), RunError>> {
+    Box::pin(run_until(config, shutdown))
+}
+
+async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
+    log_warnings(&config);
+    etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
+    let connections_max = open_files::prepare().min(super::config::memory::connections_max(config.memory_budget));
+    let host_name = config.has_default_name.then(|| config.node_name.clone());
+    let (mut patience, stop_max) = (Duration::ZERO, config.shutdown_delay + config.shutdown_grace);
+    loop {
+        let (gossip_listener, listeners) = open_ports(&config, Instant::now() + patience).await?;
+        patience = CLOSE_TIMEOUT;
+        let tasks = Tasks::from_os()?;
+        if config.pod_uid.is_some() {
+            tokio::select! {
+                biased;
+                () = shutdown.as_mut() => return Ok(()),
+                () = tasks.scope(DataDir::released(&tasks, Arc::new(OsDisk), &config.data_dir, PREDECESSOR_MAX)) => {}
+            }
+        }
+        if let Some(name) = earlier_name(&tasks, &config, host_name.as_deref()).await {
+            config.node_name = name;
+        }
+        let tls = match &config.tls {
+            Some(tls) => Some(tls::start(&tasks, tls).await?),
+            None => None,
+        };
+        let tls_of_pages = tls.as_ref().filter(|_| config.metrics_tls).map(rpc::Tls::server);
+        // Wait for the advertised address to resolve, because other nodes cannot reach this node until it does. Serve
+        // health probes in the meantime.
+        let waiting = rpc::http::Pages::starting(format!("{} does not resolve yet", config.advertise_gossip_addr));
+        let gossip = tokio::select! {
+            biased;
+            () = shutdown.as_mut() => return Ok(()),
+            options = gossip_options(&config) => options?,
+            () = rpc::http::serve(&listeners.metrics, &tasks, waiting, tls_of_pages.clone(), std::future::pending()) => {
+                return Ok(());
+            }
+        };
+        let (name, advertised) = (&config.advertise_gossip_addr, gossip.advertise.ip());
+        let waits_to_be_added = rejoin_if_left(&tasks, &config).await?;
+        let (environment, gossip) =
+            connect(&tasks, &config, tls.as_ref(), (!waits_to_be_added).then_some((gossip_listener, gossip)));
+        let server = Server {
+            options: node_options(&config),
+            gossip,
+            waits_to_be_added,
+            host_name: host_name.clone().filter(|host_name| *host_name == config.node_name),
+            listeners,
+            tls,
+            tls_of_pages,
+            connections_max,
+            backup: backup_setup(&tasks, &config),
+            restore_from: restore_source(&tasks, &config),
+            delay: config.shutdown_delay,
+            grace: config.shutdown_grace,
+        };
+        let mut moved_to = None;
+        let stop = async {
+            tokio::select! {
+                biased;
+                () = shutdown.as_mut() => systemd::stopping(stop_max),
+                now = own_address::changed(name, advertised, &config.retry_join) => moved_to = Some(now),
+            }
+        };
+        let ended = tasks.scope(server.run(environment, stop)).await;
+        match ended.map_err(|error| permissions::explained(error, &config.data_dir))? {
+            ExitReason::Stopped if moved_to.is_some() => {
+                tracing::info!(now = ?moved_to, "the address of {name} has changed; restarting with the new address");
+            }
+            ExitReason::Stopped | ExitReason::Left => return Ok(()),
+            ExitReason::Dissolved => tracing::info!("restarting as a new node"),
+            ExitReason::Added => {
+                tracing::info!("this node was added to a cluster; restarting with gossip enabled")
+            }
+            ExitReason::Renamed(name) => {
+                tracing::info!(
+                    name,
+                    "another node already uses this hostname as its name; restarting with a unique name"
+                );
+                config.node_name = name;
+            }
+        }
+    }
+}
+
+fn log_warnings(config: &Config) {
+    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    if config.lease_reads {
+        tracing::warn!(
+            "lease-reads has no effect and should be removed; to let the leader serve lease reads, set read-lease"
+        );
+    }
+}
+
+/// Returns the unique name that the node chose in an earlier run, because another node had the same `host_name`.
+async fn earlier_name(tasks: &Tasks, config: &Config, host_name: Option<&str>) -> Option<String> {
+    let host_name = host_name?;
+    let known = tasks.scope(DataDir::name_in(tasks, Arc::new(OsDisk), &config.data_dir)).await;
+    // Ignore read errors here. They are reported later, when the data directory is opened.
+    known.ok().flatten().filter(|name| default_name::is_with_id(name, host_name))
+}
+
+/// Applies `rejoin-after-leave`. Returns whether the node must wait until an operator adds it again.
+///
+/// Such a node must not gossip. If it did, the leader would discover the node and add it back automatically.
+async fn rejoin_if_left(tasks: &Tasks, config: &Config) -> Result<bool, RunError> {
+    if !config.rejoin_after_leave {
+        return Ok(false);
+    }
+    let (dir, name, pod_uid) = (config.data_dir.clone(), &config.node_name, config.pod_uid.as_deref());
+    let beginning = DataDir::begin_again(tasks, Arc::new(OsDisk), dir, name, pod_uid);
+    let waits_to_be_added = tasks.scope(beginning).await.map_err(NodeError::Identity)?;
+    if waits_to_be_added {
+        tracing::warn!(
+            "this node has left its cluster and will rejoin when its pod is replaced. To add it now, run: mokv member \
+             add {}",
+            config.advertise_addr
+        );
+    }
+    Ok(waits_to_be_added)
+}
+
+/// Connects a node to the real disk and network, and to gossip if it is given.
+fn connect(
+    tasks: &Tasks,
+    config: &Config,
+    tls: Option<&rpc::Tls>,
+    gossip: Option<(GossipPort, GossipOptions)>,
+) -> (Environment, Option<GossipSetup>) {
+    let (feed, surroundings) = gossip::feed();
+    let environment = Environment {
+        tasks: tasks.clone(),
+        disk: Arc::new(OsDisk),
+        peers: Arc::new(tls::network(tls)),
+        surroundings: gossip.is_some().then_some(surroundings),
+    };
+    (environment, gossip.map(|(listener, options)| GossipSetup { listener, options, feed, policy: policy(config) }))
+}
+
+fn backup_setup(tasks: &Tasks, config: &Config) -> Option<BackupSetup> {
+    let target = Arc::new(backup_place(tasks, config, config.backup_to.as_ref()?));
+    Some(BackupSetup { target, options: config.backup })
+}
+
+fn restore_source(tasks: &Tasks, config: &Config) -> Option<Arc<dyn Target>> {
+    let source = backup_place(tasks, config, config.restore_from.as_ref()?);
+    Some(Arc::new(source.allow_unencrypted(config.restore_unencrypted)))
+}
+
+fn node_options(config: &Config) -> NodeOptions {
+    NodeOptions {
+        mode: config.mode,
+        raft: RaftOptions {
+            heartbeat_interval: config.heartbeat_interval,
+            election_timeout_min: config.election_timeout_min,
+            election_timeout_max: config.election_timeout_max,
+            network: NetworkOptions {
+                append_timeout: APPEND_TIMEOUT_PART * config.election_timeout_max,
+                ..NetworkOptions::default()
+            },
+            lease: LeaseOptions { length: config.read_lease, ..LeaseOptions::default() },
+        },
+        leases_all_reads: config.leases_all_reads,
+        never_votes: !config.voter,
+        log: LogOptions { segment_bytes: config.log_segment_bytes, cache_bytes_max: config.memory.log_cache },
+        limits: Limits {
+            key_bytes_max: config.max_key_bytes,
+            value_bytes_max: config.max_value_bytes,
+            request_bytes_max: config.max_request_bytes,
+            txn_operations_max: config.max_txn_ops,
+            request_timeout: config.request_timeout,
+        },
+        memory_quota: config.memory.quota,
+        memory_budget: config.memory_budget,
+        account_bytes: config.memory_budget.map_or(account::DEFAULT_BYTES, |budget| config.memory.account(budget)),
+        states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),
+        pod_uid: config.pod_uid.clone(),
+        snapshot_log_bytes: config.snapshot_log_bytes,
+        history_bytes: config.memory.history,
+        begins_with_permissions: config.auth,
+        begins_with_backup: config.restore_from.is_some(),
+        audits_writes: config.audit_writes,
+        http_origins: config.http_origins.clone(),
+        has_console: config.ui,
+        requires_tls: config.tls.as_ref().is_some_and(|tls| !tls.takes_plain),
+        ..NodeOptions::new(&config.node_name, &config.advertise_addr, &config.data_dir)
+    }
+}
+
+fn backup_place(tasks: &Tasks, config: &Config, to: &str) -> Place {
+    let secrets = config.backup_secrets.clone();
+    let place = PlaceOptions { to: to.to_owned(), secrets, variables: place::variables() };
+    Place::new(tasks.clone(), Arc::new(OsDisk), place)
+}
+
+fn policy(config: &Config) -> Policy {
+    Policy {
+        max_voters: config.max_voters,
+        failed_grace: config.failed_grace,
+        leader_zone: config.leader_zone.clone(),
+        ..Policy::default()
+    }
+}
+
+async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
+    let advertise = &config.advertise_gossip_addr;
+    let name = advertise;
+    let advertise = own_address::look_up_patiently(name).await;
+    own_address::warn_of_loopback(name, advertise, &config.retry_join).await;
+    let key = gossip_key(config).await?;
+    if key.is_none() && config.tls.is_some() {
+        tracing::warn!(
+            "gossip is not encrypted, so an attacker could forge messages to get members removed: put the same \
+             {GOSSIP_KEY} in every node's tls-dir"
+        );
+    }
+    Ok(GossipOptions {
+        name: config.node_name.clone(),
+        advertise,
+        rpc_addr: config.advertise_addr.clone(),
+        join_addrs: config.retry_join.clone(),
+        role: NodeRole { zone: config.zone.clone(), never_votes: !config.voter },
+        keyring: key.map(EncryptKey::into_keyring),
+        takes_plain: config.tls.as_ref().is_some_and(|tls| tls.takes_plain),
+    })
+}
+
+/// Loads the gossip encryption key. Returns `None` if gossip is not encrypted.
+///
+/// # Errors
+///
+/// Fails if the configured key file is missing or does not contain a valid key.
+pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError> {
+    match &config.encrypt_key {
+        None => match config.tls.as_ref().and_then(|tls| tls.files.dir.as_ref()) {
+            Some(dir) => read_key(&dir.join(GOSSIP_KEY)).await,
+            None => Ok(None),
+        },
+        Some(KeySource::Given(key)) => Ok(Some(key.clone())),
+        Some(KeySource::File(path)) => {
+            let missing = || RunError::Gossip(format!("{}: no such file", path.display()));
+            read_key(path).await?.ok_or_else(missing).map(Some)
+        }
+    }
+}
+
+/// Reads the gossip encryption key from `path`. Returns `None` if the file does not exist.
+async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
+    let failed = |reason: String| RunError::Gossip(format!("{}: {reason}", path.display()));
+    match disk::read(&OsDisk, path).await {
+        Ok(text) => mokv_tls::decode_text(&text).parse().map(Some).map_err(failed),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(error.to_string())),
+    }
+}

@@ -1,0 +1,221 @@
+//! Estimates what a command will cost to apply, so that the leader can refuse it before it is in the log.
+//!
+//! An estimate is an upper bound for the current state. It takes the more expensive branch of each transaction, and
+//! assumes that a comparison reads its whole range. Applying a command never depends on the estimate.
+
+use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
+
+use super::command::{Op, Rejection};
+use super::map::size::Size;
+use super::pairs::Pairs;
+use super::record::memory::outcome_pair_bytes;
+use super::scan::KeyRange;
+use super::txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
+
+/// Maximum number of keys that one command may visit. Visiting them takes about 5 ms.
+pub const VISITS_MAX: u64 = 100_000;
+
+/// Counting this many keys costs as much as visiting one, because whole pages are counted at once.
+const COUNTED_PER_VISIT: u64 = 100;
+
+/// Copying or comparing this many bytes costs as much as visiting one key.
+const BYTES_PER_VISIT: u64 = 512;
+
+/// Writing a key costs as much as visiting this many.
+const VISITS_PER_WRITE: u64 = 8;
+
+/// Copying a pair into a result and sending it to another node costs as much as visiting this many keys.
+const VISITS_PER_RESULT: u64 = 4;
+
+/// Allowance for the pair by which the result of an `api.KV` transaction may exceed its limit.
+const LAST_PAIR_BYTES: usize = 4 << 20;
+
+/// Memory that one pair of a result takes, apart from its key and value.
+const RESULT_PAIR_BYTES: u64 = 384;
+
+/// The estimated cost of a command.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Cost {
+    /// The work of applying the command. The unit is the work of visiting one key.
+    pub visits: u64,
+    /// The pairs in the command's result.
+    pub result: Size,
+}
+
+impl Cost {
+    /// Returns the memory that the result will take.
+    pub fn result_bytes(&self) -> usize {
+        usize::try_from(self.result.keys * RESULT_PAIR_BYTES + self.result.bytes()).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the work of applying the command and delivering its result. The unit is the work of visiting one key.
+    pub fn work(&self) -> u64 {
+        self.visits + VISITS_PER_RESULT * self.result.keys
+    }
+
+    fn add(&mut self, other: Self) {
+        self.visits += other.visits;
+        self.result += other.result;
+    }
+
+    fn of_visits(visits: u64) -> Self {
+        Self { visits, result: Size::default() }
+    }
+}
+
+/// Returns whether the cost of `op` depends on the stored data. If not, the cost is negligible.
+pub(super) fn varies(op: &Op) -> bool {
+    match op {
+        Op::Set(set) => set.return_previous || set.keep_value,
+        Op::Delete(delete) => delete.return_previous,
+        Op::DeleteRange(range) => range.return_previous,
+        Op::Txn(_) => true,
+        _ => false,
+    }
+}
+
+impl Pairs {
+    /// Estimates the cost of `op`. Fails if the command must not be proposed.
+    pub(super) fn cost(&self, op: &Op) -> Result<Cost, Rejection> {
+        let mut estimate = Estimate { pairs: self, is_planned: true, measured: 0 };
+        let cost = match op {
+            Op::Txn(txn) => return self.cost_of_txn(txn),
+            Op::Set(set) => estimate.set(set),
+            Op::Delete(delete) => estimate.read(&delete.key, delete.return_previous),
+            Op::DeleteRange(range) => estimate.delete_range(range),
+            _ => Cost::default(),
+        };
+        match cost {
+            Cost { visits: ..=VISITS_MAX, result } if result.bytes() <= PLANNED_RESULT_BYTES_MAX as u64 => Ok(cost),
+            Cost { visits: ..=VISITS_MAX, .. } => Err(Rejection::AnswerTooLarge),
+            _ => Err(Rejection::TooManyKeys),
+        }
+    }
+
+    pub(super) fn cost_of_txn(&self, txn: &Txn) -> Result<Cost, Rejection> {
+        let mut estimate = Estimate { pairs: self, is_planned: txn.planned, measured: 0 };
+        let mut cost = estimate.txn(txn);
+        if cost.visits > VISITS_MAX || estimate.is_exhausted() {
+            return Err(Rejection::TooManyKeys);
+        }
+        // A transaction limits its own result when it runs. Only then is its branch known.
+        let bytes_max = match txn.planned {
+            true => PLANNED_RESULT_BYTES_MAX,
+            false => TXN_RESULT_BYTES_MAX + LAST_PAIR_BYTES,
+        } as u64;
+        cost.result.key_bytes = cost.result.key_bytes.min(bytes_max);
+        cost.result.value_bytes = cost.result.value_bytes.min(bytes_max - cost.result.key_bytes);
+        Ok(cost)
+    }
+}
+
+struct Estimate<'a> {
+    pairs: &'a Pairs,
+    /// True for a transaction of etcd's API. Its lists return all their pairs, whereas those of `api.KV` stop at a size
+    /// limit.
+    is_planned: bool,
+    /// Number of keys measured so far, in all branches.
+    measured: u64,
+}
+
+impl Estimate<'_> {
+    /// Number of keys after which the estimate itself would take too long.
+    const MEASURED_MAX: u64 = 2 * VISITS_MAX * COUNTED_PER_VISIT;
+
+    fn is_exhausted(&self) -> bool {
+        self.measured >= Self::MEASURED_MAX
+    }
+
+    fn measure(&mut self, range: &KeyRange, keys_max: u64) -> Size {
+        let size = self.pairs.measure(range, keys_max.min(Self::MEASURED_MAX - self.measured));
+        self.measured += size.keys;
+        size
+    }
+
+    fn txn(&mut self, txn: &Txn) -> Cost {
+        let mut cost = Cost::default();
+        for compare in &txn.compare {
+            if cost.visits <= VISITS_MAX {
+                cost.visits += self.compare(compare);
+            }
+        }
+        let (then, otherwise) = (self.branch(&txn.then), self.branch(&txn.otherwise));
+        let larger = std::cmp::max_by_key(then, otherwise, Cost::result_bytes);
+        cost.add(Cost { visits: then.visits.max(otherwise.visits), result: larger.result });
+        cost
+    }
+
+    fn compare(&mut self, compare: &Compare) -> u64 {
+        let operand_bytes = match &compare.target {
+            Some(compare::Target::Value(value)) => value.len() as u64,
+            _ => 0,
+        };
+        let Some(end) = compare.range_end.as_ref().filter(|_| !tests_for_absence(compare)) else { return 1 };
+        let size = self.measure(&KeyRange::of_bounds(&compare.key, end), VISITS_MAX + 1);
+        size.keys.max(1) + size.value_bytes.min(size.keys * operand_bytes) / BYTES_PER_VISIT
+    }
+
+    fn branch(&mut self, ops: &[TxnOp]) -> Cost {
+        let (mut cost, mut listed) = (Cost::default(), 0);
+        for op in ops {
+            if cost.visits > VISITS_MAX {
+                break;
+            }
+            cost.add(match &op.op {
+                Some(txn_op::Op::Set(set)) => self.set(set),
+                Some(txn_op::Op::Delete(delete)) => {
+                    Cost { visits: VISITS_PER_WRITE, ..self.read(&delete.key, delete.return_previous) }
+                }
+                Some(txn_op::Op::DeleteRange(range)) => self.delete_range(range),
+                Some(txn_op::Op::Get(get)) => self.read(&get.key, true),
+                Some(txn_op::Op::Scan(scan)) => self.scan(scan, &mut listed),
+                Some(txn_op::Op::Txn(nested)) => self.txn(nested),
+                None => Cost::default(),
+            });
+        }
+        cost
+    }
+
+    fn read(&self, key: &[u8], is_returned: bool) -> Cost {
+        let record = if is_returned { self.pairs.get(key) } else { None };
+        Cost { visits: 1, result: record.map(Size::of_record).unwrap_or_default() }
+    }
+
+    fn set(&self, set: &internal::Set) -> Cost {
+        let copied = self.read(&set.key, set.keep_value).result.value_bytes;
+        Cost { visits: VISITS_PER_WRITE + copied / BYTES_PER_VISIT, ..self.read(&set.key, set.return_previous) }
+    }
+
+    fn delete_range(&mut self, range: &internal::DeleteRange) -> Cost {
+        if !range.return_previous {
+            return Cost::of_visits(VISITS_PER_WRITE);
+        }
+        let result = self.measure(&KeyRange::of_bounds(&range.start, &range.end), VISITS_MAX + 1);
+        Cost { visits: result.keys.max(1), result }
+    }
+
+    /// `listed` is the number of pairs that earlier scans of the same branch return.
+    fn scan(&mut self, scan: &internal::Scan, listed: &mut u64) -> Cost {
+        let range = KeyRange::of_bounds(&scan.start, &scan.end);
+        let returned_max = match self.is_planned {
+            true => VISITS_MAX + 1,
+            false => ((TXN_RESULT_BYTES_MAX / outcome_pair_bytes(&[], &[])) as u64).saturating_sub(*listed),
+        };
+        let limit = if scan.limit == 0 { returned_max } else { scan.limit.min(returned_max) };
+        let mut result = self.measure(&range, limit);
+        *listed += result.keys;
+        if scan.keys_only {
+            result.value_bytes = 0;
+        }
+        let is_counted = scan.count && result.keys == limit;
+        let counted = if is_counted { self.measure(&range, u64::MAX).keys } else { 0 };
+        Cost { visits: result.keys.max(1) + counted / COUNTED_PER_VISIT, result }
+    }
+}
+
+/// Returns whether the comparison fails for every existing key, so that it stops at the first key of its range.
+fn tests_for_absence(compare: &Compare) -> bool {
+    use compare::Target::{CreateRevision, ModRevision, Version};
+    let Some(Version(number) | CreateRevision(number) | ModRevision(number)) = compare.target else { return false };
+    matches!((compare.operator(), number), (compare::Operator::Equal, 0) | (compare::Operator::Less, 0 | 1))
+}
