@@ -7,7 +7,7 @@ use mokv_proto::auth::{
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::Effect;
+use crate::transport::retry::Effect;
 
 impl Client {
     /// Returns the user that this client is authenticated as, and the user's permissions.

@@ -1,15 +1,17 @@
-//! Client methods for cluster administration: status, membership and leadership transfer.
+//! Client methods for cluster administration: status, membership, leadership transfer and prefix limits.
 
 use mokv_proto::cluster::{
     AddMemberRequest, LeaveRequest, ListMembersRequest, ListMembersResponse, Member, PromoteMemberRequest,
-    RemoveMemberRequest, StatusRequest, StatusResponse, TransferLeaderRequest,
+    RemoveMemberRequest, RemovePrefixRequest, SetPrefixRequest, StatusRequest, StatusResponse, TransferLeaderRequest,
 };
-use mokv_proto::inspect::{DiagnoseRequest, DiagnoseResponse, GetUsageRequest, PrefixUsage};
+use mokv_proto::inspect::{
+    DiagnoseRequest, DiagnoseResponse, GetUsageRequest, LimitedPrefix, ListPrefixesRequest, PrefixUsage,
+};
 use tonic::Code;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::Effect;
+use crate::transport::retry::Effect;
 
 impl Client {
     /// Returns the node and cluster status, as reported by the first endpoint that responds.
@@ -52,6 +54,45 @@ impl Client {
             async move { attempt.inspect().get_usage(request).await }
         });
         Ok(answer.await?.items)
+    }
+
+    /// Returns the prefixes that have limits and that the caller may read, and how full they are.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the request fails.
+    pub async fn prefixes(&self) -> Result<Vec<LimitedPrefix>, Error> {
+        let answer = self.ask(Effect::Harmless, |attempt| async move {
+            attempt.inspect().list_prefixes(attempt.request(ListPrefixesRequest {})).await
+        });
+        Ok(answer.await?.prefixes)
+    }
+
+    /// Limits the number of keys under `prefix`, or the total size of their keys and values. `None` keeps a limit as it
+    /// is, and 0 removes it. A write that would exceed a limit then fails with [`Error::QuotaExceeded`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PermissionDenied`] unless the caller has the root role. See [`Error`] for other errors.
+    pub async fn set_prefix(&self, prefix: &str, max_keys: Option<u64>, max_bytes: Option<u64>) -> Result<(), Error> {
+        let answer = self.ask(Effect::Write, |attempt| {
+            let request = attempt.request(SetPrefixRequest { prefix: prefix.to_owned().into(), max_keys, max_bytes });
+            async move { attempt.cluster().set_prefix(request).await }
+        });
+        answer.await.map(drop)
+    }
+
+    /// Removes all limits of `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NotFound`] if the prefix has none. See [`Error`] for other errors.
+    pub async fn remove_prefix(&self, prefix: &str) -> Result<(), Error> {
+        let answer = self.ask(Effect::Write, |attempt| {
+            let request = attempt.request(RemovePrefixRequest { prefix: prefix.to_owned().into() });
+            async move { attempt.cluster().remove_prefix(request).await }
+        });
+        answer.await.map(drop)
     }
 
     /// Returns all cluster members, both voters and learners.

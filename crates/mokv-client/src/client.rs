@@ -15,17 +15,18 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 use tracing::Instrument;
 
-use crate::address::Target;
-use crate::calls::{Attempt, Nodes, Opened, Source, Unanswered};
-use crate::dialer::Dialer;
 use crate::error::Error;
 use crate::exactly_once::ExactlyOnce;
 use crate::keeper::Keeper;
-use crate::login::Account;
-use crate::operation::{self, Answer, Operation};
-use crate::retry::{Effect, Limit, RetryPolicy};
-use crate::routes::Destination;
-use crate::runtime::PerRuntime;
+use crate::own_writes::OwnWrites;
+use crate::transport::address::Target;
+use crate::transport::calls::{Attempt, Nodes, Opened, Source, Unanswered};
+use crate::transport::dialer::Dialer;
+use crate::transport::login::Account;
+use crate::transport::operation::{self, Answer, Operation};
+use crate::transport::retry::{Effect, Limit, RetryPolicy};
+use crate::transport::routes::Destination;
+use crate::transport::runtime::PerRuntime;
 
 /// Default timeout for a call, including retries. Use [`Client::with_timeout`] to override it.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +54,7 @@ pub(crate) struct Shared {
     dialer: Arc<Dialer>,
     runtimes: PerRuntime<Local>,
     exactly_once: ExactlyOnce,
+    pub(crate) own_writes: OwnWrites,
     /// Number of running cleanup tasks, such as those that release dropped locks.
     cleanups: watch::Sender<usize>,
 }
@@ -70,6 +72,7 @@ impl Shared {
             dialer: Arc::new(dialer),
             runtimes: PerRuntime::new(),
             exactly_once: ExactlyOnce::default(),
+            own_writes: OwnWrites::default(),
             cleanups: watch::Sender::default(),
         })
     }
@@ -277,14 +280,18 @@ impl Client {
                 sent.instrument(span).await
             }
             false => {
-                let (want, effect) =
-                    if is_write { (Destination::Write, Effect::Write) } else { (Destination::Read, Effect::Harmless) };
+                let effect = if is_write { Effect::Write } else { Effect::Harmless };
+                let wants_leader = is_write || operation::is_lease_read(&operation);
+                let want = if wants_leader { Destination::Write } else { Destination::Read };
                 let sent = nodes.operate(want, effect, self.patience, limit, || operation.clone());
                 sent.instrument(span).await.map_err(Unanswered::into_error)
             }
         };
         let answer = answered?;
         self.saw(operation::revision(&answer));
+        if is_write {
+            self.shared.own_writes.note(&operation, operation::revision(&answer));
+        }
         Ok(answer)
     }
 }

@@ -6,6 +6,7 @@
 use std::error::Error as StdError;
 use std::{io, iter};
 
+use mokv_proto::phrases::{CANNOT_CONNECT, CONNECTION_LOST};
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
@@ -175,13 +176,15 @@ impl Failure {
             "SESSION_EXPIRED" => Self::NoSession(message),
             "SESSION_FULL" => Self::SessionFull(message),
             "DISK_FULL" => Self::Final(Error::DiskFull(message)),
-            "QUOTA_EXCEEDED" | "TOO_MANY_LEASES" => Self::Final(Error::QuotaExceeded(message)),
+            "QUOTA_EXCEEDED" | "TOO_MANY_LEASES" | "PREFIX_FULL" => Self::Final(Error::QuotaExceeded(message)),
             "NOT_FOUND" | "LEASE_NOT_FOUND" => Self::Final(Error::NotFound(message)),
             "LEASE_EXISTS" => Self::Final(Error::AlreadyExists(message)),
             "REFUSED" | "NOT_A_NUMBER" => Self::Final(Error::Refused(message)),
             "UNAUTHENTICATED" => Self::Final(Error::Unauthenticated(message)),
             "PERMISSION_DENIED" => Self::Final(Error::PermissionDenied(message)),
-            "INVALID" | "REQUEST_TOO_LARGE" | "FUTURE_REVISION" => Self::Final(Error::Invalid(message)),
+            "INVALID" | "REQUEST_TOO_LARGE" | "TOO_MANY_KEYS" | "FUTURE_REVISION" => {
+                Self::Final(Error::Invalid(message))
+            }
             "COMPACTED" => {
                 let oldest = info.metadata.get("oldest").and_then(|oldest| oldest.parse().ok()).unwrap_or(0);
                 Self::Final(Error::Compacted { oldest, message })
@@ -194,7 +197,7 @@ impl Failure {
     /// transport or a proxy.
     fn from_code(status: &Status) -> Self {
         if is_of_connecting(status) {
-            return Self::Unreachable(format!("can't connect: {}", describe(status)));
+            return Self::Unreachable(format!("{CANNOT_CONNECT}: {}", describe(status)));
         }
         let message = message(status);
         match status.code() {
@@ -209,9 +212,7 @@ impl Failure {
             // This is how tonic reports HTTP/2 `ENHANCE_YOUR_CALM`, which proxies send after too many pings.
             Code::ResourceExhausted if status.source().is_some() => Self::TooManyPings(describe(status)),
             // A status only has an underlying error (`source`) if the transport failed, so report a lost connection.
-            _ if status.source().is_some() => {
-                Self::ConnectionLost(format!("the connection was lost: {}", describe(status)))
-            }
+            _ if status.source().is_some() => Self::ConnectionLost(format!("{CONNECTION_LOST}: {}", describe(status))),
             Code::Internal | Code::Unknown if CUT.iter().any(|cut| message.starts_with(cut)) => {
                 Self::ConnectionLost("the response was truncated; check that any proxy forwards gRPC trailers".into())
             }

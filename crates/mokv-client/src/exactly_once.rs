@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use mokv_proto::api::{OpenSessionRequest, RequestId};
 use tokio::time::timeout_at;
 
-use crate::calls::{Nodes, Unanswered};
 use crate::error::Error;
-use crate::operation::{self, Answer, Operation, mismatch};
-use crate::retry::{Effect, Limit, RetryPolicy};
-use crate::routes::Destination;
+use crate::transport::calls::{Nodes, Unanswered};
+use crate::transport::operation::{self, Answer, Operation, mismatch};
+use crate::transport::retry::{Effect, Limit, RetryPolicy};
+use crate::transport::routes::Destination;
 
 /// Maximum number of writes that a session tracks, counted from its oldest unfinished write. The server can cache
 /// responses for twice as many writes.

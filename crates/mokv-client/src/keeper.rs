@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Streaming};
 
-use crate::calls::{Nodes, Opened};
 use crate::error::Error;
-use crate::retry::{Limit, RetryPolicy};
+use crate::transport::calls::{Nodes, Opened};
+use crate::transport::retry::{Limit, RetryPolicy};
 
 /// Number of renewals per TTL period. Renewing after a third of the TTL leaves time to retry on two other nodes.
 const RENEWALS_PER_TTL: u32 = 3;

@@ -16,7 +16,7 @@ use crate::client::{Client, Local, Sent};
 use crate::duration::millis;
 use crate::error::Error;
 use crate::keeper::{Keeper, Life};
-use crate::operation::{Answer, Operation, mismatch};
+use crate::transport::operation::{Answer, Operation, mismatch};
 
 /// A request to grant a lease. See [`Client::grant_lease`].
 #[derive(Debug, Clone)]

@@ -29,7 +29,7 @@
 //!
 //! | option | |
 //! |---|---|
-//! | `routing=all` | The default. The client discovers all members, sends writes to the leader and balances reads across the nodes. Discovered addresses are only used if they respond, so this also works through a port-forward. |
+//! | `routing=all` | The default. The client discovers all members, sends writes to the leader and balances reads across the nearest nodes. Discovered addresses are only used if they respond, so this also works through a port-forward. |
 //! | `routing=single` | Only the given addresses are used. |
 //! | `timeout=5s` | Timeout for each call, including retries, in `ms`, `s` or `m`. Defaults to 10 s. [`Client::with_timeout`] and each request's `timeout` override it. |
 //!
@@ -85,7 +85,8 @@
 //! state. Use [`Txn`] to apply several operations atomically.
 //!
 //! Reads are linearizable by default. [`Get::local`] and [`Get::max_staleness`] relax this guarantee. A
-//! [`CausalSession`] ensures that local reads reflect the session's earlier reads and writes.
+//! [`CausalSession`] ensures that local reads reflect the session's earlier reads and writes. A [`Cache`] answers from the
+//! program's own memory.
 //!
 //! Values are [`Bytes`]. Methods that take `impl Into<Bytes>` accept literals, `String` and `Vec<u8>`. To pass a
 //! borrowed `&str`, call `to_owned()` on it or use [`Client::set_copy`].
@@ -131,12 +132,9 @@
 //! The client emits one [`tracing`] span per call, and a `debug` event for each failed attempt.
 
 mod access;
-mod address;
 mod admin;
-mod calls;
+mod cache;
 mod client;
-mod cluster_channel;
-mod dialer;
 mod duration;
 mod election;
 mod error;
@@ -145,27 +143,24 @@ mod keeper;
 mod lease;
 mod list;
 mod lock;
-mod login;
 mod old_names;
-mod operation;
+mod own_writes;
 mod pair;
 mod past;
-mod pipeline;
 mod queue;
 mod range;
 mod read;
-mod retry;
-mod routes;
-mod runtime;
 mod session;
 mod snapshot;
 #[cfg(feature = "tls")]
 mod tls;
+mod transport;
 mod txn;
 mod watch;
 mod write;
 
 pub use bytes::Bytes;
+pub use cache::Cache;
 pub use client::{Client, DEFAULT_TIMEOUT};
 pub use election::{Campaign, Election, Leader, LeaderGuard, Observer};
 pub use error::Error;
@@ -197,6 +192,7 @@ pub mod messages {
     pub use mokv_proto::cluster::{ListMembersResponse, Member, Peer, PeerState, Role, StatusResponse};
     pub use mokv_proto::inspect::finding::Severity;
     pub use mokv_proto::inspect::{
-        BackupHealth, BackupSpan, DiagnoseResponse, Event, Finding, GetBackupResponse, NodeReport, PrefixUsage,
+        BackupHealth, BackupSpan, DiagnoseResponse, Event, Finding, GetBackupResponse, LimitedPrefix, NodeReport,
+        Offender, PrefixUsage,
     };
 }

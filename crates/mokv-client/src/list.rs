@@ -7,13 +7,13 @@ use mokv_proto::api::{Consistency, GetResponse, ListRequest};
 use tokio::time::{sleep, timeout, timeout_at};
 use tonic::{Request, Streaming};
 
-use crate::calls::{Opened, Source};
 use crate::client::{Client, Sent};
 use crate::error::Error;
 use crate::pair::Pair;
 use crate::range::KeyRange;
 use crate::read::read_options;
-use crate::retry::Limit;
+use crate::transport::calls::{Opened, Source};
+use crate::transport::retry::Limit;
 
 /// Name of the response header that carries the revision at which the range is read.
 const REVISION_HEADER: &str = "mokv-revision";

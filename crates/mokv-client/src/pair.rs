@@ -67,7 +67,8 @@ pub struct GetResult {
     pub pair: Option<Pair>,
     /// The store revision at which the key was read, or 0 if the server didn't report it.
     pub revision: u64,
-    /// The consistency level at which the read was served. It is at least as strong as the requested level.
+    /// The consistency level at which the read was served. It is at least as strong as the requested level, unless the
+    /// cluster serves all reads from its read lease.
     pub served: Consistency,
 }
 
@@ -184,7 +185,7 @@ pub struct CountResult {
     pub count: u64,
     /// The store revision at which the keys were counted.
     pub revision: u64,
-    /// The consistency level at which the read was served. It is at least as strong as the requested level.
+    /// The consistency level at which the read was served. See [`GetResult::served`].
     pub served: Consistency,
 }
 

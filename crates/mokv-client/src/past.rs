@@ -11,7 +11,7 @@ use tonic::Request;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::Effect;
+use crate::transport::retry::Effect;
 
 /// Timeout for requests that make a node load an entire copy of the store from the backup.
 const LOADING_MAX: Duration = Duration::from_secs(3600);

@@ -7,9 +7,9 @@ use mokv_proto::api::{Consistency, CountRequest, GetRequest};
 
 use crate::client::{Client, Sent};
 use crate::error::Error;
-use crate::operation::{Answer, Operation, mismatch};
 use crate::pair::{CountResult, GetResult, Pair};
 use crate::range::KeyRange;
+use crate::transport::operation::{Answer, Operation, mismatch};
 
 /// Generates the builder methods that all read requests share.
 macro_rules! read_options {

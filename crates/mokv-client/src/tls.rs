@@ -6,7 +6,7 @@ use mokv_tls::{ClientTls, Connector, Fallback};
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::login::Account;
+use crate::transport::login::Account;
 
 impl Client {
     /// Like [`Client::connect`], but uses TLS. Requests are authenticated as the user named in the client certificate.

@@ -13,9 +13,9 @@ use tokio::time::timeout_at;
 use crate::client::{Client, Sent};
 use crate::duration::ttl_millis;
 use crate::error::Error;
-use crate::operation::{Answer, Operation, mismatch};
 use crate::pair::{DeleteRangeResult, DeleteResult, Pair, SetResult};
 use crate::range::KeyRange;
+use crate::transport::operation::{Answer, Operation, mismatch};
 
 /// An atomic transaction. It runs the `then` operations if all comparisons are true, and the `otherwise` operations if
 /// any is false.

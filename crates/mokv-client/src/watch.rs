@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::future::IntoFuture;
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::api::watch_event::Kind;
@@ -14,17 +15,19 @@ use mokv_proto::api::{Consistency, WatchRequest, WatchResponse};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::calls::{ANSWER_BYTES_MAX, Opened, Source};
 use crate::client::{Client, Sent};
 use crate::duration::millis;
 use crate::error::Error;
 use crate::pair::Pair;
 use crate::range::KeyRange;
-use crate::retry::{Limit, pause};
+use crate::transport::calls::{ANSWER_BYTES_MAX, Opened, Source};
+use crate::transport::retry::{Limit, pause};
 
 /// Default time without any message after which a watch switches to another node. A healthy node sends several progress
 /// notifications within this time.
 const SILENCE: Duration = Duration::from_secs(10);
+/// The shortest such time that the client chooses by itself. A busy node may pause for a moment.
+const SILENCE_MIN: Duration = Duration::from_secs(2);
 /// Number of progress notifications (heartbeats) that a node should send within the watch's idle timeout. With three,
 /// the watch doesn't switch nodes just because one or two are late.
 const MARKS_PER_SILENCE: u32 = 3;
@@ -78,6 +81,8 @@ pub struct WatchBuilder {
     /// Whether the watch is on a single key rather than a range.
     is_of_key: bool,
     silence: Duration,
+    /// Longest interval between progress notifications, apart from what `silence` requires.
+    progress_max: Duration,
 }
 
 impl Client {
@@ -119,7 +124,7 @@ impl Client {
 impl WatchBuilder {
     fn new(client: &Client, request: WatchRequest) -> Self {
         let request = WatchRequest { max_response_bytes: ANSWER_BYTES_MAX, ..request };
-        Self { client: client.clone(), request, is_of_key: false, silence: SILENCE }
+        Self { client: client.clone(), request, is_of_key: false, silence: SILENCE, progress_max: Duration::MAX }
     }
 
     /// Starts the watch at `revision` (inclusive), which may be in the past. The default of 0 watches only future
@@ -178,6 +183,13 @@ impl WatchBuilder {
         self
     }
 
+    /// Asks for a progress notification at this interval, and switches nodes after as few missing ones as is safe.
+    pub(crate) fn progress_every(mut self, interval: Duration) -> Self {
+        self.silence = (interval * MARKS_PER_SILENCE).clamp(SILENCE_MIN, SILENCE);
+        self.progress_max = interval;
+        self
+    }
+
     /// Overrides the client's timeout for starting the watch and for resuming it on another node.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.client.timeout = timeout;
@@ -190,7 +202,7 @@ impl IntoFuture for WatchBuilder {
     type IntoFuture = Sent<Watch>;
 
     fn into_future(mut self) -> Self::IntoFuture {
-        let interval = (self.silence / MARKS_PER_SILENCE).max(MARK_INTERVAL_MIN);
+        let interval = (self.silence / MARKS_PER_SILENCE).min(self.progress_max).max(MARK_INTERVAL_MIN);
         self.request.progress_interval_ms = millis(interval);
         Box::pin(async move {
             // Reject an empty key here, because the server would interpret it as "watch all keys".
@@ -278,6 +290,20 @@ impl Watch {
             }
             None => self.cursor.seen(),
         }
+    }
+
+    /// Waits for the next response unless items are ready. Returns all ready items, and the revision up to which
+    /// everything has now been delivered.
+    pub(crate) async fn delivered(&mut self) -> Result<(VecDeque<WatchItem>, u64), Error> {
+        if self.ready.is_empty() {
+            self.advance().await?;
+        }
+        Ok((mem::take(&mut self.ready), self.cursor.seen()))
+    }
+
+    /// Returns whether the watch still follows the cluster that `client` is bound to.
+    pub(crate) fn is_of(&self, client: &Client) -> bool {
+        Arc::ptr_eq(&self.client.shared, &client.shared)
     }
 
     /// Processes one response or error from the stream, or opens a stream if none is open.

@@ -10,9 +10,9 @@ use mokv_proto::api::{Condition, DeleteRangeRequest, DeleteRequest, IncrementReq
 use crate::client::{Client, Sent};
 use crate::duration::ttl_millis;
 use crate::error::Error;
-use crate::operation::{Answer, Operation, mismatch};
 use crate::pair::{DeleteRangeResult, DeleteResult, IncrementResult, SetResult};
 use crate::range::KeyRange;
+use crate::transport::operation::{Answer, Operation, mismatch};
 
 impl Client {
     /// Sets a key to a value. When the call succeeds, the write has been persisted on a majority of the voters.

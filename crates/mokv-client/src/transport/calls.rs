@@ -1,5 +1,5 @@
-//! Executes client calls and enforces their deadlines. [`routes`](crate::routes) selects the node for each attempt, and
-//! [`retry`](crate::retry) decides what to do when an attempt fails.
+//! Executes client calls and enforces their deadlines. [`routes`](crate::transport::routes) selects the node for each attempt, and
+//! [`retry`](crate::transport::retry) decides what to do when an attempt fails.
 //!
 //! The client keeps two connections to each node, one for single operations and one for streams. This prevents a large
 //! listing from delaying a small read.
@@ -23,15 +23,15 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
-use crate::address;
-use crate::cluster_channel::ClusterChannel;
-use crate::dialer::Dialer;
 use crate::error::{Error, Failure, describe};
-use crate::login::Login;
-use crate::operation::{self, Answer, Operation, unary};
-use crate::pipeline::{self, Failed, Heard, Pipeline};
-use crate::retry::{Effect, Limit, Next, Retry, RetryPolicy};
-use crate::routes::{Destination, Ended, Listed, NodeRef, Probe, Routes};
+use crate::transport::address;
+use crate::transport::cluster_channel::ClusterChannel;
+use crate::transport::dialer::Dialer;
+use crate::transport::login::Login;
+use crate::transport::operation::{self, Answer, Operation, unary};
+use crate::transport::pipeline::{self, Failed, Heard, Pipeline};
+use crate::transport::retry::{Effect, Limit, Next, Retry, RetryPolicy};
+use crate::transport::routes::{Destination, Ended, Listed, NodeRef, Probe, Routes};
 
 /// Maximum request size in bytes. Slightly above the highest limit that a server can be configured with.
 const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
@@ -473,10 +473,14 @@ impl Nodes {
         match probe {
             Probe::Ask(_) => {
                 let asked = async { kv(&connection.operations).get_servers(()).await };
+                let began = Instant::now();
                 let answered = timeout(PROBE_TIMEOUT, asked).await;
                 let mut state = self.lock();
                 match answered {
-                    Ok(Ok(list)) => return state.learn(node, &connection, list.into_inner()),
+                    Ok(Ok(list)) => {
+                        state.routes.measured(node, began.elapsed());
+                        return state.learn(node, &connection, list.into_inner());
+                    }
                     Ok(Err(status)) => {
                         tracing::debug!(address = connection.address, %status, "failed to fetch the server list from a node");
                         state.routes.failed(node, Instant::now());

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::error::{DOMAIN, Failure, describe};
-use crate::login::Login;
+use crate::transport::login::Login;
 
 /// Name of the gRPC metadata header that carries the cluster ID.
 const CLUSTER: &str = "mokv-cluster";

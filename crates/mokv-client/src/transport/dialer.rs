@@ -7,9 +7,9 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::address::Target;
-use crate::cluster_channel::HomeCluster;
-use crate::login::Account;
+use crate::transport::address::Target;
+use crate::transport::cluster_channel::HomeCluster;
+use crate::transport::login::Account;
 
 /// A function that creates a gRPC channel for an endpoint.
 type Connect = Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>;

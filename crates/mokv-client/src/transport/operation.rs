@@ -1,14 +1,14 @@
-//! Helpers for the operation and response types that the [`pipeline`](crate::pipeline) and unary RPCs share.
+//! Helpers for the operation and response types that the [`pipeline`](crate::transport::pipeline) and unary RPCs share.
 
 use std::time::Duration;
 
 use mokv_proto::api::kv_client::KvClient;
-use mokv_proto::api::{GetResponse, RequestId, pipeline_operation, pipeline_result};
+use mokv_proto::api::{Consistency, GetResponse, RequestId, pipeline_operation, pipeline_result};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-use crate::cluster_channel::ClusterChannel;
 use crate::error::Error;
+use crate::transport::cluster_channel::ClusterChannel;
 
 pub(crate) use pipeline_operation::Operation;
 /// The response to an operation. Errors are converted to a [`Status`] before they reach the caller.
@@ -45,6 +45,15 @@ pub(crate) fn request_id(operation: &mut Operation) -> Option<&mut Option<Reques
         // These operations are safe to retry without an ID. At worst, a retried `OpenSession` leaves an unused session
         // behind, which the cluster eventually evicts.
         Operation::Get(_) | Operation::Count(_) | Operation::OpenSession(_) | Operation::GetLease(_) => None,
+    }
+}
+
+/// Returns whether the operation is a read that the leader may serve from its read lease.
+pub(crate) fn is_lease_read(operation: &Operation) -> bool {
+    match operation {
+        Operation::Get(request) => request.consistency() == Consistency::Lease,
+        Operation::Count(request) => request.consistency() == Consistency::Lease,
+        _ => false,
     }
 }
 

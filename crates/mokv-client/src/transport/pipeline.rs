@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::cluster_channel::ClusterChannel;
 use crate::duration::millis;
-use crate::operation::{Answer, Operation};
+use crate::transport::cluster_channel::ClusterChannel;
+use crate::transport::operation::{Answer, Operation};
 
 /// Maximum number of operations in one batch.
 const OPERATIONS_MAX: usize = 512;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::{Error, Failure};
-use crate::routes::NodeRef;
+use crate::transport::routes::NodeRef;
 
 /// Timeout for the first attempt of a read. It doubles each time an attempt times out.
 const READ_TRY: Duration = Duration::from_secs(1);
@@ -233,7 +233,7 @@ pub(crate) fn pause(pauses: u32, draw: f64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routes::{Destination, Routes};
+    use crate::transport::routes::{Destination, Routes};
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 

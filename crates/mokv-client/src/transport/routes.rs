@@ -6,8 +6,10 @@
 //!
 //! A failed node is avoided until it responds to a probe. If all nodes have failed, they are tried anyway, because they
 //! may have recovered. The known leader is only a hint, since any node can serve any request.
+//!
+//! Reads go to the nearest healthy nodes. The probes measure each node's round-trip time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -24,6 +26,13 @@ const PROBE_AFTER_MIN: Duration = Duration::from_millis(100);
 /// Maximum delay between probes of a failed node.
 const PROBE_AFTER_MAX: Duration = Duration::from_secs(5);
 
+/// A node counts among the nearest if its round trip takes at most one and a half times the shortest, plus this time.
+/// Nodes in one zone differ by less, and nodes in different zones by more.
+const NEAR_SLACK: Duration = Duration::from_micros(400);
+/// Number of recent probes from which a node's round-trip time is taken. The fastest one counts, because the others may
+/// have waited for a connection or behind other requests.
+const SAMPLES: usize = 4;
+
 /// Identifies a node in the routing table. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NodeRef(u64);
@@ -31,9 +40,9 @@ pub(crate) struct NodeRef(u64);
 /// Determines which nodes are preferred for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Destination {
-    /// Prefer the leader, because any other node would have to forward the write to it.
+    /// Prefer the leader, because any other node would have to forward a write to it, and holds no read lease.
     Write,
-    /// Prefer the node with the fewest requests in flight. In a tie, prefer a follower.
+    /// Of the nearest nodes, prefer the one with the fewest requests in flight. In a tie, prefer a follower.
     Read,
     /// Use only the configured endpoints, in order. This is for requests such as `status`, where the user wants a
     /// specific node to respond.
@@ -99,6 +108,8 @@ struct Node {
     node_id: u64,
     leads: bool,
     in_flight: usize,
+    /// The round-trip times of the latest probes, oldest first.
+    round_trips: VecDeque<Duration>,
     health: Health,
     /// Number of failures since the node last responded to a request.
     strikes: u32,
@@ -151,6 +162,7 @@ impl Routes {
             node_id: 0,
             leads: false,
             in_flight: 0,
+            round_trips: VecDeque::new(),
             health,
             strikes: 0,
             is_visited: false,
@@ -178,6 +190,9 @@ impl Routes {
         // proxy, so it is only a fallback.
         let has_direct = self.nodes.values().any(|node| node.is_listed && node.health == Health::Well);
         let has_served = self.nodes.values().any(|node| matches!(node.health, Health::Well | Health::Unfit(_)));
+        let usable = self.nodes.values().filter(|node| node.health == Health::Well && (node.is_listed || !has_direct));
+        let near = usable.filter_map(Node::round_trip).min().map(|nearest| nearest + nearest / 2 + NEAR_SLACK);
+        let is_far = |node: &Node| node.round_trip().zip(near).is_some_and(|(round_trip, near)| round_trip > near);
         let mut lot = draw;
         let place = |(at, node): &(&NodeRef, &Node)| {
             lot = lot.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -186,7 +201,7 @@ impl Routes {
                     (node.health, has_direct && !node.is_listed, !node.leads, node.in_flight, false, lot >> 33)
                 }
                 Destination::Read => {
-                    (node.health, has_direct && !node.is_listed, false, node.in_flight, node.leads, lot >> 33)
+                    (node.health, has_direct && !node.is_listed, is_far(node), node.in_flight, node.leads, lot >> 33)
                 }
                 Destination::Given => (node.health, false, false, 0, false, at.0),
             }
@@ -246,6 +261,7 @@ impl Routes {
             // Skip probing, because the client can only ever use this one endpoint.
             return probes;
         }
+        let has_choice = !self.is_alone();
         for (at, node) in self.nodes.iter_mut().filter(|(_, node)| !node.is_visited) {
             match node.health {
                 Health::Unfit(due) | Health::Failed(due) | Health::Unproven(due) if due <= now => {
@@ -253,6 +269,10 @@ impl Routes {
                 }
                 Health::Well if self.has_list && !node.is_listed && !node.is_unknown && node.node_id == 0 => {
                     probes.push(Probe::Identify(*at));
+                }
+                // Measure a new node's distance right away.
+                Health::Well if has_choice && (1..SAMPLES).contains(&node.round_trips.len()) => {
+                    probes.push(Probe::Ask(*at));
                 }
                 _ => continue,
             }
@@ -338,6 +358,16 @@ impl Routes {
         }
     }
 
+    /// Records how long a node took to answer a probe.
+    pub(crate) fn measured(&mut self, at: NodeRef, round_trip: Duration) {
+        if let Some(node) = self.nodes.get_mut(&at) {
+            if node.round_trips.len() == SAMPLES {
+                node.round_trips.pop_front();
+            }
+            node.round_trips.push_back(round_trip);
+        }
+    }
+
     /// Records the ID that a node reported in response to a probe.
     pub(crate) fn identified(&mut self, at: NodeRef, node_id: u64) {
         if let Some(node) = self.nodes.get_mut(&at) {
@@ -366,6 +396,11 @@ impl Routes {
 }
 
 impl Node {
+    /// Returns `None` until the node has been measured often enough.
+    fn round_trip(&self) -> Option<Duration> {
+        self.round_trips.iter().min().copied().filter(|_| self.round_trips.len() == SAMPLES)
+    }
+
     fn is_proven(&self) -> bool {
         !matches!(self.health, Health::Unproven(_))
     }
@@ -720,5 +755,25 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn reads_go_to_the_nearest_healthy_nodes() {
+        let now = Instant::now();
+        let mut routes = Routes::new(["near", "also near", "far"].map(String::from), true);
+        for (at, micros) in [(1, 200), (2, 500), (3, 1200)] {
+            // The first probe includes the time to connect.
+            for micros in [9000, micros + 50, micros, micros + 2000] {
+                routes.measured(NodeRef(at), Duration::from_micros(micros));
+            }
+        }
+        let picked = |routes: &mut Routes| {
+            let picks = (0..20).filter_map(|draw| routes.pick(Destination::Read, &[], draw));
+            picks.map(|node| node.0).collect::<std::collections::BTreeSet<_>>()
+        };
+        assert_eq!(picked(&mut routes), [1, 2].into());
+        routes.saw(NodeRef(1), Ended::Failed, now);
+        routes.saw(NodeRef(2), Ended::Unfit, now);
+        assert_eq!(picked(&mut routes), [3].into());
     }
 }

@@ -1,6 +1,6 @@
 //! Checks that the READMEs and the run instructions in the examples match the code.
 
-#![allow(missing_docs, clippy::disallowed_methods)]
+#![allow(clippy::disallowed_methods)]
 
 use std::fs;
 use std::path::Path;

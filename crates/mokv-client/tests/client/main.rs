@@ -1,5 +1,8 @@
 //! Tests the client against a fake server with fault injection.
 
+mod documents;
+mod first_version;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::future::IntoFuture;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -121,6 +124,7 @@ impl Fake {
     /// Sets the server list that this server returns. The first address is reported as the leader.
     fn lists(&self, addresses: &[&str]) {
         let server = |(index, address): (usize, &&str)| Server {
+            zone: String::new(),
             id: format!("node-{index}"),
             rpc_addr: (*address).to_owned(),
             is_leader: index == 0,
