@@ -9,7 +9,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -59,6 +59,10 @@ impl AtomicFile {
         // Cleanup is best effort, because abandoned temporary files only waste disk space.
         drop(created.remove_leftovers());
         Ok(created)
+    }
+
+    pub(crate) fn is_terminal(&self) -> bool {
+        self.file.is_terminal()
     }
 
     /// Syncs the file and renames it to its final path, replacing any existing file.
@@ -182,15 +186,10 @@ fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Returns whether `found` is a temporary file name for `name`. Matches both `NAME.RANDOM.partial` and the legacy form
-/// `NAME.partial`.
+/// Returns whether `found` has the form `NAME.RANDOM.partial`. A plain `NAME.partial` may be the user's own file.
 fn is_temporary(found: &OsStr, name: &OsStr) -> bool {
     let middle = found.as_bytes().strip_prefix(name.as_bytes()).and_then(|rest| rest.strip_suffix(SUFFIX));
-    match middle {
-        Some([]) => true,
-        Some([b'.', random @ ..]) => random.len() == RANDOM_DIGITS && random.iter().all(u8::is_ascii_hexdigit),
-        _ => false,
-    }
+    matches!(middle, Some([b'.', random @ ..]) if random.len() == RANDOM_DIGITS && random.iter().all(u8::is_ascii_hexdigit))
 }
 
 #[cfg(test)]
@@ -245,8 +244,14 @@ mod tests {
     fn only_abandoned_temporary_files_are_removed() {
         let dir = tempfile::tempdir().expect("directory");
         let digits = "0123456789abcdef";
-        let leftovers = ["f.partial".to_owned(), format!("f.{digits}.partial")];
-        let others = [format!("g.{digits}.partial"), format!("f.{digits}"), "f.old.partial".into(), "f".into()];
+        let leftovers = [format!("f.{digits}.partial")];
+        let others = [
+            format!("g.{digits}.partial"),
+            format!("f.{digits}"),
+            "f.old.partial".into(),
+            "f.partial".into(),
+            "f".into(),
+        ];
         let long_ago = std::time::SystemTime::now() - LEFTOVER_AGE_MIN - Duration::from_secs(60);
         for name in leftovers.iter().chain(&others) {
             File::create(dir.path().join(name)).and_then(|file| file.set_modified(long_ago)).expect("create");

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use mokv_client::Error;
+use mokv_proto::phrases::{CANNOT_CONNECT, CONNECTION_LOST, METRICS_PORT};
 use rustix::process::Signal;
 
 /// The exit code table shown by `--help`. Scripts rely on these codes, so their meanings must not change.
@@ -18,15 +19,10 @@ Exit codes:
   5  rejected: a condition was not met, or the cluster's current state does not allow the request
 lock, elect and watch return the exit code of the command they run.";
 
-/// Part of the error message that the client returns when nothing is listening on the default endpoint.
-const DEFAULT_ENDPOINT_DOWN: &str = "127.0.0.1:8400: can't connect: ";
 const START_ONE: &str = "is a node running on this machine? Set --endpoints or MOKV_ENDPOINTS to connect to a remote cluster, or run `mokv dev` to start a local one";
 const ASK_OTHERS: &str = "list several nodes in --endpoints or MOKV_ENDPOINTS; only one of them needs to be reachable";
 const LOOK: &str = "run `mokv status` to see which nodes are ready. List all nodes in --endpoints or MOKV_ENDPOINTS so that commands can fail over";
 
-/// Part of the error message that the client returns when a node has just exited, or when the port does not speak
-/// HTTP/2 (e.g. the gossip port).
-const BROKEN: &str = "the connection was lost";
 const OTHER_PORT: &str = "run `mokv status` to see which nodes are ready, and check the port: by default, 8400 is for clients, 8401 is for gossip and 4000 is for metrics";
 
 /// By shell convention, a process killed by signal N has exit code 128 + N.
@@ -66,8 +62,9 @@ impl Failure {
     pub(crate) fn unavailable(message: impl Display) -> Self {
         let message = message.to_string();
         let hint = match &message {
-            message if message.contains(DEFAULT_ENDPOINT_DOWN) => START_ONE,
-            message if message.contains(BROKEN) || message.contains("the metrics port") => OTHER_PORT,
+            message if message.contains(&format!("127.0.0.1:8400: {CANNOT_CONNECT}")) => START_ONE,
+            // The connection is also lost on a port that does not speak HTTP/2, such as the gossip port.
+            message if message.contains(CONNECTION_LOST) || message.contains(METRICS_PORT) => OTHER_PORT,
             _ => LOOK,
         };
         Self { code: 4, message, hint: Some(hint) }
@@ -127,29 +124,22 @@ impl Failure {
         Self { message: format!("{}; {more}", self.message), ..self }
     }
 
-    /// Prints the error to standard error and returns the process exit code.
-    pub(crate) fn report(&self) -> ExitCode {
-        self.write_to(&mut io::stderr());
+    pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code)
     }
 
     /// Writes the error to `out`. The returned failure keeps only the exit code, so the message is not printed twice.
     pub(crate) fn report_to(self, out: &mut impl Write) -> Self {
-        self.write_to(out);
+        // Ignore write errors, because there is nowhere left to report them.
+        self.lines().for_each(|line| drop(out.write_all(format!("{line}\n").as_bytes())));
         Self::of_command(self.code)
     }
 
-    fn write_to(&self, out: &mut impl Write) {
-        if self.code == 0 {
-            return;
-        }
-        // Ignore write errors, because there is nowhere left to report them.
-        if !self.message.is_empty() {
-            drop(out.write_all(format!("error: {}\n", self.message).as_bytes()));
-        }
-        if let Some(hint) = self.hint {
-            drop(out.write_all(format!("hint: {hint}\n").as_bytes()));
-        }
+    /// Returns the error and the hint as they are printed.
+    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
+        let error = (!self.message.is_empty()).then(|| format!("error: {}", self.message));
+        let hint = self.hint.map(|hint| format!("hint: {hint}"));
+        error.into_iter().chain(hint).filter(|_| self.code != 0)
     }
 }
 
@@ -167,7 +157,7 @@ impl From<Error> for Failure {
             Error::OutcomeUnknown(_) => Self {
                 code: 4,
                 message: error.to_string(),
-                hint: Some("read the key to check whether the write succeeded, or retry if it is safe to apply twice"),
+                hint: Some("check whether the change took effect, or retry if it is safe to apply twice"),
             },
             Error::NotFound(_) | Error::Compacted { .. } => Self::not_found(error),
             Error::Refused(_)

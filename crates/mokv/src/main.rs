@@ -1,127 +1,59 @@
 //! The `mokv` binary, which contains the server, the command-line client and a local development cluster.
 //!
-//! Each subcommand has its own module with a clap argument struct and a `run` method. The shared modules are:
+//! A folder may import only from those below it:
 //!
-//! - Connection and read options: [`cluster_args`], [`endpoints`], [`range_args`], [`read_args`]
-//! - Input parsing: [`text`], [`words`], [`typography`]
-//! - Output formatting: [`output`], [`table`], [`answer`], [`pair`]
-//! - Errors and exit codes: [`exit`]
-//! - Child processes: [`child`], [`launch`], [`guard`], [`terminal`]
+//! | folder | job |
+//! |---|---|
+//! | [`commands`] | one file or folder for each command |
+//! | [`transfer`] | what import and export share |
+//! | [`logging`] | the server log and the audit log |
+//! | [`args`] | options that several commands share |
+//! | [`input`] | text, values and passwords from the user |
+//! | [`output`] | lines, tables and JSON |
+//! | [`process`] | child processes, signals and the terminal |
+//! | [`host`] | properties of this machine |
 
-mod answer;
+mod args;
 mod atomic_file;
-mod audit;
-mod auth;
-mod backup;
-mod bench;
-mod cert;
-mod cgroup;
-mod changes;
-mod check;
-mod child;
-mod cluster_args;
-mod command_line;
-mod completion;
-mod config;
-mod confirm;
-mod count;
-mod delete;
-mod dev;
-mod doctor;
-mod durations;
-mod elect;
-mod endpoints;
-mod etcd;
-mod exists;
+mod commands;
 mod exit;
-mod export;
-mod exported;
-mod facts;
-mod get;
-mod guard;
-mod history;
-mod import;
-mod incr;
-mod kubernetes;
-mod launch;
-mod lease;
-mod leave;
-mod list;
-mod lock;
-mod log_file;
-mod log_text;
-mod log_writer;
+mod host;
+mod input;
 mod logging;
-mod man;
-mod member;
-mod members;
-mod moment;
 mod output;
-mod pair;
-mod password;
-mod progress;
-mod range_args;
-mod read_args;
-mod recover;
-mod role;
+mod process;
+#[cfg(test)]
+mod reference;
 mod runtime;
-mod serve;
-mod servers;
-mod set;
-mod shell;
-mod signals;
-mod snapshot;
-mod state_dir;
-mod status;
-mod table;
-mod telemetry;
-mod terminal;
-mod text;
-mod top;
-mod ttl;
-mod txn;
-mod typography;
-mod undo;
-mod usage;
-mod user;
-mod value;
-mod watch;
-mod words;
+mod transfer;
 
 use std::env;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser};
 use mokv_server::environment::huge_pages;
 
+use args::command_line;
+use commands::{Command, serve};
 use exit::{EXIT_CODES, Failure};
 
 /// Use mimalloc, because the store makes many small allocations that are shared between threads. The system allocator
-/// is slow for this workload, especially in static builds. See docs/performance.md.
+/// is slow for this workload, especially in static builds. See docs/internals.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The version string. In release builds, it includes the commit hash provided by build.rs.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("MOKV_BUILT_FROM"));
 
-/// Help template that lists the subcommands last, so that the long list of server options does not push them off the
-/// screen.
-const COMMANDS_LAST: &str = "\
-{before-help}{about-with-newline}
-{usage-heading} {usage}
+/// The text of `mokv --help`.
+const OVERVIEW: &str = include_str!("commands/overview.txt");
 
-Options:
-{options}
-
-Commands:
-{subcommands}{after-help}";
-
-/// A distributed, strongly consistent, in-memory key-value store
+/// A replicated, strongly consistent, in-memory key-value store
 ///
 /// If no command is given, mokv runs a node, like `mokv serve`. Use `mokv dev` to run a local cluster.
 #[derive(Debug, Parser)]
 #[command(name = "mokv", version = VERSION, args_conflicts_with_subcommands = true)]
-#[command(after_help = EXIT_CODES, help_template = COMMANDS_LAST)]
+#[command(after_help = EXIT_CODES, override_help = OVERVIEW)]
 struct Cli {
     #[command(flatten)]
     serve: serve::ServeArgs,
@@ -130,67 +62,13 @@ struct Cli {
     command: Option<Command>,
 }
 
-#[derive(Debug, Subcommand)]
-enum Command {
-    Serve(serve::ServeArgs),
-    Dev(dev::DevArgs),
-    Get(get::GetArgs),
-    #[command(visible_alias = "put")]
-    Set(set::SetArgs),
-    #[command(visible_alias = "del")]
-    Delete(delete::DeleteArgs),
-    List(list::ListArgs),
-    Count(count::CountArgs),
-    Exists(exists::ExistsArgs),
-    History(history::HistoryArgs),
-    Incr(incr::IncrArgs),
-    #[command(visible_alias = "touch")]
-    Ttl(ttl::TtlArgs),
-    Txn(txn::TxnArgs),
-    Watch(watch::WatchArgs),
-    Lease(lease::LeaseArgs),
-    Lock(lock::LockArgs),
-    Elect(elect::ElectArgs),
-    Servers(servers::ServersArgs),
-    Status(status::StatusArgs),
-    Doctor(doctor::DoctorArgs),
-    Backup(backup::BackupArgs),
-    Restore(undo::UndoArgs),
-    Top(top::TopArgs),
-    Usage(usage::UsageArgs),
-    Member(member::MemberArgs),
-    Members(members::MembersArgs),
-    Leave(leave::LeaveArgs),
-    Snapshot(snapshot::SnapshotArgs),
-    Recover(recover::RecoverArgs),
-    Bench(bench::BenchArgs),
-    Import(import::ImportArgs),
-    Export(export::ExportArgs),
-    Cert(cert::CertArgs),
-    User(user::UserArgs),
-    Role(role::RoleArgs),
-    Auth(auth::AuthArgs),
-    Check(check::CheckArgs),
-    Shell(shell::ShellArgs),
-    Config(config::ConfigArgs),
-    Kubernetes(kubernetes::KubernetesArgs),
-    Completion(completion::CompletionArgs),
-    Man(man::ManArgs),
-    #[command(hide = true)]
-    Guard(guard::GuardArgs),
-    #[command(hide = true)]
-    Launch(launch::LaunchArgs),
-    /// Print the version and commit hash
-    Version,
-}
-
 fn main() -> ExitCode {
     huge_pages::turn_off();
     let command = Cli::command();
     let args = command_line::with_common_options_behind(env::args_os().collect(), &command);
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
-        Err(error) => return command_line::not_understood(error, &args, &command).report(),
+        Err(error) => return report(&command_line::not_understood(error, &args, &command)),
     };
     // Restore the huge page setting for subcommands such as `mokv lock`, because their child processes inherit it.
     if !matches!(cli.command, None | Some(Command::Serve(_))) {
@@ -198,68 +76,30 @@ fn main() -> ExitCode {
     }
     let runtime = match runtime::start() {
         Ok(runtime) => runtime,
-        Err(error) => return Failure::error(format!("can't start threads: {error}")).report(),
+        Err(error) => return report(&Failure::error(format!("can't start threads: {error}"))),
     };
     let ended = runtime.block_on(run(cli));
     // Do not wait for blocking tasks, because a read from standard input may never return.
     runtime.shutdown_background();
     match ended {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => report(&failure),
     }
 }
 
+/// Prints the error to standard error and returns the process's exit code.
+fn report(failure: &Failure) -> ExitCode {
+    failure.lines().for_each(output::note);
+    failure.exit_code()
+}
+
 async fn run(cli: Cli) -> Result<(), Failure> {
-    match cli.command.unwrap_or(Command::Serve(cli.serve)) {
-        // A user who runs `mokv` with no arguments may be looking for help, so mention `--help` if the server fails.
-        Command::Serve(args) if env::args_os().len() == 1 => args.run().await.map_err(|failure| {
-            failure.and("run `mokv --help` to list the commands, or `mokv shell` for an interactive prompt")
-        }),
-        Command::Serve(args) => args.run().await,
-        Command::Dev(args) => args.run().await,
-        Command::Get(args) => args.run().await,
-        Command::Set(args) => args.run().await,
-        Command::Delete(args) => args.run().await,
-        Command::List(args) => args.run().await,
-        Command::Count(args) => args.run().await,
-        Command::Exists(args) => args.run().await,
-        Command::History(args) => args.run().await,
-        Command::Incr(args) => args.run().await,
-        Command::Ttl(args) => args.run().await,
-        Command::Txn(args) => args.run().await,
-        Command::Watch(args) => args.run().await,
-        Command::Lease(args) => args.run().await,
-        Command::Lock(args) => args.run().await,
-        Command::Elect(args) => args.run().await,
-        Command::Servers(args) => args.run().await,
-        Command::Status(args) => args.run().await.map_err(Failure::of_status),
-        Command::Doctor(args) => args.run().await.map_err(Failure::of_status),
-        Command::Backup(args) => args.run().await.map_err(Failure::of_status),
-        Command::Restore(args) => args.run().await,
-        Command::Top(args) => args.run().await,
-        Command::Usage(args) => args.run().await,
-        Command::Member(args) => args.run().await,
-        Command::Members(args) => args.run().await,
-        Command::Leave(args) => args.run().await,
-        Command::Snapshot(args) => args.run().await,
-        Command::Recover(args) => args.run().await,
-        Command::Bench(args) => args.run().await,
-        Command::Import(args) => args.run().await,
-        Command::Export(args) => args.run().await,
-        Command::Cert(args) => args.run().await,
-        Command::User(args) => args.run().await,
-        Command::Role(args) => args.run().await,
-        Command::Auth(args) => args.run().await,
-        Command::Check(args) => args.run().await,
-        Command::Shell(args) => args.run(Cli::command()).await,
-        Command::Config(args) => args.run().await,
-        Command::Kubernetes(args) => args.run().await,
-        Command::Completion(args) => args.run(Cli::command()),
-        Command::Man(args) => args.run(Cli::command()),
-        Command::Guard(args) => args.run().await,
-        Command::Launch(args) => args.run(),
-        Command::Version => Ok(output::line(format_args!("mokv {VERSION}"))?),
-    }
+    let ended = cli.command.unwrap_or(Command::Serve(cli.serve)).run(Cli::command).await;
+    // A user who runs `mokv` with no arguments may be looking for help, so mention `--help` if the server fails.
+    ended.map_err(|failure| match env::args_os().len() {
+        1 => failure.and("run `mokv --help` to list the commands, or `mokv shell` for an interactive prompt"),
+        _ => failure,
+    })
 }
 
 #[cfg(test)]
@@ -269,5 +109,19 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn overview_fits_on_one_screen_and_names_every_command_once() {
+        assert!(OVERVIEW.lines().count() <= 24 && OVERVIEW.lines().all(|line| line.chars().count() <= 80));
+        let rows = OVERVIEW.lines().filter_map(|line| line.strip_prefix("  ").or(line.strip_prefix("Tools: ")));
+        let mut listed: Vec<_> =
+            rows.filter_map(|row| row.split("  ").next()).flat_map(|row| row.split(", ")).collect();
+        let cli = Cli::command();
+        let mut visible: Vec<_> =
+            cli.get_subcommands().filter(|command| !command.is_hide_set()).map(clap::Command::get_name).collect();
+        listed.sort_unstable();
+        visible.sort_unstable();
+        assert_eq!(listed, visible);
     }
 }

@@ -5,6 +5,7 @@
 //! Rounds alternate between the two, so that other load on the machine affects both. Compare the ratios.
 //!
 //! - `--client` only compares the Rust client with plain unary calls.
+//! - `--cache` only measures reads from the Rust client's cache.
 //! - `--secure` only measures the cost of TLS and permissions.
 //! - `--in-flight 256`, `--value-bytes 16` and `--nodes 1` change the load and the cluster size.
 
@@ -14,12 +15,17 @@ mod cluster;
 mod echo;
 mod load;
 mod secure;
+#[allow(dead_code, reason = "the benchmark uses only some of the helpers")]
+#[path = "../../tests/support/mod.rs"]
+mod support;
 
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use self::cluster::{Cluster, Killed, free_ports};
+use self::cluster::Cluster;
 use self::load::{Beside, CONNECTIONS, KEYS, Load, Operation};
+use self::support::child::Killed;
+use self::support::ports::free_port;
 
 const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 
@@ -51,6 +57,9 @@ fn main() {
             return secure::compare(&load, nodes).await;
         }
         let cluster = Cluster::start(nodes, &[]).await;
+        if has("--cache") {
+            return measure_cache(&cluster, &load).await;
+        }
         if !has("--client") {
             compare_with_echo(&cluster, &load).await;
         }
@@ -58,15 +67,39 @@ fn main() {
     });
 }
 
+/// Reads all keys from a cache in turn, while another client overwrites up to 1,000 of them a second.
+async fn measure_cache(cluster: &Cluster, load: &Load) {
+    let (writer, keys): (_, Vec<_>) = (cluster.client(), (0..KEYS).map(|number| format!("cached/{number}")).collect());
+    let writes = keys.iter().map(|key| writer.set(key, load.value.clone()).into_future());
+    futures_util::future::try_join_all(writes).await.expect("set");
+    let cache = cluster.client().cache("cached/", Duration::from_secs(1)).await.expect("cache");
+    let (written, value) = (keys.clone(), load.value.clone());
+    tokio::spawn(async move {
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        for key in written.iter().cycle() {
+            ticks.tick().await;
+            writer.set(key, value.clone()).await.expect("set");
+        }
+    });
+    for _ in 0..load.rounds {
+        let (began, mut reads) = (Instant::now(), 0);
+        while began.elapsed() < load.length {
+            for key in &keys {
+                cache.get(key).await.expect("get").expect("the key");
+            }
+            reads += keys.len();
+        }
+        println!("{} ns for a read from the cache", began.elapsed().as_nanos() / reads as u128);
+    }
+}
+
 async fn compare_with_echo(cluster: &Cluster, load: &Load) {
-    let [port] = free_ports();
+    let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let _echo = Killed(
+    let _echo = Killed::spawn(
         Command::new(std::env::current_exe().expect("path"))
             .args(["--echo", &address, "--value-bytes", &load.value.len().to_string()])
-            .stdin(Stdio::null())
-            .spawn()
-            .expect("echo"),
+            .stdin(Stdio::null()),
     );
     println!("{:<22}{:>10}{:>14}{:>14}{:>9}", "", "in flight", "mökv /s", "echo /s", "ratio");
     for (role, target) in [("leader", &cluster.leader), ("follower", &cluster.follower)] {

@@ -10,10 +10,10 @@ use clap::Args;
 use mokv_client::{Client, ClientTls, TlsFiles};
 use mokv_tls::NODE_NAME;
 
-use crate::durations::parse_timeout;
-use crate::endpoints::Endpoints;
+use crate::args::durations::parse_timeout;
+use crate::args::endpoints::Endpoints;
 use crate::exit::Failure;
-use crate::password;
+use crate::input::password;
 
 const ENDPOINTS: &str = "127.0.0.1:8400";
 const TIMEOUT: &str = "10s";

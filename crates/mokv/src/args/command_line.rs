@@ -6,7 +6,7 @@ use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::exit::Failure;
-use crate::typography::DASHES;
+use crate::input::typography::DASHES;
 
 /// Options shared by all client commands. They may also be given before the subcommand.
 const COMMON: [&str; 2] = ["--endpoints", "--timeout"];
@@ -18,9 +18,8 @@ const COMMON: [&str; 2] = ["--endpoints", "--timeout"];
 const WRITES: [&str; 4] = ["set", "delete", "incr", "ttl"];
 
 /// Maps command names from other key-value stores and from Unix shells to their `mokv` equivalents.
-const OTHER_NAMES: [(&str, &str); 36] = [
+const OTHER_NAMES: [(&str, &str); 34] = [
     ("agent", "serve"),
-    ("backup", "snapshot save FILE"),
     ("cat", "get"),
     ("dbsize", "count"),
     ("decr", "incr KEY -1"),
@@ -44,7 +43,6 @@ const OTHER_NAMES: [(&str, &str); 36] = [
     ("psubscribe", "watch --prefix PREFIX"),
     ("pttl", "ttl"),
     ("remove", "delete"),
-    ("restore", "snapshot restore FILE"),
     ("rm", "delete"),
     ("run", "serve"),
     ("scan", "list"),
@@ -87,14 +85,14 @@ pub(crate) fn not_understood(mut error: clap::Error, args: &[OsString], cli: &Co
     // Build the command tree so that subcommands have their full names, e.g. `mokv lease grant`.
     cli.build();
     let command = named_command(args, &cli);
-    let written = WRITES.contains(&command.get_name()) && args.len() > 3;
+    let name = command.get_bin_name().unwrap_or_default();
+    let written = WRITES.contains(&command.get_name()) && args.len() > name.split(' ').count() + 1;
     match (error.kind(), error.get(ContextKind::InvalidSubcommand), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::DisplayHelp, ..) if written => {
             let asked = args.iter().rfind(|arg| is_help(arg)).map(|arg| arg.to_string_lossy()).unwrap_or_default();
-            let name = command.get_name();
-            let value = if name == "set" { " --value" } else { " --" };
+            let value = if name == "mokv set" { " --value" } else { " --" };
             return Failure::usage(format!(
-                "{asked} is ambiguous here, so nothing was written. To pass it as data, use `mokv {name}{value} {asked}`. For help, run `mokv {name} --help`"
+                "{asked} is ambiguous here, so nothing was written. To pass it as data, use `{name}{value} {asked}`. For help, run `{name} --help`"
             ));
         }
         (_, Some(ContextValue::String(typed)), _) => {
@@ -157,7 +155,7 @@ mod tests {
 
     fn cli() -> Command {
         let with_endpoints = |name: &'static str| Command::new(name).arg(Arg::new("endpoints").long("endpoints"));
-        let lease = Command::new("lease").subcommand(with_endpoints("grant"));
+        let lease = Command::new("lease").subcommand(with_endpoints("grant")).subcommand(Command::new("ttl"));
         Command::new("mokv").subcommand(with_endpoints("get")).subcommand(lease).subcommand(Command::new("set"))
     }
 
@@ -186,6 +184,8 @@ mod tests {
         let told = |line: &str| not_understood(error(), &args(line), &cli()).to_string();
         assert!(told("mokv set note --help").contains("mokv set --value --help"));
         assert_eq!(told("mokv set --help"), "");
+        assert_eq!(told("mokv lease ttl --help"), "");
+        assert!(told("mokv lease ttl 7 --help").contains("run `mokv lease ttl --help`"));
         assert_eq!(told("mokv get note --help"), "");
     }
 

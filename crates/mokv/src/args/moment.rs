@@ -59,7 +59,7 @@ fn parse_any(text: &str, now: DateTime<Local>) -> Result<u64, String> {
     ))
 }
 
-/// Returns whether every moment that has the local time `civil` is after `now`.
+/// Returns whether the local time `civil` is in the future. If it occurs twice, the first occurrence counts.
 fn is_yet_to_come(civil: NaiveDateTime, now: DateTime<Local>) -> bool {
     match Local.from_local_datetime(&civil) {
         MappedLocalTime::Ambiguous(one, other) => one.min(other) > now,

@@ -32,10 +32,34 @@ impl RangeArgs {
         Some(&self.prefix[..]).filter(|prefix| prefix.ends_with(char::is_alphanumeric))
     }
 
+    /// Returns the prefix, quoted for a shell. Returns `None` if a start or an end narrows the range.
+    pub(crate) fn quoted_prefix(&self) -> Option<String> {
+        (self.start.is_empty() && self.end.is_empty()).then(|| shell_word(&self.prefix))
+    }
+
+    /// Returns the options that select this range, for use in a suggested command. Each begins with a space.
+    pub(crate) fn options(&self) -> String {
+        let mut options = String::new();
+        for (name, value) in [("prefix", &self.prefix), ("start", &self.start), ("end", &self.end)] {
+            if !value.is_empty() {
+                // After a space, a value that begins with a dash would be read as an option.
+                let separator = if value.starts_with('-') { '=' } else { ' ' };
+                options.push_str(&format!(" --{name}{separator}{}", shell_word(value)));
+            }
+        }
+        options
+    }
+
     /// Returns `true` if no prefix or bounds were given, so the range covers all keys.
     pub(crate) fn is_all(&self) -> bool {
         self.prefix.is_empty() && self.start.is_empty() && self.end.is_empty()
     }
+}
+
+/// Quotes `word` for a POSIX shell, unless it needs no quotes.
+fn shell_word(word: &str) -> String {
+    let is_bare = !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "_-./:@%+,".contains(c));
+    if is_bare { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
 }
 
 /// Key range options for commands that also accept the prefix as a positional argument.
@@ -53,9 +77,23 @@ impl PrefixArgs {
     pub(crate) fn range(self) -> KeyRange {
         let Self { argument, mut range } = self;
         if argument.as_ref().is_some_and(|prefix| prefix.ends_with('*')) {
-            note(format_args!("prefixes do not support wildcards, so * is matched literally"));
+            note("prefixes do not support wildcards, so * is matched literally");
         }
         range.prefix = argument.unwrap_or(range.prefix);
         range.range()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_can_be_pasted_into_a_shell() {
+        let range = RangeArgs { prefix: "it's a/".into(), start: "-1".into(), end: String::new() };
+        assert_eq!(range.options(), r" --prefix 'it'\''s a/' --start=-1");
+        let all = RangeArgs { prefix: String::new(), start: String::new(), end: String::new() };
+        assert_eq!((all.options().as_str(), all.quoted_prefix().as_deref()), ("", Some("''")));
+        assert_eq!(range.quoted_prefix(), None);
     }
 }

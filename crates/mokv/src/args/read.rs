@@ -8,13 +8,12 @@ use mokv_server::server::config::parse_duration;
 
 use crate::exit::Failure;
 
-/// Consistency level of a read. The deprecated `lease` level is still accepted, so that scripts written for the older
-/// release `ccf250a` keep working.
+/// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Level {
     /// Includes every write that was acknowledged before the request
     Linearizable,
-    /// Deprecated alias for linearizable
+    /// Like linearizable, but a leader with a read lease answers at once. This relies on the nodes' clocks
     Lease,
     /// Reads the contacted node's local state, which may be stale
     Local,

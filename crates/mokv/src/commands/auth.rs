@@ -5,10 +5,10 @@ use mokv_client::Client;
 use mokv_client::messages::{AccessChange, AccessMode};
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::commands::role::Entry;
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput, note};
-use crate::role::Entry;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,9 +60,7 @@ impl AuthArgs {
                 client.change_access(AccessChange::SetMode(mode.into())).await?;
                 let rules = client.access_rules().await?;
                 if !rules.users.iter().any(|user| user.roles.iter().any(|role| role == "root")) {
-                    note(format_args!(
-                        "no user has the root role, so administering the cluster now requires a node certificate"
-                    ));
+                    note("no user has the root role, so administering the cluster now requires a node certificate");
                 }
                 Ok(())
             }
@@ -87,11 +85,7 @@ struct Status<'a> {
 
 async fn status(client: &Client, format: TableFormat) -> Result<(), Failure> {
     let who = client.who_am_i().await?;
-    let permissions = match who.mode() {
-        AccessMode::Off => "off",
-        AccessMode::ReportOnly => "report-only",
-        AccessMode::On => "on",
-    };
+    let permissions = who.mode().name();
     let may: Vec<_> = who.permissions.iter().map(Entry::of).collect();
     if format == TableFormat::Json {
         let (user, is_node, roles) = (&*who.user, who.is_node, &*who.roles);
@@ -105,5 +99,5 @@ async fn status(client: &Client, format: TableFormat) -> Result<(), Failure> {
     };
     let may = if is_root { "everything".to_owned() } else { Entry::in_words(&may) };
     let row = [permissions.to_owned(), user.to_owned(), who.roles.join(","), may];
-    Ok(output::rows(["PERMISSIONS", "YOU ARE", "ROLES", "YOU MAY"], &[row], format)?)
+    Ok(output::rows(["PERMISSIONS", "USER", "ROLES", "ACCESS"], &[row], format)?)
 }

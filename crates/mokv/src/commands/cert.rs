@@ -52,7 +52,7 @@ enum CertCommand {
         next: bool,
 
         #[command(flatten)]
-        place: Place,
+        place: CaDir,
     },
     /// Create a directory with the certificate and keys for a node
     CreateNode {
@@ -68,7 +68,7 @@ enum CertCommand {
         tls_node_name: String,
 
         #[command(flatten)]
-        place: Place,
+        place: CaDir,
     },
     /// Create a directory with the certificate and key for a user
     CreateClient {
@@ -76,7 +76,7 @@ enum CertCommand {
         user: String,
 
         #[command(flatten)]
-        place: Place,
+        place: CaDir,
     },
     /// Show the details of a certificate
     Show {
@@ -91,7 +91,7 @@ enum CertCommand {
 
 /// The `--dir` option, which gives the location of the CA files.
 #[derive(Debug, Args)]
-struct Place {
+struct CaDir {
     /// Directory that contains the CA files. Each node and user gets a subdirectory
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use clap::Args;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
 use crate::output;
 
@@ -26,7 +26,7 @@ impl CheckArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         let began = Instant::now();
-        let key = format!("mokv-check/{}-{}", crate::serve::host().hostname, std::process::id());
+        let key = format!("mokv-check/{}-{}", crate::host::host().hostname, std::process::id());
         let value = format!("{:?}", std::time::SystemTime::now());
         client.set(&key, value.clone()).await?;
         let found = client.get(&key).await?;

@@ -8,9 +8,9 @@ use mokv_server::server::config::{Config, Effective, KeySource};
 use mokv_server::server::{check_tls, gossip_key};
 use serde::Serialize;
 
+use crate::commands::serve::NodeArgs;
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput, note};
-use crate::serve::NodeArgs;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,11 +3,11 @@
 use clap::Args;
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::PrefixArgs;
+use crate::args::read::{ReadArgs, level_name, with_read_args};
 use crate::exit::Failure;
 use crate::output::{self, ResultOutput};
-use crate::range_args::PrefixArgs;
-use crate::read_args::{ReadArgs, level_name, with_read_args};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,14 +3,14 @@
 use std::io::{self, Write};
 
 use clap::Args;
-use mokv_client::{Client, DeleteResult, KeyRange};
+use mokv_client::{Client, DeleteResult, KeyRange, Txn, TxnOp, TxnResult};
 
-use crate::answer::{DeleteAnswer, DeleteRangeAnswer, deleted_keys};
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::RangeArgs;
 use crate::exit::Failure;
+use crate::output::answer::{DeleteAnswer, DeleteRangeAnswer, deleted_keys};
+use crate::output::pair::{for_stdout, line_key, line_key_of};
 use crate::output::{self, ResultOutput, TableFormat, note};
-use crate::pair::{for_stdout, line_key_of};
-use crate::range_args::RangeArgs;
 
 /// Maximum number of deleted keys to scan for accidental prefix matches, such as `users/10` for the prefix `users/1`.
 const SCANNED_KEYS_MAX: u64 = 1000;
@@ -18,21 +18,22 @@ const SCANNED_KEYS_MAX: u64 = 1000;
 const EXAMPLES: &str = "\
 Examples:
   mokv delete greeting
+  mokv delete users/1 users/2
   mokv delete config --if-revision 12            exit with code 5 if the key has changed
   mokv delete --prefix sessions/ --dry-run       preview which keys would be deleted
   mokv delete --prefix sessions/                 delete the keys and print the count
   mokv delete --all";
 
-/// Delete a key, or atomically delete a range of keys
+/// Delete a key, or atomically delete several keys or a range
 ///
 /// Deleting a key that does not exist prints a notice and succeeds. If a condition such as --if-revision is not met,
 /// nothing is deleted and the exit code is 5.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DeleteArgs {
-    /// Key to delete
-    #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
-    key: Option<String>,
+    /// Keys to delete. Unlike in etcdctl, a second key is not the end of a range
+    #[arg(id = "key", value_name = "KEY", conflicts_with_all = ["prefix", "start", "end", "all"])]
+    keys: Vec<String>,
 
     #[command(flatten)]
     range: RangeArgs,
@@ -69,19 +70,39 @@ impl DeleteArgs {
         // Do not retry if the response is lost. Safe retries need a session on the cluster, which is not worth opening
         // for a single write.
         let client = self.cluster.client()?.at_most_once();
-        if self.key.is_none() && self.range.is_all() && !self.all {
+        if self.keys.is_empty() && self.range.is_all() && !self.all {
             return Err(Failure::usage("specify the keys to delete with KEY, --prefix, --start, --end or --all"));
         }
-        if self.dry_run {
-            return self.show(&client).await;
+        if self.keys.len() > 1 && (self.if_present || self.if_revision.is_some() || self.previous) {
+            return Err(Failure::usage(
+                "--if-present, --if-revision and --previous take one key. For several, use `mokv txn`",
+            ));
         }
-        match self.key.take() {
-            Some(key) => self.delete_key(&client, &key).await,
-            None => self.delete_range(&client).await,
+        self.keys.sort();
+        self.keys.dedup();
+        match &self.keys[..] {
+            _ if self.dry_run => self.show(&client).await,
+            [] => self.delete_range(&client).await,
+            [key] => self.delete_key(&client, key).await,
+            _ => self.delete_keys(&client).await,
         }
     }
 
-    async fn delete_key(self, client: &Client, key: &str) -> Result<(), Failure> {
+    async fn delete_keys(&self, client: &Client) -> Result<(), Failure> {
+        let txn = self.keys.iter().fold(Txn::new(), |txn, key| txn.then(TxnOp::delete(key)));
+        let answer = client.txn(txn).await.map_err(Failure::of_write)?;
+        let mut deleted = 0;
+        for (key, result) in self.keys.iter().zip(&answer.results) {
+            match result {
+                TxnResult::Delete(done) if done.existed => deleted += 1,
+                _ => note(format_args!("there was no key {}", line_key(key))),
+            }
+        }
+        let answer = DeleteRangeAnswer { deleted, revision: answer.revision };
+        Ok(output::answer(self.output.format, deleted_keys(deleted), &answer)?)
+    }
+
+    async fn delete_key(&self, client: &Client, key: &str) -> Result<(), Failure> {
         let mut delete = client.delete(key);
         if self.if_present {
             delete = delete.if_present();
@@ -102,7 +123,7 @@ impl DeleteArgs {
         refusal.map_or(Ok(()), Err)
     }
 
-    async fn delete_range(self, client: &Client) -> Result<(), Failure> {
+    async fn delete_range(&self, client: &Client) -> Result<(), Failure> {
         let deleted = client.delete_range(self.range.range()).await.map_err(Failure::of_write)?;
         let plain = deleted_keys(deleted.deleted);
         output::answer(self.output.format, format_args!("{plain}"), &DeleteRangeAnswer::from(deleted))?;
@@ -112,31 +133,36 @@ impl DeleteArgs {
         Ok(())
     }
 
-    /// Prints a hint on how to read the deleted keys at revision `before`. Also warns if the prefix may have matched
-    /// more keys than intended.
+    /// Prints how to read and restore the deleted keys as of revision `before`. Also warns if the prefix may have
+    /// matched more keys than intended.
     async fn explain(&self, client: &Client, before: u64) {
         if let Some(prefix) = self.range.open_prefix()
             && let Some(longer) = longer_word(client, prefix, before).await
         {
             note(format_args!("the prefix {prefix} also matched {longer}, which was deleted too"));
         }
-        note(format_args!(
-            "you can still read the deleted keys with `mokv list --revision {before}` until that revision is compacted"
-        ));
+        let range = self.range.options();
+        note(format_args!("to read the deleted keys until they are compacted: `mokv list{range} --revision {before}`"));
+        // `mokv restore` takes only a prefix. With a wider range, it could bring back keys that were deleted later.
+        if let Some(prefix) = self.range.quoted_prefix() {
+            note(format_args!(
+                "to bring them back from a continuous backup: `mokv restore --prefix={prefix} --revision={before}`"
+            ));
+        }
     }
 
     async fn show(&self, client: &Client) -> Result<(), Failure> {
-        let range = match &self.key {
-            Some(key) => KeyRange::all().from(key).before(format!("{key}\0")),
-            None => self.range.range(),
-        };
-        let mut list = client.list(range).keys_only().await?;
+        let only = |key: &String| KeyRange::all().from(key).before(format!("{key}\0"));
+        let ranges = if self.keys.is_empty() { vec![self.range.range()] } else { self.keys.iter().map(only).collect() };
         let mut count = 0_u64;
-        while let Some(pair) = list.next().await? {
-            output::line(format_args!("{}", line_key_of(&pair)))?;
-            count += 1;
+        for range in ranges {
+            let mut list = client.list(range).keys_only().await?;
+            while let Some(pair) = list.next().await? {
+                output::line(line_key_of(&pair))?;
+                count += 1;
+            }
         }
-        note(format_args!("dry run: {count} key(s) would be deleted"));
+        note(format_args!("dry run: {} would be deleted", output::counted(count, "key")));
         Ok(())
     }
 }
@@ -147,8 +173,9 @@ async fn longer_word(client: &Client, prefix: &str, revision: u64) -> Option<Str
     let keys = client.list(KeyRange::prefix(prefix)).keys_only().limit(SCANNED_KEYS_MAX).at_revision(revision);
     let mut keys = keys.await.ok()?;
     while let Some(pair) = keys.next().await.ok()? {
-        if pair.key[prefix.len()..].starts_with(char::is_alphanumeric) {
-            return Some(pair.key);
+        let key = if pair.key_bytes.is_empty() { pair.key.as_bytes() } else { &pair.key_bytes };
+        if String::from_utf8_lossy(key.strip_prefix(prefix.as_bytes())?).starts_with(char::is_alphanumeric) {
+            return Some(line_key_of(&pair).into_owned());
         }
     }
     None
@@ -157,10 +184,10 @@ async fn longer_word(client: &Client, prefix: &str, revision: u64) -> Option<Str
 fn print_plain(deleted: &DeleteResult) -> io::Result<()> {
     if deleted.ok {
         let what = if deleted.existed { "deleted" } else { "there was no such key" };
-        output::line(format_args!("{what}"))?;
+        output::line(what)?;
     }
     if let Some(previous) = &deleted.previous {
-        let mut out = io::stdout().lock();
+        let mut out = output::stdout();
         out.write_all(&for_stdout(&previous.value))?;
         out.write_all(b"\n")?;
         out.flush()?;

@@ -1,11 +1,11 @@
-//! The deprecated `mokv servers` command. It remains so that scripts written for the older release `ccf250a` keep
-//! working.
+//! `mokv servers` and `mokv members`. Both are replaced by `mokv member list`, and remain so that scripts keep working.
 
 use clap::Args;
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::output::members::print_nodes;
 use crate::output::{self, TableFormat, TableOutput};
 
 /// Deprecated: use `mokv member list`
@@ -50,5 +50,22 @@ impl ServersArgs {
             [server.id, server.rpc_addr, role.to_owned()]
         });
         Ok(output::rows(["NAME", "ADDRESS", "ROLE"], &rows.collect::<Vec<_>>(), self.output.format)?)
+    }
+}
+
+/// Deprecated: use `mokv member list`
+#[derive(Debug, Args)]
+#[command(hide = true)]
+pub(crate) struct MembersArgs {
+    #[command(flatten)]
+    output: TableOutput,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+impl MembersArgs {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        print_nodes(&self.cluster.client()?, self.output.format).await
     }
 }

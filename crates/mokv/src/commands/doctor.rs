@@ -4,9 +4,11 @@ use clap::Args;
 use mokv_client::messages::{DiagnoseResponse, Finding, Severity};
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::output::wrap::wrap;
 use crate::output::{self, ValueFormat, ValueOutput};
+use crate::process::terminal;
 
 const EXIT: &str = "\
 Exit codes: 0 if the cluster is healthy, 1 if a problem needs attention, 4 if no node is reachable.
@@ -48,17 +50,9 @@ struct FindingJson {
 
 impl From<Finding> for FindingJson {
     fn from(finding: Finding) -> Self {
-        let severity = severity_name(finding.severity());
+        let severity = finding.severity().name();
         let Finding { kind, summary, evidence, commands, nodes, .. } = finding;
         Self { kind, severity, summary, evidence, commands, nodes }
-    }
-}
-
-pub(crate) fn severity_name(severity: Severity) -> &'static str {
-    match severity {
-        Severity::Info => "info",
-        Severity::Warning => "warning",
-        Severity::Critical => "critical",
     }
 }
 
@@ -67,7 +61,7 @@ impl DoctorArgs {
         let diagnosis = self.cluster.client()?.diagnose().await?;
         let open = diagnosis.findings.iter().filter(|finding| finding.severity() != Severity::Info).count();
         match self.output.format {
-            ValueFormat::Plain => output::text(&report(&diagnosis))?,
+            ValueFormat::Plain => output::text(&report(&diagnosis, terminal::width()))?,
             ValueFormat::Json => {
                 let DiagnoseResponse { findings, voters, tolerates, .. } = diagnosis;
                 let findings = findings.into_iter().map(FindingJson::from).collect();
@@ -82,29 +76,35 @@ impl DoctorArgs {
     }
 }
 
-/// Describes the cluster's fault tolerance, e.g. `3 voters: 1 may fail`.
-pub(crate) fn redundancy(diagnosis: &DiagnoseResponse) -> String {
+/// Describes the cluster's fault tolerance, e.g. `3 voters: the cluster can tolerate 1 failure`. Scripts may depend on
+/// the shorter wording that a pipe gets.
+pub(crate) fn redundancy(diagnosis: &DiagnoseResponse, on_terminal: bool) -> String {
     let DiagnoseResponse { findings, voters, tolerates, .. } = diagnosis;
     let voters = format!("{voters} voter{}", if *voters == 1 { "" } else { "s" });
     if findings.iter().any(|finding| finding.kind == "no_leader") {
-        return format!("{voters}, no leader: writes wait");
+        let effect = if on_terminal { "writes are blocked until one is elected" } else { "writes wait" };
+        return format!("{voters}, no leader: {effect}");
     }
     match tolerates {
+        0 if on_terminal => format!("{voters}: the cluster can't tolerate a failure"),
+        _ if on_terminal => format!("{voters}: the cluster can tolerate {}", output::counted(tolerates, "failure")),
         0 => format!("{voters}: none may fail"),
         tolerates => format!("{voters}: {tolerates} may fail"),
     }
 }
 
-/// Formats a diagnosis as a summary line followed by one paragraph per finding.
-fn report(diagnosis: &DiagnoseResponse) -> String {
+/// Formats a diagnosis as a summary line followed by one paragraph per finding. `width` is the width of the
+/// terminal, or `None` for a pipe. Commands are not wrapped, so that they can be copied.
+fn report(diagnosis: &DiagnoseResponse, width: Option<usize>) -> String {
     let findings = &diagnosis.findings;
-    let mut text = format!("{}\n", redundancy(diagnosis));
+    let mut text = format!("{}\n", redundancy(diagnosis, width.is_some()));
     if findings.is_empty() {
-        text.push_str("No findings\n");
+        text.push_str(if width.is_some() { "No problems found\n" } else { "No findings\n" });
     }
     for finding in findings {
-        text.push_str(&format!("\n{}: {}\n", severity_name(finding.severity()), finding.summary));
-        finding.evidence.iter().for_each(|line| text.push_str(&format!("  {line}\n")));
+        text.push('\n');
+        text.push_str(&wrap(&format!("{}: ", finding.severity().name()), &finding.summary, 4, width));
+        finding.evidence.iter().for_each(|line| text.push_str(&wrap("  ", line, 4, width)));
         finding.commands.iter().for_each(|command| text.push_str(&format!("  $ {command}\n")));
     }
     text
@@ -125,12 +125,16 @@ mod tests {
         };
         let diagnosis = DiagnoseResponse { findings: vec![silent], voters: 3, ..DiagnoseResponse::default() };
         assert_eq!(
-            report(&diagnosis),
+            report(&diagnosis, None),
             "3 voters: none may fail\n\nwarning: node-3 does not answer\n  the leader heard from it 9 s ago\n  $ mokv member remove node-3\n"
         );
         assert_eq!(
-            report(&DiagnoseResponse { voters: 1, ..Default::default() }),
+            report(&DiagnoseResponse { voters: 1, ..Default::default() }, None),
             "1 voter: none may fail\nNo findings\n"
+        );
+        assert_eq!(
+            report(&diagnosis, Some(30)),
+            "3 voters: the cluster can't tolerate a failure\n\nwarning: node-3 does not\n    answer\n  the leader heard from it 9 s\n    ago\n  $ mokv member remove node-3\n"
         );
     }
 }

@@ -4,17 +4,18 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use mokv_client::{Election, Error, Leader, LeaderGuard};
+use mokv_client::{Election, Error, Leader};
 use mokv_server::server::config::parse_duration;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::child::{ChildSignals, Run};
-use crate::cluster_args::ClusterArgs;
+use super::hold::{Hold, Token};
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::input::value;
+use crate::output::pair::{Key, Pair, readable};
 use crate::output::{self, ResultOutput, TableFormat};
-use crate::pair::{Key, Pair, readable};
-use crate::value;
+use crate::process::child::ChildSignals;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,8 +24,8 @@ Examples:
   mokv elect scheduler --observe                        print the leader whenever it changes
   mokv elect scheduler --leader                         print the current leader (exit code 3 if there is none)
 
-The command receives MOKV_ELECTION_KEY and MOKV_ELECTION_TOKEN in its environment. If leadership is
-about to be lost, the command and its child processes are sent SIGTERM, followed by SIGKILL before
+The command receives MOKV_ELECTION_KEY and MOKV_ELECTION_TOKEN in its environment. If leadership is \
+about to be lost, the command and its child processes are sent SIGTERM, followed by SIGKILL before \
 another candidate can take over. mokv then exits with code 5.";
 
 /// Join a leader election and run a command as the leader, or observe the election
@@ -59,13 +60,6 @@ pub(crate) struct ElectArgs {
 
     #[command(flatten)]
     cluster: ClusterArgs,
-}
-
-/// The election key and fencing token, printed after winning an election.
-#[derive(Debug, Serialize)]
-struct Held<'a> {
-    key: &'a str,
-    token: u64,
 }
 
 /// JSON output for the current leader of an election.
@@ -103,20 +97,15 @@ impl ElectArgs {
             () = signals.end() => return Err(Failure::error("interrupted while waiting to become the leader")),
             leadership = election.campaign(value).ttl(self.ttl) => leadership?,
         };
-        let lost = || Failure::refused(format!("lost leadership of election {}", self.name));
-        let ended = if self.command.is_empty() {
-            print_held(&leadership, self.output.format)?;
-            tokio::select! {
-                biased;
-                () = signals.end() => Ok(()),
-                () = leadership.lost() => Err(lost()),
-            }
-        } else {
-            let token = leadership.token().to_string();
-            let variables = vec![("MOKV_ELECTION_KEY", leadership.key().into()), ("MOKV_ELECTION_TOKEN", token.into())];
-            let run = Run { command: &self.command, variables, stdin: None };
-            run.while_held(&leadership, self.ttl, &mut signals).await.and_then(|ended| ended.ok_or_else(lost))
+        let hold = Hold {
+            command: &self.command,
+            variables: ["MOKV_ELECTION_KEY", "MOKV_ELECTION_TOKEN"],
+            ttl: self.ttl,
+            format: self.output.format,
+            lost: format!("lost leadership of election {}", self.name),
         };
+        let ended =
+            hold.run(&leadership, Token { key: leadership.key(), token: leadership.token() }, &mut signals).await;
         let resigned = timeout(self.ttl, leadership.resign()).await.unwrap_or(Ok(()));
         ended.and(resigned.map_err(Failure::from))
     }
@@ -133,16 +122,11 @@ impl ElectArgs {
     }
 }
 
-fn print_held(leadership: &LeaderGuard, format: TableFormat) -> Result<(), Failure> {
-    let held = Held { key: leadership.key(), token: leadership.token() };
-    Ok(output::answer(format, format_args!("{}\t{}", held.key, held.token), &held)?)
-}
-
 /// Prints the election's leader on one line. If there is no leader, prints `null` in JSON and `-` in other formats.
 fn print_leader(leader: Option<Leader>, format: TableFormat) -> Result<(), Failure> {
     match (leader, format) {
         (None, TableFormat::Json) => output::json(&())?,
-        (None, TableFormat::Plain | TableFormat::Table) => output::line(format_args!("-"))?,
+        (None, TableFormat::Plain | TableFormat::Table) => output::line("-")?,
         (Some(leader), TableFormat::Json) => {
             output::json(&Led { pair: Pair::new(Key::Text(leader.key), &leader.value), token: leader.token })?;
         }

@@ -4,10 +4,10 @@ use clap::Args;
 use mokv_client::KeyRange;
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::read::{ReadArgs, with_read_args};
 use crate::exit::Failure;
 use crate::output::{self, ResultOutput};
-use crate::read_args::{ReadArgs, with_read_args};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,21 +1,22 @@
 //! Implements the `mokv export` command.
 
 use std::fs;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mokv_client::{KeyRange, List};
 
+use crate::args::cluster::ClusterArgs;
 use crate::atomic_file::{AtomicFile, write_failure};
-use crate::cluster_args::ClusterArgs;
-use crate::confirm::{confirm, is_interactive};
-use crate::etcd::{self, CopyOptions, EtcdArgs};
 use crate::exit::Failure;
-use crate::exported;
+use crate::input::confirm::{confirm, is_interactive};
 use crate::output;
-use crate::signals::until_interrupted;
+use crate::output::escape::Escaping;
+use crate::process::signals::until_interrupted;
+use crate::transfer::etcd::{self, CopyOptions, EtcdArgs};
+use crate::transfer::exported;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,7 +24,7 @@ Examples:
   mokv export --prefix users/ | gzip > users.jsonl.gz
   mokv export --to-etcd 10.0.0.9:2379
 
-Each line has the form {\"key\": ..., \"value\": ...}. Binary values use \"value_base64\" instead. \"ttl_ms\" is the
+Each line has the form {\"key\": ..., \"value\": ...}. Binary values use \"value_base64\" instead. \"ttl_ms\" is the \
 remaining TTL, and \"lease_id\" is set if the key has a lease. `mokv import` reads this format but skips keys with a lease.
 
 To import the file with an older release, export it with --plain.";
@@ -84,26 +85,26 @@ impl ExportArgs {
         let list = client.list(KeyRange::prefix(self.prefix)).await?;
         let revision = list.revision();
         let exported = if self.file == Path::new("-") {
-            write_pairs(list, BufWriter::new(io::stdout()), self.plain).await?
+            write_pairs(list, output::stdout(), self.plain).await?
         } else {
             write_file(list, &self.file, self.plain).await?
         };
+        let pairs = |count| output::counted(count, "pair");
         let revision = revision.map(|revision| format!(" as of revision {revision}")).unwrap_or_default();
-        output::note(format_args!("exported {} pairs{revision}", exported.pairs));
+        output::note(format_args!("exported {}{revision}", pairs(exported.pairs)));
         let Count { leased, expiring, not_text, .. } = exported;
         if leased > 0 && self.plain {
-            output::note(format_args!("skipped {leased} pairs that are attached to a lease"));
+            output::note(format_args!("skipped {} attached to a lease", pairs(leased)));
         } else if leased > 0 {
-            output::note(format_args!(
-                "{leased} exported pairs are attached to a lease (\"lease_id\") and will be skipped on import"
-            ));
+            output::note(format_args!("an import will skip {} attached to a lease (\"lease_id\")", pairs(leased)));
         }
         if not_text > 0 {
-            output::note(format_args!("skipped {not_text} pairs whose keys are not valid UTF-8"));
+            output::note(format_args!("skipped {} with a key that is not valid UTF-8", pairs(not_text)));
         }
         if expiring > 0 {
             output::note(format_args!(
-                "{expiring} pairs were exported without their TTL and will not expire after an import"
+                "this format has no TTLs, so {} will not expire after an import",
+                pairs(expiring)
             ));
         }
         Ok(())
@@ -155,7 +156,8 @@ async fn write_file(list: List, path: &Path, is_plain: bool) -> Result<Count, Fa
     let mode = fs::metadata(path).map_or(FILE_MODE, |replaced| replaced.permissions().mode() & FILE_MODE);
     let write = async {
         let mut file = AtomicFile::open(path, mode).map_err(failed)?;
-        let count = write_pairs(list, BufWriter::new(&mut file), is_plain).await;
+        let is_terminal = file.is_terminal();
+        let count = write_pairs(list, Escaping::new(&mut file, is_terminal), is_plain).await;
         Ok((file, count.map_err(|failure| failure.of(path.display()))?))
     };
     let (file, count) = until_interrupted("interrupted: no file was written", write).await?;

@@ -1,16 +1,16 @@
 //! Implements the `mokv get` command.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::Write;
 
 use clap::Args;
 use mokv_client::{Client, GetResult, KeyRange};
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::read::{ReadArgs, level_name, with_read_args};
+use crate::commands::list;
 use crate::exit::Failure;
-use crate::list;
+use crate::output::pair::{Found, for_stdout, line_key_of};
 use crate::output::{self, ResultOutput, TableFormat};
-use crate::pair::{Found, for_stdout, line_key_of};
-use crate::read_args::{ReadArgs, level_name, with_read_args};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,9 +66,9 @@ impl GetArgs {
             let found = Found::from(pair).served(level_name(found.served));
             return Ok(output::document(self.output.format, &found)?);
         }
-        let mut out = io::stdout().lock();
+        let mut out = output::stdout();
         out.write_all(&for_stdout(&pair.value))?;
-        if out.is_terminal() {
+        if output::is_terminal() {
             out.write_all(b"\n")?;
         }
         Ok(out.flush()?)
@@ -94,7 +94,7 @@ impl GetArgs {
     fn print_pair(&self, found: GetResult) -> Result<bool, Failure> {
         let Some(pair) = found.pair else { return Ok(false) };
         if self.output.format == TableFormat::Plain {
-            let mut out = io::stdout().lock();
+            let mut out = output::stdout();
             write!(out, "{}\t", line_key_of(&pair))?;
             out.write_all(&for_stdout(&pair.value))?;
             out.write_all(b"\n")?;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use mokv_client::{Client, Error, Watch, WatchItem};
 
-use crate::changes::{self, Lines};
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::output::changes::{self, Lines};
 use crate::output::{ResultOutput, note};
 
 /// Idle timeout for the watch that replays a key's history.
@@ -17,7 +17,7 @@ use crate::output::{ResultOutput, note};
 const SILENCE: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
-Each line shows the revision, event type (put or delete), key and value, as in `mokv watch`. The `history-size` setting
+Each line shows the revision, event type (put or delete), key and value, as in `mokv watch`. The `history-size` setting \
 limits how much history the nodes retain.
 
 Examples:

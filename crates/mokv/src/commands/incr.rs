@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::answer::IncrementAnswer;
-use crate::cluster_args::ClusterArgs;
-use crate::durations::parse_ttl;
+use crate::args::cluster::ClusterArgs;
+use crate::args::durations::parse_ttl;
 use crate::exit::Failure;
+use crate::output::answer::IncrementAnswer;
 use crate::output::{self, ResultOutput};
 
 const EXAMPLES: &str = "\

@@ -7,12 +7,12 @@ use mokv_client::Client;
 use mokv_server::server::config::parse_duration;
 use serde::Serialize;
 
-use crate::answer::deleted_keys;
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::output::answer::deleted_keys;
+use crate::output::pair::{line_key, millis};
 use crate::output::{self, ResultOutput, TableFormat, note};
-use crate::pair::{line_key, millis};
-use crate::signals::Signals;
+use crate::process::signals::Signals;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -145,7 +145,7 @@ async fn revoke(id: u64, common: &Common) -> Result<(), Failure> {
 async fn renew(id: u64, common: &Common) -> Result<(), Failure> {
     let ttl = common.cluster.client()?.renew_lease(id).await?.ok_or_else(|| missing(id))?;
     let answer = Lease { id, ttl_ms: millis(ttl), remaining_ms: None, keys: None };
-    Ok(output::answer(common.output.format, format_args!("{}ms", answer.ttl_ms), &answer)?)
+    Ok(output::answer(common.output.format, output::ttl(answer.ttl_ms), &answer)?)
 }
 
 async fn keep_alive(id: u64, common: &Common) -> Result<(), Failure> {
@@ -163,7 +163,10 @@ async fn keep_alive(id: u64, common: &Common) -> Result<(), Failure> {
 async fn keep(client: &Client, id: u64) -> Result<(), Failure> {
     let ttl = client.renew_lease(id).await?.ok_or_else(|| missing(id))?;
     let lease = client.keep_lease_alive(id).await?;
-    note(format_args!("keeping lease {id} alive with a TTL of {}ms; press Ctrl-C to stop", ttl.as_millis()));
+    note(format_args!(
+        "keeping lease {id} alive with a TTL of {}; press Ctrl-C to stop",
+        output::duration(millis(ttl))
+    ));
     lease.lost().await;
     Ok(())
 }
@@ -181,9 +184,9 @@ async fn show(id: u64, keys: bool, common: &Common) -> Result<(), Failure> {
     if common.output.format != TableFormat::Plain {
         return Ok(output::document(common.output.format, &answer)?);
     }
-    output::line(format_args!("{}ms", millis(time.remaining)))?;
+    output::line(output::ttl(millis(time.remaining)))?;
     for key in answer.keys.iter().flatten() {
-        output::line(format_args!("{}", line_key(key)))?;
+        output::line(line_key(key))?;
     }
     Ok(())
 }

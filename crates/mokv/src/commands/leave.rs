@@ -1,17 +1,14 @@
 //! Implements the `mokv leave` command.
 
-use std::io::{self, IsTerminal};
-
 use clap::Args;
 
-use crate::cluster_args::ClusterArgs;
-use crate::confirm::confirm;
+use crate::args::cluster::ClusterArgs;
+use crate::commands::member::confirm_removal;
 use crate::exit::Failure;
-use crate::member::consequence;
 use crate::output;
 
 const EXAMPLES: &str = "\
-A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is
+A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is \
 removed from the cluster, and exits. The request is rejected if the remaining nodes would have no quorum.
 
 Examples:
@@ -46,19 +43,7 @@ impl LeaveArgs {
             }
             None => client.status().await?.node_id.to_string(),
         };
-        let members = client.members().await?;
-        let Some(member) = members.iter().find(|member| member.name == named || member.node_id.to_string() == named)
-        else {
-            return Err(Failure::not_found(format!(
-                "member {named} not found: run `mokv member list` to see all members"
-            )));
-        };
-        output::note(format_args!("{}", consequence(member, &members)));
-        if !self.yes && io::stdin().is_terminal() && !confirm("Permanently remove this node from the cluster?")? {
-            return Err(Failure::error("cancelled: the node is still a member"));
-        }
-        // Remove the member by ID rather than by name. A new node may have joined under the same name since the member
-        // list was fetched.
+        let member = confirm_removal(&client, &named, self.yes).await?;
         client.leave(&member.node_id.to_string()).await?;
         Ok(output::line(format_args!("{} has left", member.name))?)
     }

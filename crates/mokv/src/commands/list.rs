@@ -1,17 +1,17 @@
 //! Implements the `mokv list` command.
 
 use std::borrow::Cow;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 
 use clap::Args;
 use mokv_client::List;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::PrefixArgs;
+use crate::args::read::{ReadArgs, with_read_args};
 use crate::exit::Failure;
+use crate::output::pair::{Found, Key, for_stdout, line_key_of, readable};
 use crate::output::{self, ResultOutput, TableFormat};
-use crate::pair::{Found, Key, for_stdout, line_key_of, readable};
-use crate::range_args::PrefixArgs;
-use crate::read_args::{ReadArgs, with_read_args};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,7 +21,7 @@ Examples:
   mokv list events/ --reverse --limit 1    show the last key with this prefix
   mokv list users/ --keys-only -0 | xargs -0 -n 1 mokv get
 
-The plain format separates key and value with a tab. Keys with control characters or a leading quote are printed as JSON strings.
+The plain format separates key and value with a tab. Keys with control characters or a leading quote are printed as JSON strings. \
 The json format prints one object per line and can represent any value.";
 
 /// List key-value pairs in key order, from a consistent snapshot
@@ -90,7 +90,7 @@ pub(crate) async fn print(list: List, format: TableFormat, shown: Shown) -> Resu
 }
 
 async fn print_lines(mut list: List, shown: Shown) -> Result<(), Failure> {
-    let mut out = BufWriter::new(io::stdout());
+    let mut out = output::stdout();
     while let Some(pair) = list.next().await? {
         let line_key = line_key_of(&pair);
         let key = match shown.null {
@@ -115,7 +115,7 @@ async fn print_lines(mut list: List, shown: Shown) -> Result<(), Failure> {
 }
 
 async fn print_json(mut list: List, shown: Shown) -> Result<(), Failure> {
-    let mut out = BufWriter::new(io::stdout());
+    let mut out = output::stdout();
     while let Some(pair) = list.next().await? {
         let line = if shown.keys_only {
             serde_json::to_string(&Key::of(&pair)).map_err(io::Error::from)?

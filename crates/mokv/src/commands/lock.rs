@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use mokv_client::{Client, Lock, LockGuard};
 use mokv_server::server::config::parse_duration;
-use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::child::{ChildSignals, Run};
-use crate::cluster_args::ClusterArgs;
+use super::hold::{Hold, Token};
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
-use crate::output::{self, ResultOutput, TableFormat};
+use crate::output::ResultOutput;
+use crate::process::child::ChildSignals;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,8 +20,8 @@ Examples:
   mokv lock jobs/nightly --try -- ./nightly.sh     exit with code 5 if the lock is already held
   mokv lock jobs/nightly                           print the key and fencing token, then hold the lock until Ctrl-C
 
-The command receives MOKV_LOCK_KEY and MOKV_LOCK_TOKEN in its environment. If the lock is about to be
-lost, the command and its child processes are sent SIGTERM, followed by SIGKILL before another client
+The command receives MOKV_LOCK_KEY and MOKV_LOCK_TOKEN in its environment. If the lock is about to be \
+lost, the command and its child processes are sent SIGTERM, followed by SIGKILL before another client \
 can acquire the lock. mokv then exits with code 5.";
 
 /// Hold a lock while a command runs, or until Ctrl-C
@@ -54,13 +54,6 @@ pub(crate) struct LockArgs {
     cluster: ClusterArgs,
 }
 
-/// The lock's key and fencing token, printed after acquiring the lock.
-#[derive(Debug, Serialize)]
-struct Held<'a> {
-    key: &'a str,
-    token: u64,
-}
-
 impl LockArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.lasting_client().await?;
@@ -79,20 +72,14 @@ impl LockArgs {
             () = signals.end() => return Err(Failure::error("interrupted while waiting for the lock")),
             guard = self.take(lock) => guard?,
         };
-        let lost = || Failure::refused(format!("lock {} was lost", self.name));
-        let ended = if self.command.is_empty() {
-            print_held(&guard, self.output.format)?;
-            tokio::select! {
-                biased;
-                () = signals.end() => Ok(()),
-                () = guard.lost() => Err(lost()),
-            }
-        } else {
-            let token = guard.token().to_string();
-            let variables = vec![("MOKV_LOCK_KEY", guard.key().into()), ("MOKV_LOCK_TOKEN", token.into())];
-            let run = Run { command: &self.command, variables, stdin: None };
-            run.while_held(&guard, self.ttl, &mut signals).await.and_then(|ended| ended.ok_or_else(lost))
+        let hold = Hold {
+            command: &self.command,
+            variables: ["MOKV_LOCK_KEY", "MOKV_LOCK_TOKEN"],
+            ttl: self.ttl,
+            format: self.output.format,
+            lost: format!("lock {} was lost", self.name),
         };
+        let ended = hold.run(&guard, Token { key: guard.key(), token: guard.token() }, &mut signals).await;
         let released = timeout(self.ttl, guard.unlock()).await.unwrap_or(Ok(()));
         ended.and(released.map_err(Failure::from))
     }
@@ -115,9 +102,4 @@ impl LockArgs {
 pub(crate) fn holder() -> String {
     let host = rustix::system::uname();
     format!("{} pid {}", host.nodename().to_string_lossy(), std::process::id())
-}
-
-fn print_held(guard: &LockGuard, format: TableFormat) -> Result<(), Failure> {
-    let held = Held { key: guard.key(), token: guard.token() };
-    Ok(output::answer(format, format_args!("{}\t{}", held.key, held.token), &held)?)
 }

@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use mokv_client::Client;
-use mokv_client::messages::{Member, Role};
+use mokv_client::messages::{Member, PeerState, Role};
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
-use crate::confirm::confirm;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
-use crate::members::{print_nodes, role};
+use crate::input::confirm::confirm;
+use crate::output::members::{print_nodes, role};
 use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
@@ -142,30 +142,56 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, name: &str, force: bool, yes: bool) -> Result<(), Failure> {
+    let member = confirm_removal(client, name, yes).await?;
+    client.remove_member(&member.node_id.to_string(), force).await?;
+    Ok(output::line_for(format!("{} was removed", member.name), format!("{} is removed", member.name))?)
+}
+
+/// Finds a member by name or ID, and says what removing it means. On a terminal, asks for confirmation unless `yes`.
+///
+/// Remove the returned member by its ID, because a new node may join under the same name in the meantime.
+pub(super) async fn confirm_removal(client: &Client, name: &str, yes: bool) -> Result<Member, Failure> {
     let members = client.members().await?;
-    let is_meant = |member: &&Member| member.name == name || member.node_id.to_string() == name;
-    let Some(member) = members.iter().find(is_meant) else {
+    let Some(member) = members.iter().find(|member| member.name == name || member.node_id.to_string() == name) else {
         return Err(Failure::not_found(format!("member {name} not found: run `mokv member list` to see all members")));
     };
-    output::note(format_args!("{}", consequence(member, &members)));
-    if !yes && io::stdin().is_terminal() && !confirm("Permanently remove this member?")? {
-        return Err(Failure::error("cancelled: the member was not removed"));
+    output::note(consequence(member, &members));
+    if !yes && io::stdin().is_terminal() && !confirm("Permanently remove this node from the cluster?")? {
+        return Err(Failure::error("cancelled: the node is still a member"));
     }
-    client.remove_member(&member.node_id.to_string(), force).await?;
-    Ok(output::line(format_args!("{} is removed", member.name))?)
+    Ok(member.clone())
 }
 
 /// Describes how removing `member` would affect the cluster's fault tolerance.
-pub(crate) fn consequence(member: &Member, members: &[Member]) -> String {
+fn consequence(member: &Member, members: &[Member]) -> String {
     if member.role() != Role::Voter {
         return format!("{} is not a voter, so removing it does not affect the quorum.", member.name);
     }
-    let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
-    let left = voters - 1;
-    let tolerated = left.saturating_sub(1) / 2;
+    let others: Vec<&Member> = members.iter().filter(|other| other.node_id != member.node_id).collect();
+    let remaining = others.iter().filter(|other| other.role() == Role::Voter).count();
+    if remaining == 0 {
+        return format!("{} is the only voter, so it can be removed only if a learner can replace it.", member.name);
+    }
+    // Autopilot keeps the number of voters odd, but only changes the role of members that it knows from gossip.
+    let can_promote = others.iter().any(|other| other.role() == Role::Learner && other.gossip() == PeerState::Alive);
+    let can_demote = others
+        .iter()
+        .any(|other| other.role() == Role::Voter && !other.is_leader && other.gossip() != PeerState::Unknown);
+    let (voters, change) = match (remaining % 2, can_promote, can_demote) {
+        (0, true, _) => (remaining + 1, " A learner will be promoted in its place once it has caught up."),
+        (0, false, true) => (remaining - 1, " Another voter will become a learner, to keep the number of voters odd."),
+        _ => (remaining, ""),
+    };
+    let tolerated = match (voters - 1) / 2 {
+        0 => "no failures".to_owned(),
+        failures => output::counted(failures, "failure"),
+    };
+    let risk = if voters == 1 { " A write will be acknowledged when it is on one disk only." } else { "" };
     format!(
-        "{} is one of {voters} voters. After its removal, {left} will remain and the cluster will tolerate {tolerated} failure(s).",
-        member.name
+        "{} is one of {} voters.{change}\nAfter the removal, the cluster will have {} and tolerate {tolerated}.{risk}",
+        member.name,
+        remaining + 1,
+        output::counted(voters, "voter")
     )
 }
 
@@ -174,19 +200,48 @@ async fn transfer(client: &Client, to: Option<&str>) -> Result<(), Failure> {
     let members = client.members().await?;
     let leader = members.iter().find(|member| member.node_id == leader_id);
     let name = leader.map_or_else(|| leader_id.to_string(), |member| member.name.clone());
-    Ok(output::line(format_args!("{name} leads"))?)
+    Ok(output::line_for(format!("{name} is now the leader"), format!("{name} leads"))?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Describes the removal of the last voter from a cluster whose leader is the first voter.
+    fn removal(voters: u64, learners: u64, gossip: PeerState) -> String {
+        let member = |node_id: u64| {
+            let role = if node_id <= voters { Role::Voter } else { Role::Learner };
+            let (name, is_leader) = (format!("n{node_id}"), node_id == 1);
+            Member { node_id, name, role: role.into(), is_leader, gossip: gossip.into(), ..Member::default() }
+        };
+        let members: Vec<Member> = (1..=voters + learners).map(member).collect();
+        consequence(&member(voters), &members)
+    }
+
     #[test]
-    fn removal_reports_remaining_fault_tolerance() {
-        let member = |name: &str, role: Role| Member { name: name.into(), role: role.into(), ..Member::default() };
-        let mut members = vec![member("a", Role::Voter), member("b", Role::Voter), member("c", Role::Voter)];
-        members.push(member("d", Role::Learner));
-        assert!(consequence(&members[0], &members).contains("2 will remain and the cluster will tolerate 0 failure"));
-        assert!(consequence(&members[3], &members).contains("not a voter"));
+    fn removal_reports_the_voters_that_autopilot_will_keep() {
+        let table = [
+            (
+                3,
+                0,
+                PeerState::Alive,
+                "1 voter and tolerate no failures. A write will be acknowledged when it is on one disk",
+            ),
+            (5, 0, PeerState::Alive, "will have 3 voters and tolerate 1 failure."),
+            (4, 0, PeerState::Alive, "will have 3 voters and tolerate 1 failure."),
+            (5, 1, PeerState::Alive, "will have 5 voters and tolerate 2 failures"),
+            (3, 1, PeerState::Unknown, "will have 2 voters and tolerate no failures"),
+            (1, 0, PeerState::Alive, "is the only voter"),
+        ];
+        for (voters, learners, gossip, expected) in table {
+            let text = removal(voters, learners, gossip);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn removing_a_learner_does_not_affect_the_quorum() {
+        let learner = Member { role: Role::Learner.into(), ..Member::default() };
+        assert!(consequence(&learner, &[]).contains("not a voter"));
     }
 }

@@ -10,18 +10,18 @@ use mokv_server::environment::runtime::Tasks;
 use mokv_server::offline::{InitialMember, REVISIONS_SKIPPED, Survey, Survivor};
 use mokv_server::server::config::parse_node_name;
 
-use crate::confirm::confirm;
+use crate::commands::snapshot::next_commands;
 use crate::exit::Failure;
-use crate::facts::{Facts, founded};
+use crate::input::confirm::confirm;
+use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
-use crate::snapshot::next_commands;
 
 const EXAMPLES: &str = "\
-Use this command only if quorum is permanently lost. If a majority of the voters can be restarted, do that instead to avoid
-losing data. First stop all nodes. Then run this command on each surviving data directory, without confirming, to find the
+Use this command only if quorum is permanently lost. If a majority of the voters can be restarted, do that instead to avoid \
+losing data. First stop all nodes. Then run this command on each surviving data directory, without confirming, to find the \
 most up-to-date one. Recover that directory, and start the other nodes with empty directories so that they join it.
 
-The old log, snapshots and identity are kept in the directory. The new cluster contains all of this node's data, including
+The old log, snapshots and identity are kept in the directory. The new cluster contains all of this node's data, including \
 entries that may never have been acknowledged. Acknowledged writes that did not reach this node are lost.
 
 Examples:
@@ -57,7 +57,7 @@ impl RecoverArgs {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let survivor = Survivor::open(&tasks, Arc::new(OsDisk), self.data_dir.clone()).await.map_err(Failure::error)?;
         let survey = survivor.survey().clone();
-        output::note(format_args!("{}", consequences(&survey)));
+        output::note(consequences(&survey));
         if !self.i_understand_that_writes_may_be_lost {
             if !io::stdin().is_terminal() {
                 let flag = "--i-understand-that-writes-may-be-lost";
@@ -89,9 +89,10 @@ fn consequences(survey: &Survey) -> String {
         let vote = if member.is_voter { "" } else { ", non-voting" };
         format!("{} ({}{vote})", member.name, member.rpc_addr)
     });
+    let keys = output::counted(keys, "key");
     let committed = committed.map_or_else(|| "none".to_owned(), |committed| committed.index.to_string());
     format!(
-        "{name} of cluster {cluster_id} has the log up to entry {} of term {}: revision {revision}, {keys} keys.\n\
+        "{name} of cluster {cluster_id} has the log up to entry {} of term {}: revision {revision}, {keys}.\n\
          Last entry known to be committed: {committed}. Later entries may also have been committed and will be kept.\n\
          Acknowledged writes that never reached this node will be lost. These members may have newer data:\n  {}\n\
          If this command shows a higher term for one of them, or the same term and a later entry, recover that member instead.",

@@ -8,13 +8,13 @@ use clap::Args;
 use futures_util::{StreamExt, future, stream};
 use mokv_client::{Client, Compare, KeyRange, Moment, Pair, Past, Txn, TxnOp};
 
-use crate::cluster_args::ClusterArgs;
-use crate::confirm::{confirm, is_interactive};
+use crate::args::cluster::ClusterArgs;
+use crate::args::moment::{moment, parse_moment};
 use crate::exit::Failure;
-use crate::moment::{moment, parse_moment};
+use crate::input::confirm::{confirm, is_interactive};
+use crate::output::pair::line_key_of_bytes;
 use crate::output::{self, note};
-use crate::pair::line_key_of_bytes;
-use crate::signals::until_interrupted;
+use crate::process::signals::until_interrupted;
 
 /// Maximum number of concurrent writes during a restore.
 const CONCURRENT_WRITES_MAX: usize = 64;
@@ -23,9 +23,9 @@ const CONCURRENT_WRITES_MAX: usize = 64;
 const NAMED_MAX: usize = 20;
 
 const EXAMPLES: &str = "\
-Requires a continuous backup (--backup-to) and read and write access to the keys. By default, only
-deleted keys are restored. With --exact, modified keys are also reverted and new keys are deleted.
-Watchers see the restore as ordinary writes. Keys are skipped if they have a lease or TTL, or if
+Requires a continuous backup (--backup-to) and read and write access to the keys. By default, only \
+deleted keys are restored. With --exact, modified keys are also reverted and new keys are deleted. \
+Watchers see the restore as ordinary writes. Keys are skipped if they have a lease or TTL, or if \
 another client modifies them during the restore. Skipped keys are counted and named.
 
 Examples:
@@ -36,7 +36,7 @@ Examples:
 /// Restore keys to an earlier point in time
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct UndoArgs {
+pub(crate) struct RestoreArgs {
     /// Restore keys with this prefix. An empty prefix matches every key
     #[arg(long)]
     prefix: String,
@@ -99,7 +99,7 @@ struct Applied {
     failed: Option<mokv_client::Error>,
 }
 
-impl UndoArgs {
+impl RestoreArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         let at = match (self.at, self.revision) {
@@ -118,10 +118,13 @@ impl UndoArgs {
             None => error.into(),
         })?;
         let present = client.list(KeyRange::prefix(&self.prefix)).await?.all().await?;
-        note(format_args!("{}", describe(&past)));
+        note(describe(&past));
         let Differences { writes, expiring } = differences(&past, &present);
         let (missing, changed, new) = count(&writes);
-        output::line(format_args!("+ {missing} missing   ~ {changed} changed since   - {new} new since"))?;
+        output::line_for(
+            format!("since the restore point: {missing} deleted (+), {changed} modified (~), {new} created (-)"),
+            format!("+ {missing} missing   ~ {changed} changed since   - {new} new since"),
+        )?;
         let is_wanted = |(_, change): &Write| self.exact || matches!(change, Change::Add(_));
         let wanted: Vec<Write> = writes.into_iter().filter(is_wanted).collect();
         let expiring: Vec<Bytes> = expiring.into_iter().filter(is_wanted).map(|(key, _)| key).collect();
@@ -135,18 +138,16 @@ impl UndoArgs {
                 };
                 output::line(format_args!("{sign} {}", line_key_of_bytes(key)))?;
             }
-            note(format_args!("dry run: nothing was changed"));
+            note("dry run: nothing was changed");
             return Ok(());
         }
         if !self.exact && changed + new > 0 {
-            note(format_args!(
-                "keys modified or created after the restore point are left unchanged: use --exact to revert them too"
-            ));
+            note("keys modified or created after the restore point are left unchanged: use --exact to revert them too");
         }
         if wanted.is_empty() {
             return Ok(());
         }
-        if !self.yes && is_interactive() && !confirm(&format!("Write {} keys?", wanted.len()))? {
+        if !self.yes && is_interactive() && !confirm(&format!("Write {}?", output::counted(wanted.len(), "key")))? {
             return Err(Failure::error("restore cancelled: nothing was changed"));
         }
         let total = wanted.len();
@@ -161,7 +162,10 @@ impl UndoArgs {
                  restore the rest"
             )));
         }
-        output::line(format_args!("{written} {} as before", if written == 1 { "key is" } else { "keys are" }))?;
+        output::line_for(
+            format!("restored {}", output::counted(written, "key")),
+            format!("{written} {} as before", if written == 1 { "key is" } else { "keys are" }),
+        )?;
         match skipped.len() {
             0 => Ok(()),
             left => Err(Failure::error(format!(

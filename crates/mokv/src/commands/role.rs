@@ -7,10 +7,10 @@ use mokv_client::messages::{AccessChange, Permission, RolePermission};
 use mokv_server::store::KeyRange;
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::output::pair::readable;
 use crate::output::{self, TableFormat, TableOutput};
-use crate::pair::readable;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -185,7 +185,7 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
         let rows: Vec<_> = entries(&role.permissions).into_iter().map(|entry| row(entry.what, entry.keys)).collect();
         if rows.is_empty() { vec![row("nothing", "-".into())] } else { rows }
     });
-    Ok(output::rows(["NAME", "MAY", "KEYS"], &rows.collect::<Vec<_>>(), format)?)
+    Ok(output::rows(["NAME", "ACCESS", "KEYS"], &rows.collect::<Vec<_>>(), format)?)
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use mokv_client::{Set, SetResult};
 
-use crate::answer::SetAnswer;
-use crate::cluster_args::ClusterArgs;
-use crate::durations::parse_ttl;
+use crate::args::cluster::ClusterArgs;
+use crate::args::durations::parse_ttl;
 use crate::exit::Failure;
+use crate::input::value::ValueArgs;
+use crate::output::answer::SetAnswer;
+use crate::output::pair::for_stdout;
 use crate::output::{self, ResultOutput, TableFormat};
-use crate::pair::for_stdout;
-use crate::value::ValueArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -125,10 +125,10 @@ impl SetOptions {
 
 fn print_plain(written: &SetResult) -> io::Result<()> {
     if written.ok {
-        output::line(format_args!("OK"))?;
+        output::line("OK")?;
     }
     if let Some(previous) = &written.previous {
-        let mut out = io::stdout().lock();
+        let mut out = output::stdout();
         out.write_all(&for_stdout(&previous.value))?;
         out.write_all(b"\n")?;
         out.flush()?;

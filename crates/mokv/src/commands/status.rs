@@ -8,15 +8,17 @@ use mokv_client::messages::{Member, StatusResponse};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::output::wrap::wrap;
 use crate::output::{self, TableFormat, TableOutput};
+use crate::process::terminal;
 
 /// Number of characters to show in the HASH column, which contains a checksum of each node's data.
 const HASH_CHARS: usize = 12;
 
 const EXAMPLES: &str = "\
-Discovers all cluster members through the endpoints and queries each one. Nodes with the same applied index must have the
+Discovers all cluster members through the endpoints and queries each one. Nodes with the same applied index must have the \
 same hash. A mismatch means that a node's state is corrupt.
 
 Examples:
@@ -60,12 +62,17 @@ impl StatusArgs {
         match self.output.format {
             TableFormat::Json => output::json(&reports.iter().map(Entry::from).collect::<Vec<_>>())?,
             format => {
-                let rows: Vec<_> = reports.iter().map(|report| row(report, &reports)).collect();
+                let mut rows: Vec<_> = reports.iter().map(|report| row(report, &reports)).collect();
+                let width = terminal::width().filter(|_| format == TableFormat::Table);
+                let reasons = if width.is_some() { take_reasons(&mut rows, width) } else { String::new() };
                 let headings = [
                     "NAME", "ADDRESS", "STATE", "LEADER", "TERM", "APPLIED", "REVISION", "KEYS", "MEMORY", "HASH",
                     "READY",
                 ];
-                output::rows_without(&["LEADER", "TERM", "HASH"], headings, &rows, format)?;
+                output::rows_without(&["LEADER", "TERM", "HASH", "APPLIED"], headings, &rows, format)?;
+                if !reasons.is_empty() {
+                    output::text(&format!("\n{reasons}"))?;
+                }
             }
         }
         if let Some((one, other)) = divergence(&reports) {
@@ -201,6 +208,22 @@ fn row(report: &Report, all: &[Report]) -> [String; 11] {
             (true, warning) => format!("yes, but {warning}"),
         },
     ]
+}
+
+/// Leaves only `yes` or `no` in the READY column, and returns the reasons to print below the table. Long reasons would
+/// make the other columns too narrow.
+fn take_reasons(rows: &mut [[String; 11]], width: Option<usize>) -> String {
+    let mut reasons = String::new();
+    for row in rows.iter_mut().filter(|row| row[10] != "yes") {
+        let node = if row[0] == "-" { &row[1] } else { &row[0] };
+        let (ready, reason) = match row[10].strip_prefix("yes, but ") {
+            Some(warning) => ("yes", format!("{node} is ready, but {warning}")),
+            None => ("no", format!("{node} is not ready: {}", row[10].trim_start_matches("no: "))),
+        };
+        reasons.push_str(&wrap("", &reason, 2, width));
+        row[10] = ready.to_owned();
+    }
+    reasons
 }
 
 /// Returns the names of two nodes whose data differs even though they have applied the same log entries.
@@ -344,6 +367,13 @@ mod tests {
         let json = |name| serde_json::to_string(&Entry::from(&down(name))).expect("JSON");
         assert_eq!(json(""), r#"{"address":"d:1","error":"unavailable: refused"}"#);
         assert_eq!(json("d"), r#"{"address":"d:1","name":"d","error":"unavailable: refused"}"#);
+    }
+
+    #[test]
+    fn reasons_move_below_the_table() {
+        let mut rows = [row(&down("d"), &[])];
+        assert_eq!(take_reasons(&mut rows, Some(30)), "d is not ready: unavailable:\n  refused\n");
+        assert_eq!(rows[0][10], "no");
     }
 
     #[test]

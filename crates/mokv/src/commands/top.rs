@@ -1,28 +1,32 @@
 //! Implements the `mokv top` command.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::OptionFuture;
+use mokv_client::Client;
 use mokv_client::messages::{DiagnoseResponse, NodeReport, Severity};
 use mokv_server::server::config::parse_duration;
 use tokio::time::sleep;
 
-use crate::child::ChildSignals;
-use crate::cluster_args::ClusterArgs;
-use crate::doctor::{redundancy, severity_name};
+use crate::args::cluster::ClusterArgs;
+use crate::commands::doctor::redundancy;
 use crate::exit::Failure;
 use crate::output;
-use crate::table::Table;
-use crate::terminal;
+use crate::output::escape::escaped;
+use crate::output::table::Table;
+use crate::output::wrap::wrap;
+use crate::process::child::ChildSignals;
+use crate::process::terminal::{self, Keyboard};
 
-/// Maximum number of problems that `mokv top` shows. The same limit applies to recent events.
+/// Maximum number of lines that `mokv top` uses for problems. The same limit applies to recent events.
 const LINES_MAX: usize = 8;
 
 /// Show a live view of nodes, problems and recent events
 ///
 /// The SYNC and WRITE columns show the 99th percentile latency of log syncs and writes over the last minute. Press
-/// Ctrl-C to exit.
+/// q to exit.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
     /// Refresh interval
@@ -41,50 +45,60 @@ impl TopArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         if self.once || !io::stdout().is_terminal() {
-            return Ok(output::text(&page(&client.diagnose().await?))?);
+            return Ok(output::styled(&page(&client.diagnose().await?, terminal::width()))?);
         }
-        let mut signals = ChildSignals::new()?;
+        let (mut signals, keyboard) = (ChildSignals::new()?, Keyboard::open());
+        let quit = OptionFuture::from(keyboard.as_ref().map(|keyboard| keyboard.pressed(b"qQ")));
+        tokio::select! {
+            biased;
+            () = signals.end() => Ok(()),
+            Some(()) = quit => Ok(()),
+            failed = self.refresh(&client) => failed,
+        }
+    }
+
+    /// Redraws the screen at every interval. Returns only if the terminal cannot be written.
+    async fn refresh(&self, client: &Client) -> Result<(), Failure> {
         loop {
             let text = match client.diagnose().await {
-                Ok(diagnosis) => page(&diagnosis),
-                Err(error) => format!("{error}\n"),
+                Ok(diagnosis) => page(&diagnosis, terminal::width()),
+                Err(error) => wrap("", &escaped(&error.to_string()), 0, terminal::width()),
             };
-            let mut out = io::stdout().lock();
             // Move the cursor to the top left, redraw, and clear anything left over from the previous frame.
-            write!(out, "\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"))?;
-            out.flush()?;
-            drop(out);
-            tokio::select! {
-                biased;
-                () = signals.end() => return Ok(()),
-                () = sleep(self.interval) => {}
-            }
+            output::styled(&format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n")))?;
+            sleep(self.interval).await;
         }
     }
 }
 
-fn page(diagnosis: &DiagnoseResponse) -> String {
+fn page(diagnosis: &DiagnoseResponse, width: Option<usize>) -> String {
     let DiagnoseResponse { findings, nodes, events, .. } = diagnosis;
     let headings = ["NODE", "STATE", "LAG", "SYNC", "WRITE", "WRITES/S", "DISK", "MEMORY", "VERSION"];
     let table = Table::new(&headings, nodes.iter().map(|node| row(node).to_vec()).collect());
-    let width = terminal::width();
     let bold = output::use_colour(&io::stdout());
-    let mut text = format!("{}\n\n", redundancy(diagnosis));
+    let mut text = format!("{}\n\n", redundancy(diagnosis, width.is_some()));
     text.push_str(&table.without_optional(&["VERSION", "MEMORY", "LAG"], width).render(width, bold));
     let urgent = findings.iter().filter(|finding| finding.severity() != Severity::Info);
-    let urgent = urgent.map(|finding| format!("{}: {}", severity_name(finding.severity()), finding.summary));
+    let urgent = urgent.map(|finding| format!("{}: {}", finding.severity().name(), finding.summary));
     section(&mut text, urgent, width);
     let events = events.iter().map(|event| format!("{} {}: {}", time_of_day(event.time_ms), event.node, event.text));
     section(&mut text, events, width);
     text
 }
 
-/// Appends up to `LINES_MAX` lines to `text`, truncating each to the terminal width.
-fn section(text: &mut String, lines: impl Iterator<Item = String>, width: Option<usize>) {
-    for (index, line) in lines.take(LINES_MAX).enumerate() {
-        let line: String = line.chars().take(width.unwrap_or(usize::MAX)).collect();
+/// Appends as many whole entries to `text` as fit into `LINES_MAX` lines, but at least one.
+fn section(text: &mut String, entries: impl Iterator<Item = String>, width: Option<usize>) {
+    // Keep the last column free, because clearing the rest of a full line also erases its last character.
+    let width = width.map(|width| width.saturating_sub(1));
+    let mut lines = 0;
+    for (index, entry) in entries.enumerate() {
+        let paragraph = wrap("", &escaped(&entry), 2, width);
+        lines += paragraph.lines().count();
+        if index > 0 && lines > LINES_MAX {
+            break;
+        }
         text.push_str(if index == 0 { "\n" } else { "" });
-        text.push_str(&format!("{line}\n"));
+        text.push_str(&paragraph);
     }
 }
 
@@ -118,6 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn long_entries_wrap_and_the_section_keeps_its_height() {
+        let mut text = String::new();
+        section(&mut text, (0..LINES_MAX).map(|_| "one two three".to_owned()), Some(10));
+        assert_eq!(text, format!("\n{}", "one two\n  three\n".repeat(LINES_MAX / 2)));
+    }
+
+    #[test]
     fn page_shows_nodes_and_recent_events() {
         let node = NodeReport {
             name: "node-1".into(),
@@ -131,8 +152,10 @@ mod tests {
         let silent = NodeReport { name: "node-2".into(), ..NodeReport::default() };
         let event =
             Event { time_ms: 3_723_000, node: "node-1".into(), text: "node-1 leads".into(), ..Event::default() };
-        let page =
-            page(&DiagnoseResponse { nodes: vec![node, silent], events: vec![event], voters: 2, ..Default::default() });
+        let page = page(
+            &DiagnoseResponse { nodes: vec![node, silent], events: vec![event], voters: 2, ..Default::default() },
+            None,
+        );
         assert!(page.contains("node-1  leader     -    3 ms  -      0         75 %"), "{page}");
         assert!(page.contains("node-2  no answer"), "{page}");
         assert!(page.ends_with("\n\n01:02:03 node-1: node-1 leads\n"), "{page}");

@@ -6,12 +6,12 @@ use clap::{Args, value_parser};
 use mokv_client::Client;
 use serde::Serialize;
 
-use crate::answer::SetAnswer;
-use crate::cluster_args::ClusterArgs;
-use crate::durations::parse_ttl;
+use crate::args::cluster::ClusterArgs;
+use crate::args::durations::parse_ttl;
 use crate::exit::Failure;
+use crate::output::answer::SetAnswer;
+use crate::output::pair::millis;
 use crate::output::{self, ResultOutput};
-use crate::pair::millis;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -71,7 +71,7 @@ impl TtlArgs {
     async fn show(self, client: &Client) -> Result<(), Failure> {
         let pair = client.get(&self.key).await?.ok_or_else(|| self.missing())?;
         let plain = match (pair.ttl, pair.lease_id) {
-            (Some(ttl), _) => format!("{}ms", ttl.as_millis()),
+            (Some(ttl), _) => output::ttl(millis(ttl)),
             (None, Some(lease)) => format!("lease {lease}"),
             (None, None) => "none".to_owned(),
         };

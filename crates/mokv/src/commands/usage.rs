@@ -1,13 +1,16 @@
 //! Implements the `mokv usage` command.
 
 use clap::Args;
-use mokv_client::messages::PrefixUsage;
+use mokv_client::Error;
+use mokv_client::messages::{LimitedPrefix, PrefixUsage};
 use serde::Serialize;
+use tonic::Code;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::commands::prefix;
 use crate::exit::Failure;
+use crate::output::pair::readable;
 use crate::output::{self, TableFormat, TableOutput};
-use crate::pair::readable;
 
 const EXAMPLES: &str = "\
 Read and write rates cover the last minute. The read rate is sampled and includes only reads served by the queried node.
@@ -42,36 +45,54 @@ struct Row {
     bytes: u64,
     reads_per_second: f64,
     writes_per_second: f64,
-}
-
-impl From<PrefixUsage> for Row {
-    fn from(usage: PrefixUsage) -> Self {
-        let PrefixUsage { prefix, keys, bytes, reads_per_second, writes_per_second } = usage;
-        let prefix = String::from_utf8_lossy(&prefix).into_owned();
-        Self { prefix, keys, bytes, reads_per_second, writes_per_second }
-    }
-}
-
-impl UsageArgs {
-    pub(crate) async fn run(self) -> Result<(), Failure> {
-        let usage = self.cluster.client()?.usage(&self.prefix, self.limit).await?;
-        let rows: Vec<Row> = usage.into_iter().map(Row::from).collect();
-        let format = self.output.format;
-        if format == TableFormat::Json {
-            return Ok(output::json(&rows)?);
-        }
-        let cells: Vec<_> = rows.iter().map(|row| row.cells(format)).collect();
-        Ok(output::rows(["PREFIX", "KEYS", "SIZE", "READS/S", "WRITES/S"], &cells, format)?)
-    }
+    /// Set only if exactly this prefix has limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    percent_full: Option<u64>,
 }
 
 impl Row {
+    fn new(usage: PrefixUsage, limits: &[LimitedPrefix]) -> Self {
+        let PrefixUsage { prefix, keys, bytes, reads_per_second, writes_per_second } = usage;
+        let percent_full = limits.iter().find(|limited| limited.prefix == prefix).map(prefix::percent_full);
+        let prefix = String::from_utf8_lossy(&prefix).into_owned();
+        Self { prefix, keys, bytes, reads_per_second, writes_per_second, percent_full }
+    }
+
     fn cells(&self, format: TableFormat) -> [String; 5] {
         let (prefix, size) = match format {
+            TableFormat::Table if self.prefix.is_empty() && output::is_terminal() => {
+                ("(no prefix)".to_owned(), output::bytes(self.bytes))
+            }
             TableFormat::Table => (readable(self.prefix.as_bytes()), output::bytes(self.bytes)),
             _ => (self.prefix.clone(), self.bytes.to_string()),
         };
         let rate = |rate: f64| format!("{rate:.1}");
         [prefix, self.keys.to_string(), size, rate(self.reads_per_second), rate(self.writes_per_second)]
+    }
+}
+
+impl UsageArgs {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        let client = self.cluster.client()?;
+        let usage = client.usage(&self.prefix, self.limit).await?;
+        let mut limits = match client.prefixes().await {
+            // Older releases have no limits. With permissions on, they refuse calls that they don't know.
+            Err(Error::Unexpected { code: Code::Unimplemented, .. } | Error::PermissionDenied(_)) => Vec::new(),
+            limits => limits?,
+        };
+        let asked = self.prefix.as_bytes();
+        limits.retain(|limited| limited.prefix.starts_with(asked) || asked.starts_with(&limited.prefix));
+        let rows: Vec<Row> = usage.into_iter().map(|usage| Row::new(usage, &limits)).collect();
+        let format = self.output.format;
+        if format == TableFormat::Json {
+            return Ok(output::json(&rows)?);
+        }
+        let cells: Vec<_> = rows.iter().map(|row| row.cells(format)).collect();
+        output::rows(["PREFIX", "KEYS", "SIZE", "READS/S", "WRITES/S"], &cells, format)?;
+        if format == TableFormat::Table && !limits.is_empty() {
+            output::line("\nLimits:")?;
+            prefix::print(&limits, format)?;
+        }
+        Ok(())
     }
 }

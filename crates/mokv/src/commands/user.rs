@@ -5,10 +5,10 @@ use mokv_client::Client;
 use mokv_client::messages::{AccessChange, AddUser, SetPassword, User, UserRole};
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::input::password;
 use crate::output::{self, TableFormat, TableOutput};
-use crate::password;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -18,7 +18,7 @@ Examples:
   mokv user passwd alice < new-password
   mokv user list
 
-The built-in roles are root (full access) and backup (can save snapshots). Create other roles with `mokv role add`.
+The built-in roles are root (full access) and backup (can save snapshots). Create other roles with `mokv role add`. \
 Permissions are enforced only after you run `mokv auth enable`.";
 
 /// Manage users and their roles
@@ -134,5 +134,5 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
     let rows = users.iter().map(|user| {
         [user.name.clone(), user.roles.join(","), if user.has_password { "password" } else { "certificate" }.to_owned()]
     });
-    Ok(output::rows(["NAME", "ROLES", "KNOWN BY"], &rows.collect::<Vec<_>>(), format)?)
+    Ok(output::rows(["NAME", "ROLES", "LOGIN"], &rows.collect::<Vec<_>>(), format)?)
 }

@@ -7,13 +7,13 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use mokv_client::{Client, Error, Event, Pair, WatchBuilder, WatchItem};
 
-use crate::changes::{self, Lines};
-use crate::child::{ChildSignals, Run};
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::RangeArgs;
 use crate::exit::Failure;
+use crate::output::changes::{self, Lines};
+use crate::output::pair::line_key;
 use crate::output::{ResultOutput, TableFormat, note};
-use crate::pair::line_key;
-use crate::range_args::RangeArgs;
+use crate::process::child::{ChildSignals, Run};
 
 /// Maximum size of a value passed in `MOKV_WATCH_VALUE`. Linux limits each environment variable to 128 KiB, including
 /// its name.
@@ -26,12 +26,12 @@ Examples:
   mokv watch --prefix users/ --revision 17    include past changes, starting at revision 17
   mokv watch config -- ./reload.sh            run a script for each change, with the value on standard input
 
-The plain format prints the revision, event type, key and value, separated by tabs. The json format
-prints one object per line and can represent any value. --list-first prints existing keys as `have`
+The plain format prints the revision, event type, key and value, separated by tabs. The json format \
+prints one object per line and can represent any value. --list-first prints existing keys as `have` \
 events, followed by a `listed` marker. The listing is repeated if the watch ever misses changes.
 
-The command receives MOKV_WATCH_EVENT (put, delete or have), MOKV_WATCH_KEY and MOKV_WATCH_REVISION in
-its environment. MOKV_WATCH_VALUE is set if the value is under 128 KiB and has no NUL bytes. A key that
+The command receives MOKV_WATCH_EVENT (put, delete or have), MOKV_WATCH_KEY and MOKV_WATCH_REVISION in \
+its environment. MOKV_WATCH_VALUE is set if the value is under 128 KiB and has no NUL bytes. A key that \
 contains NUL is passed as a JSON string. If the command fails, mokv exits with the command's exit code.";
 
 /// Watch keys and print changes as they happen
@@ -138,7 +138,7 @@ impl WatchArgs {
         }
         if self.previous {
             if self.output.format == TableFormat::Plain || !self.command.is_empty() {
-                note(format_args!("previous values are only printed with -o json or -o table"));
+                note("previous values are only printed with -o json or -o table");
             }
             watch = watch.previous();
         }

@@ -8,8 +8,8 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 
 use crate::exit::Failure;
+use crate::input::typography::is_quote;
 use crate::output::note;
-use crate::typography::is_quote;
 
 /// Command-line arguments that specify the value to write.
 #[derive(Debug, Args)]
@@ -43,9 +43,9 @@ impl ValueArgs {
                     )));
                 }
                 if argument.to_str().is_some_and(is_in_typographic_quotes) {
-                    note(format_args!(
-                        "the typographic quotes will be stored as part of the value, because the shell only removes straight quotes"
-                    ));
+                    note(
+                        "the typographic quotes will be stored as part of the value, because the shell only removes straight quotes",
+                    );
                 }
                 read(argument)
             }

@@ -1,5 +1,7 @@
-//! Splits a line into words using shell-like quoting. Inside double quotes, escapes such as `\xff` can represent any
-//! byte.
+//! Splits a line into words. Inside double quotes, escapes such as `\xff` can represent any byte.
+//!
+//! Quotes enclose a whole word, or the value in `--flag="a b"`. Other quotes are never removed: a transaction keeps
+//! them, as `etcdctl txn` does, and the shell refuses them, as `redis-cli` does.
 //!
 //! A word that starts with a curly quote (`“`) is rejected as ambiguous. The quote could be part of the word, or a word
 //! processor could have substituted it for `"` or `'`.
@@ -7,16 +9,24 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-use crate::typography::{hint, is_quote};
+use crate::input::typography::{hint, is_quote};
 
-/// A tokenizer that splits a line into shell-like words.
+const INNER_QUOTE: &str = "quotes must enclose a whole word. To keep quotes in a value, put it in quotes of the other \
+                           kind, such as '{\"a\":\"b\"}' or \"it's\"";
+
+/// A tokenizer that splits a line into words.
 pub(crate) struct Words<'a> {
     rest: Peekable<Chars<'a>>,
+    keeps_inner_quotes: bool,
 }
 
 impl<'a> Words<'a> {
-    pub(crate) fn new(line: &'a str) -> Self {
-        Self { rest: line.chars().peekable() }
+    pub(crate) fn of_shell(line: &'a str) -> Self {
+        Self { rest: line.chars().peekable(), keeps_inner_quotes: false }
+    }
+
+    pub(crate) fn of_txn(line: &'a str) -> Self {
+        Self { keeps_inner_quotes: true, ..Self::of_shell(line) }
     }
 
     /// Returns the next word, or `None` if there is none. An unquoted word ends at whitespace or at any character in
@@ -26,20 +36,25 @@ impl<'a> Words<'a> {
         if self.rest.peek().is_none_or(|c| ends.contains(c)) {
             return Ok(None);
         }
+        let continues = |c: &char| !c.is_whitespace() && !ends.contains(c);
         let mut word = Vec::new();
-        // As in a shell, adjacent quoted and unquoted parts form a single word.
-        while let Some(c) = self.rest.next_if(|c| !c.is_whitespace() && !ends.contains(c)) {
-            // Reject curly quotes only at the start of a word or after `=`, as in `--value=“a b”`. Elsewhere they are
-            // ordinary text, like the apostrophe in `it’s`.
-            let begins = word.is_empty() || word.ends_with(b"=");
-            if (begins || !is_quote(c))
+        while let Some(c) = self.rest.next_if(continues) {
+            // Reject curly quotes only where a straight quote would open. Elsewhere they are ordinary text, like the
+            // apostrophe in `it’s`.
+            let may_open = word.is_empty() || is_flag_before_value(&word);
+            if (may_open || !is_quote(c))
                 && let Some(hint) = hint(c)
             {
                 return Err(hint);
             }
             match c {
-                '"' => self.quoted(&mut word)?,
-                '\'' => self.verbatim(&mut word)?,
+                '"' | '\'' if may_open => {
+                    if c == '"' { self.quoted(&mut word) } else { self.verbatim(&mut word) }?;
+                    if self.rest.peek().is_some_and(continues) {
+                        return Err(INNER_QUOTE.into());
+                    }
+                }
+                '"' | '\'' if !self.keeps_inner_quotes => return Err(INNER_QUOTE.into()),
                 c => push(&mut word, c),
             }
         }
@@ -75,7 +90,7 @@ impl<'a> Words<'a> {
         loop {
             match self.rest.next() {
                 Some('"') => return Ok(()),
-                Some('\\') => word_escape(self.rest.next(), &mut self.rest, word)?,
+                Some('\\') => word_escape(&mut self.rest, word)?,
                 Some(c) => push(word, c),
                 None => return Err("missing closing double quote".into()),
             }
@@ -83,23 +98,51 @@ impl<'a> Words<'a> {
     }
 }
 
-fn word_escape(escape: Option<char>, rest: &mut Peekable<Chars<'_>>, word: &mut Vec<u8>) -> Result<(), String> {
-    let byte = match escape {
+/// Returns whether `word` has the form `--flag=`.
+fn is_flag_before_value(word: &[u8]) -> bool {
+    let name = word.strip_prefix(b"--").and_then(|word| word.strip_suffix(b"="));
+    name.is_some_and(|name| name.iter().all(|byte| byte.is_ascii_lowercase() || *byte == b'-'))
+}
+
+/// Reads what follows a backslash. The escapes are those of Go, which `etcdctl` uses, and `\0`.
+fn word_escape(rest: &mut Peekable<Chars<'_>>, word: &mut Vec<u8>) -> Result<(), String> {
+    if let Some(octal) = number(rest, 3, 8) {
+        word.push(u8::try_from(octal).map_err(|_| "an octal escape must be at most \\377")?);
+        return Ok(());
+    }
+    let byte = match rest.next() {
+        Some('a') => 0x07,
+        Some('b') => 0x08,
+        Some('f') => 0x0c,
         Some('n') => b'\n',
-        Some('t') => b'\t',
         Some('r') => b'\r',
+        Some('t') => b'\t',
+        Some('v') => 0x0b,
         Some('0') => 0,
         Some('\\') => b'\\',
         Some('"') => b'"',
         Some('x') => {
-            let mut digit = || rest.next().and_then(|c| c.to_digit(16)).and_then(|digit| u8::try_from(digit).ok());
-            let byte = digit().and_then(|high| Some(high << 4 | digit()?));
+            let byte = number(rest, 2, 16).and_then(|byte| u8::try_from(byte).ok());
             byte.ok_or("\\x must be followed by two hex digits")?
         }
-        _ => return Err("invalid escape sequence: \\ must be followed by one of n t r 0 \\ \" x".into()),
+        Some(letter @ ('u' | 'U')) => {
+            let digits = if letter == 'u' { 4 } else { 8 };
+            let wrong = || format!("\\{letter} must be followed by the {digits} hex digits of a Unicode character");
+            push(word, number(rest, digits, 16).and_then(char::from_u32).ok_or_else(wrong)?);
+            return Ok(());
+        }
+        _ => return Err("invalid escape sequence: write a backslash as \\\\, or use single quotes".into()),
     };
     word.push(byte);
     Ok(())
+}
+
+/// Reads a number of exactly `digits` digits. Consumes nothing if there is no such number.
+fn number(rest: &mut Peekable<Chars<'_>>, digits: usize, radix: u32) -> Option<u32> {
+    let mut ahead = rest.clone();
+    let number = (0..digits).try_fold(0, |number, _| Some(number * radix + ahead.next()?.to_digit(radix)?))?;
+    *rest = ahead;
+    Some(number)
 }
 
 fn push(word: &mut Vec<u8>, c: char) {
@@ -113,7 +156,10 @@ mod tests {
     use super::*;
 
     fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
-        let mut words = Words::new(line);
+        all(Words::of_shell(line))
+    }
+
+    fn all(mut words: Words<'_>) -> Result<Vec<Vec<u8>>, String> {
         let mut all = Vec::new();
         while let Some(word) = words.next(&[])? {
             all.push(word);
@@ -128,7 +174,8 @@ mod tests {
             ("  a\tbc ", &[b"a", b"bc"]),
             (r#""a b" 'c"d\n' """#, &[b"a b", br#"c"d\n"#, b""]),
             (r#""\x00\xff\n\\\"\0""#, &[&[0, 0xff, b'\n', b'\\', b'"', 0]]),
-            (r#"a"b"'c'"#, &[b"abc"]),
+            (r#"--value="a b" --then='get "k"'"#, &[b"--value=a b", br#"--then=get "k""#]),
+            (r#""\012\0\u00e9\a""#, &["\n\0é\x07".as_bytes()]),
             ("grüße", &["grüße".as_bytes()]),
         ];
         for (line, expected) in table {
@@ -145,6 +192,17 @@ mod tests {
         assert!(words("get a\u{200b}").is_err_and(|error| error.contains("U+200B")));
         for line in ["\"a", "'a", r#""\q""#, r#""\x1""#, r#""\x+1""#, "\"\\"] {
             assert!(words(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn quotes_inside_a_word_are_kept_or_refused() {
+        for word in [r#"{"a":"b"}"#, "it's", r#"a="b""#, r#"--value=a"b""#, r#"["a"]"#] {
+            assert_eq!(all(Words::of_txn(word)), Ok(vec![word.into()]));
+            assert_eq!(words(word), Err(INNER_QUOTE.into()));
+        }
+        for word in [r#""a":"b""#, r#""a""b""#, "'a'b", r#"--value="a"b"#] {
+            assert_eq!((all(Words::of_txn(word)), words(word)), (Err(INNER_QUOTE.into()), Err(INNER_QUOTE.into())));
         }
     }
 

@@ -12,9 +12,9 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::{Context, Layer};
 
 use crate::exit::Failure;
-use crate::log_file::LogFile;
-use crate::log_text::escaped;
-use crate::log_writer::LogWriter;
+use crate::logging::file::LogFile;
+use crate::logging::text::escaped;
+use crate::logging::writer::LogWriter;
 
 /// A `tracing` layer that writes each event as a line of JSON. Combine it with a filter that selects only audit events.
 pub(crate) struct AuditLog(pub(crate) LogWriter);

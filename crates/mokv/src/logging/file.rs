@@ -11,6 +11,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+/// The name under which this file logs. Users refer to it in `log-level`.
+const LOG_TARGET: &str = "mokv::log_file";
+
 /// Minimum interval between checks for whether the log file has been rotated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -53,7 +56,7 @@ impl LogFile {
         }
         match Self::open(self.path.clone()) {
             Ok(opened) => *self = opened,
-            Err(error) if !mem::replace(&mut self.is_outdated, true) => tracing::error!(
+            Err(error) if !mem::replace(&mut self.is_outdated, true) => tracing::error!(target: LOG_TARGET,
                 "audit-log: {} can't be reopened: {error}. Continuing to write to the old file",
                 self.path.display()
             ),
@@ -69,7 +72,7 @@ impl Write for LogFile {
         let written = self.file.write(line);
         let was_failing = mem::replace(&mut self.is_failing, written.is_err());
         if let (Err(error), false) = (&written, was_failing) {
-            tracing::error!(
+            tracing::error!(target: LOG_TARGET,
                 "audit-log: can't write to {}: {error}. Audit events are being dropped",
                 self.path.display()
             );

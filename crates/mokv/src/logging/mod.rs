@@ -1,5 +1,10 @@
 //! Sets up the server log and the audit log. The server log goes to standard error and is coloured on a terminal.
 
+pub(crate) mod audit;
+pub(crate) mod file;
+pub(crate) mod text;
+pub(crate) mod writer;
+
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::{io, panic};
 
@@ -11,10 +16,10 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use crate::audit::AuditLog;
+use self::audit::AuditLog;
+use self::text::EscapedFields;
+use self::writer::LogWriter;
 use crate::exit::Failure;
-use crate::log_text::EscapedFields;
-use crate::log_writer::LogWriter;
 use crate::output::use_colour;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];

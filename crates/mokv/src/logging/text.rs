@@ -129,7 +129,7 @@ mod tests {
     fn control_characters_are_escaped() {
         const NAME: &str = "eve\n2026-01-01 INFO \x1b[2J\r\u{85}\u{9b}\u{2028}\u{202e}";
         const SHOWN: &str = r"eve\n2026-01-01 INFO \u001b[2J\r\u0085\u009b\u2028\u202e";
-        let target = "INFO mokv::log_text::tests:";
+        let target = format!("INFO {}:", module_path!());
         let shown = logged(false, || tracing::info!(user = %NAME, address = "a\nb", "hello {NAME}"));
         assert_eq!(shown, format!(" {target} hello {SHOWN} user={SHOWN} address=\"a\\nb\"\n"));
         assert_eq!(logged(false, || tracing::info!(message = NAME)), format!(" {target} {SHOWN}\n"));

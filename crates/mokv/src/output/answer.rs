@@ -3,7 +3,7 @@
 use mokv_client::{DeleteRangeResult, DeleteResult, IncrementResult, SetResult};
 use serde::Serialize;
 
-use crate::pair::Found;
+use crate::output::pair::Found;
 
 /// JSON output for a set operation.
 #[derive(Debug, Serialize)]
@@ -50,8 +50,8 @@ impl From<DeleteResult> for DeleteAnswer {
 /// JSON output for the deletion of a key range.
 #[derive(Debug, Serialize)]
 pub(crate) struct DeleteRangeAnswer {
-    deleted: u64,
-    revision: u64,
+    pub(crate) deleted: u64,
+    pub(crate) revision: u64,
 }
 
 impl From<DeleteRangeResult> for DeleteRangeAnswer {

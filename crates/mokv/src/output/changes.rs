@@ -6,7 +6,7 @@ use mokv_client::Pair;
 use serde::Serialize;
 
 use crate::output::TableFormat;
-use crate::pair::{Found, for_stdout, line_key, line_key_of, readable};
+use crate::output::pair::{Found, for_stdout, line_key, line_key_of, readable};
 
 /// Output options for printing key changes, one per line.
 #[derive(Debug, Clone, Copy)]
@@ -109,7 +109,7 @@ impl Lines {
 
 /// Writes a line to standard output and flushes it.
 pub(crate) fn print(line: &[u8]) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = super::stdout();
     out.write_all(line)?;
     out.write_all(b"\n")?;
     out.flush()

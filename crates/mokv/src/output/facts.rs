@@ -61,7 +61,7 @@ impl Facts {
                 output::json(&object)
             }
             TableFormat::Plain => output::rows(["", ""], &self.rows(|fact| plain(&fact.value)), format),
-            TableFormat::Table => output::rows(["WHAT", "VALUE"], &self.rows(|fact| fact.text.clone()), format),
+            TableFormat::Table => output::rows(["FIELD", "VALUE"], &self.rows(|fact| fact.text.clone()), format),
         }
     }
 

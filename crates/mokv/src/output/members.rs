@@ -1,38 +1,17 @@
 //! Builds the `mokv member list` table, which shows each node's Raft role and gossip state.
-//!
-//! Also implements `mokv members`, which is kept for compatibility with the older release `ccf250a`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::Args;
 use mokv_client::Client;
-use mokv_client::messages::{ListMembersResponse, Member, Peer, PeerState, Role};
+use mokv_client::messages::{ListMembersResponse, Member, Peer, PeerState};
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
-use crate::output::{self, TableFormat, TableOutput};
+use crate::output::{self, TableFormat};
 
 /// Number of characters of a cluster ID to show in the table.
 const CLUSTER_CHARS: usize = 8;
-
-/// Deprecated: use `mokv member list`
-#[derive(Debug, Args)]
-#[command(hide = true)]
-pub(crate) struct MembersArgs {
-    #[command(flatten)]
-    output: TableOutput,
-
-    #[command(flatten)]
-    cluster: ClusterArgs,
-}
-
-impl MembersArgs {
-    pub(crate) async fn run(self) -> Result<(), Failure> {
-        print_nodes(&self.cluster.client()?, self.output.format).await
-    }
-}
 
 /// Prints all cluster members and gossip peers, one row per node.
 pub(crate) async fn print_nodes(client: &Client, format: TableFormat) -> Result<(), Failure> {
@@ -41,8 +20,30 @@ pub(crate) async fn print_nodes(client: &Client, format: TableFormat) -> Result<
     if format == TableFormat::Json {
         return Ok(output::json(&views)?);
     }
-    let rows: Vec<_> = views.iter().map(View::row).collect();
+    let mut rows: Vec<_> = views.iter().map(View::row).collect();
+    if output::is_terminal() {
+        for row in &mut rows {
+            row[3] = role_on_terminal(&row[3]);
+        }
+    }
+    if format == TableFormat::Table && views.iter().any(|view| !view.zone.is_empty()) {
+        let with_zone = |([name, id, address, role, lag, gossip, since], view): ([String; 7], &View)| {
+            [name, id, address, role, lag, gossip, since, or_dash(&view.zone)]
+        };
+        let rows: Vec<_> = rows.into_iter().zip(&views).map(with_zone).collect();
+        return Ok(output::rows(["NAME", "ID", "ADDRESS", "ROLE", "LAG", "GOSSIP", "SINCE", "ZONE"], &rows, format)?);
+    }
     Ok(output::rows(["NAME", "ID", "ADDRESS", "ROLE", "LAG", "GOSSIP", "SINCE"], &rows, format)?)
+}
+
+/// Rewords the role of a non-member for a terminal. Scripts may depend on the wording that a pipe gets.
+fn role_on_terminal(role: &str) -> String {
+    match role {
+        "in no cluster" => "not in a cluster".to_owned(),
+        "no mökv node" => "not a mökv node".to_owned(),
+        "no member" => "not a member".to_owned(),
+        role => role.replace("of cluster", "in other cluster"),
+    }
 }
 
 /// A node's membership and gossip state. IDs are strings, because 64-bit integers can lose precision as JSON numbers.
@@ -74,6 +75,11 @@ struct View {
     version: String,
     #[serde(skip_serializing_if = "is_false")]
     gossip_encrypted: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    zone: String,
+    /// Whether the member has the setting `voter: false`.
+    #[serde(skip_serializing_if = "is_false")]
+    never_votes: bool,
     /// Whether this node sends unencrypted gossip while other nodes encrypt theirs.
     #[serde(skip)]
     is_in_the_clear: bool,
@@ -84,13 +90,17 @@ fn is_false(flag: &bool) -> bool {
     !flag
 }
 
+fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+}
+
 impl View {
     fn row(&self) -> [String; 7] {
-        let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
         let role = match self.role.as_str() {
             "none" => "in no cluster".to_owned(),
             "other" => format!("of cluster {}", self.cluster_id.chars().take(CLUSTER_CHARS).collect::<String>()),
             "foreign" => "no mökv node".to_owned(),
+            "learner" if self.never_votes => "replica".to_owned(),
             role => role.to_owned(),
         };
         [
@@ -116,14 +126,14 @@ fn side_by_side(ListMembersResponse { members, peers }: ListMembersResponse, clu
     for peer in peers {
         let view =
             views.entry((peer.name.clone(), peer.node_id)).or_insert_with(|| view_of_non_member(&peer, cluster_id));
-        view.gossip = gossip(peer.state());
+        view.gossip = peer.state().name();
         view.since_ms = Some(peer.since_ms);
         view.gossip_addr = peer.gossip_addr;
         view.version = peer.version;
         view.gossip_encrypted = peer.gossip_encrypted;
     }
     let is_changing = views.values().any(|view| view.gossip_encrypted);
-    let is_up = |view: &View| !view.version.is_empty() && view.gossip == gossip(PeerState::Alive);
+    let is_up = |view: &View| !view.version.is_empty() && view.gossip == PeerState::Alive.name();
     views.values_mut().for_each(|view| view.is_in_the_clear = is_changing && !view.gossip_encrypted && is_up(view));
     views.into_values().collect()
 }
@@ -135,7 +145,9 @@ fn view_of_member(member: &Member, cluster_id: &str) -> View {
         rpc_addr: member.rpc_addr.clone(),
         role: if member.is_leader { "leader" } else { role(member) }.to_owned(),
         lag: member.lag,
-        gossip: gossip(member.gossip()),
+        zone: member.zone.clone(),
+        never_votes: member.never_votes,
+        gossip: member.gossip().name(),
         cluster_id: cluster_id.to_owned(),
         ..View::default()
     }
@@ -143,12 +155,7 @@ fn view_of_member(member: &Member, cluster_id: &str) -> View {
 
 /// Returns the display name of a member's role.
 pub(crate) fn role(member: &Member) -> &'static str {
-    match member.role() {
-        _ if member.name.is_empty() => "not started",
-        Role::Voter => "voter",
-        Role::Learner => "learner",
-        Role::Unknown => "unknown",
-    }
+    if member.name.is_empty() { "not started" } else { member.role().name() }
 }
 
 /// Builds the entry for a gossip peer that is not a cluster member.
@@ -169,16 +176,6 @@ fn view_of_non_member(peer: &Peer, cluster_id: &str) -> View {
     }
 }
 
-fn gossip(state: PeerState) -> &'static str {
-    match state {
-        PeerState::Unknown => "unknown",
-        PeerState::Alive => "alive",
-        PeerState::Leaving => "leaving",
-        PeerState::Left => "left",
-        PeerState::Failed => "failed",
-    }
-}
-
 /// Formats a duration using its two largest units, e.g. `1h 5m`.
 fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
@@ -192,6 +189,8 @@ fn duration(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mokv_client::messages::Role;
+
     use super::*;
 
     fn member(name: &str, node_id: u64, role: Role) -> Member {
@@ -228,6 +227,7 @@ mod tests {
         assert_eq!(told, expected);
         assert_eq!(views[0].row()[6], "1m 1s");
         assert_eq!(views[3].row()[3], "of cluster theirs");
+        assert_eq!(role_on_terminal(&views[3].row()[3]), "in other cluster theirs");
         assert_eq!(views[5].row()[1], "-");
     }
 

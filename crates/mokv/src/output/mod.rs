@@ -1,16 +1,27 @@
 //! Output helpers for CLI commands. Results go to standard output and all other messages go to standard error. Styling
 //! is used only on terminals.
 
+pub(crate) mod answer;
+pub(crate) mod changes;
+pub(crate) mod escape;
+pub(crate) mod facts;
+pub(crate) mod members;
+pub(crate) mod pair;
+pub(crate) mod progress;
+pub(crate) mod table;
+pub(crate) mod wrap;
+
 use std::env;
-use std::fmt::Arguments;
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::pair::readable;
-use crate::table::Table;
-use crate::terminal;
+pub(crate) use self::escape::stdout;
+use self::pair::readable;
+use self::table::Table;
+use crate::process::terminal;
 
 /// Output format for commands that print a single result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -58,7 +69,7 @@ pub(crate) struct TableOutput {
 
 /// Prints a value as JSON, on one line.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = stdout();
     serde_json::to_writer(&mut out, value)?;
     out.write_all(b"\n")?;
     out.flush()
@@ -66,7 +77,7 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
 
 /// Prints a command's result. Uses `plain` for the plain format, and serializes `answer` for the JSON and table
 /// formats.
-pub(crate) fn answer(format: TableFormat, plain: Arguments<'_>, answer: &impl Serialize) -> io::Result<()> {
+pub(crate) fn answer(format: TableFormat, plain: impl Display, answer: &impl Serialize) -> io::Result<()> {
     if format == TableFormat::Plain { line(plain) } else { document(format, answer) }
 }
 
@@ -84,8 +95,13 @@ pub(crate) fn document(format: TableFormat, answer: &impl Serialize) -> io::Resu
 }
 
 fn print_table(table: &Table<'_>) -> io::Result<()> {
+    styled(&table.render(terminal::width(), use_colour(&io::stdout())))
+}
+
+/// Writes text with its terminal codes to standard output. Any stored text in it must already be escaped.
+pub(crate) fn styled(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    out.write_all(table.render(terminal::width(), use_colour(&io::stdout())).as_bytes())?;
+    out.write_all(text.as_bytes())?;
     out.flush()
 }
 
@@ -97,25 +113,35 @@ fn cell(value: &serde_json::Value) -> String {
 }
 
 /// Writes a line to standard output and flushes it.
-pub(crate) fn line(text: Arguments<'_>) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    out.write_fmt(text)?;
-    out.write_all(b"\n")?;
+pub(crate) fn line(text: impl Display) -> io::Result<()> {
+    let mut out = stdout();
+    writeln!(out, "{text}")?;
     out.flush()
+}
+
+/// Writes one of two wordings as a line. Scripts may depend on `in_pipe`, so only `on_terminal` may be reworded.
+pub(crate) fn line_for(on_terminal: impl Display, in_pipe: impl Display) -> io::Result<()> {
+    if is_terminal() { line(on_terminal) } else { line(in_pipe) }
+}
+
+/// Returns whether standard output is a terminal.
+pub(crate) fn is_terminal() -> bool {
+    io::stdout().is_terminal()
 }
 
 /// Writes text to standard output without appending a newline.
 pub(crate) fn text(text: &str) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = stdout();
     out.write_all(text.as_bytes())?;
     out.flush()
 }
 
-/// Prints an informational message to standard error.
-pub(crate) fn note(text: Arguments<'_>) {
-    let mut err = io::stderr().lock();
+/// Prints an informational message to standard error. On a terminal, it wraps at words.
+pub(crate) fn note(text: impl Display) {
+    let text = wrap::message(&text.to_string(), terminal::width_of(io::stderr()));
+    let mut err = escape::stderr();
     // Ignore write errors, because there is nowhere left to report them.
-    drop(err.write_fmt(text).and_then(|()| err.write_all(b"\n")));
+    drop(err.write_all(text.as_bytes()).and_then(|()| err.flush()));
 }
 
 /// Prints rows as an aligned table or as tab-separated lines, depending on `format`.
@@ -135,7 +161,7 @@ pub(crate) fn rows_without<const N: usize>(
         let table = Table::new(&headings, rows.iter().map(|row| row.to_vec()).collect());
         return print_table(&table.without_optional(optional, terminal::width()));
     }
-    let mut out = io::stdout().lock();
+    let mut out = stdout();
     for row in rows {
         writeln!(out, "{}", row.join("\t"))?;
     }
@@ -159,9 +185,41 @@ pub(crate) fn bytes(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
 }
 
+/// Formats a count with a noun that has a regular plural, e.g. `1 key` or `3 keys`.
+pub(crate) fn counted(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    if count == "1" { format!("1 {noun}") } else { format!("{count} {noun}s") }
+}
+
+/// Formats a TTL for standard output: like `24m 53s` on a terminal, and in milliseconds for scripts.
+pub(crate) fn ttl(millis: u64) -> String {
+    if is_terminal() { duration(millis) } else { format!("{millis}ms") }
+}
+
+/// Formats milliseconds in at most two units, e.g. `1.5s` or `1h 5m`.
+pub(crate) fn duration(millis: u64) -> String {
+    let (seconds, tenths) = (millis / 1000, millis % 1000 / 100);
+    match seconds {
+        0 => format!("{millis}ms"),
+        1..10 if tenths > 0 => format!("{seconds}.{tenths}s"),
+        1..60 => format!("{seconds}s"),
+        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        3600..86_400 => format!("{}h {}m", seconds / 3600, seconds % 3600 / 60),
+        _ => format!("{}d {}h", seconds / 86_400, seconds % 86_400 / 3600),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_have_at_most_two_units() {
+        let table = [(250, "250ms"), (1500, "1.5s"), (5000, "5s"), (1_493_419, "24m 53s"), (90_000_000, "1d 1h")];
+        for (millis, text) in table {
+            assert_eq!(duration(millis), text);
+        }
+    }
 
     #[test]
     fn bytes_have_units() {

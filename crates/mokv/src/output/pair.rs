@@ -11,6 +11,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 
+use super::escape::is_unsafe;
+
 /// JSON representation of a key, either as text or as base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) enum Key {
@@ -129,9 +131,8 @@ fn printable(value: &[u8]) -> String {
 /// Escapes control characters and Unicode characters that change the text direction. Characters that match `is_kept`
 /// are left unchanged.
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
-    let turns = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let escape = |c: char| if c.is_control() { c.escape_debug().collect() } else { c.escape_unicode().collect() };
-    text.chars().flat_map(|c| if (c.is_control() || turns(c)) && !is_kept(c) { escape(c) } else { vec![c] }).collect()
+    text.chars().flat_map(|c| if is_unsafe(c) && !is_kept(c) { escape(c) } else { vec![c] }).collect()
 }
 
 /// Formats a key for line-based output. A key that contains control characters or starts with `"` is printed as a JSON

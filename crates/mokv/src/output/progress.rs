@@ -43,9 +43,9 @@ impl Progress {
         }
         let seconds = self.started.elapsed().as_secs_f64();
         output::note(format_args!(
-            "{} {} pairs in {seconds:.1} s ({:.0} a second)",
+            "{} {} in {seconds:.1} s ({:.0} a second)",
             self.done,
-            self.count,
+            output::counted(self.count, "pair"),
             self.rate()
         ));
         self.count

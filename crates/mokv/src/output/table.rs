@@ -2,6 +2,8 @@
 //!
 //! If a table is too wide, optional columns are dropped first. If it still does not fit, the widest cells are wrapped.
 
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
+
 /// Number of spaces between columns.
 const GAP: usize = 2;
 
@@ -15,7 +17,10 @@ pub(crate) struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
-    pub(crate) fn new(headings: &[&'a str], rows: Vec<Vec<String>>) -> Self {
+    pub(crate) fn new(headings: &[&'a str], mut rows: Vec<Vec<String>>) -> Self {
+        if super::is_terminal() {
+            rows.iter_mut().flatten().for_each(|cell| *cell = super::escape::escaped(cell));
+        }
         Self { headings: headings.to_vec(), rows }
     }
 
@@ -47,8 +52,8 @@ impl<'a> Table<'a> {
     /// Returns the width of the widest cell in each column, including the heading.
     fn widths(&self) -> Vec<usize> {
         let width = |column: usize| {
-            let cells = self.rows.iter().map(|row| row[column].chars().count());
-            cells.chain([self.headings[column].chars().count()]).max().unwrap_or(0)
+            let cells = self.rows.iter().map(|row| row[column].width());
+            cells.chain([self.headings[column].width()]).max().unwrap_or(0)
         };
         (0..self.headings.len()).map(width).collect()
     }
@@ -75,7 +80,8 @@ fn lines(cells: &[&str], widths: &[usize]) -> String {
         for (cell, width) in rest.iter_mut().zip(widths) {
             let (part, behind) = split(cell, *width);
             *cell = behind;
-            line.push_str(&format!("{part:width$}{:GAP$}", ""));
+            line.push_str(part);
+            line.push_str(&" ".repeat(width.saturating_sub(part.width()) + GAP));
         }
         text.push_str(line.trim_end());
         text.push('\n');
@@ -85,9 +91,17 @@ fn lines(cells: &[&str], widths: &[usize]) -> String {
     }
 }
 
-/// Splits `cell` after at most `width` characters, at a word boundary if possible.
+/// Splits `cell` after at most `width` columns, at a word boundary if possible.
 fn split(cell: &str, width: usize) -> (&str, &str) {
-    let Some((end, _)) = cell.char_indices().nth(width) else { return (cell, "") };
+    let mut used = 0;
+    let overflows = |(_, c): &(usize, char)| {
+        used += c.width().unwrap_or(1);
+        used > width
+    };
+    if cell.width() <= width {
+        return (cell, "");
+    }
+    let Some((end, _)) = cell.char_indices().find(overflows) else { return (cell, "") };
     // If a word ends exactly at the column width, break there. The space after it does not have to fit.
     let space = if cell[end..].starts_with(' ') { Some(end) } else { cell[..end].rfind(' ') };
     match space.filter(|space| *space > 0) {
@@ -109,6 +123,13 @@ mod tests {
         let table = table(&["NAME", "N"], &[&["a", "1"], &["bökv", ""]]);
         assert_eq!(table.render(None, false), "NAME  N\na     1\nbökv\n");
         assert!(table.render(None, true).starts_with("\x1b[1mNAME  N\x1b[0m\n"));
+    }
+
+    #[test]
+    fn wide_characters_line_up() {
+        let table = table(&["KEY", "N"], &[&["設定設定設定", "1"], &["a", "2"]]);
+        assert_eq!(table.render(None, false), "KEY           N\n設定設定設定  1\na             2\n");
+        assert_eq!(table.render(Some(11), false), "KEY       N\n設定設定  1\n設定\na         2\n");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! The command runs in its own process group, so that it can be killed together with its children before another client
 //! acquires the lock. Signals are forwarded to the group, and the group is given the [`Terminal`] on demand. If `mokv`
-//! itself is killed or suspended, a separate [`guard`](crate::guard) process kills the group.
+//! itself is killed or suspended, a separate [`guard`](crate::process::guard) process kills the group.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -17,17 +17,16 @@ use std::time::Duration;
 use mokv_client::{LeaderGuard, LockGuard};
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, getppid, getsid,
-    kill_process, kill_process_group, test_kill_process_group, waitid, waitpgid, waitpid,
+    kill_process, waitid, waitpid,
 };
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::exit::Failure;
-use crate::guard::{Guard, own_program};
-use crate::signals::{Signals, is_ignored};
-use crate::terminal::Terminal;
-
-/// Maximum grace period between SIGTERM and SIGKILL during a normal shutdown.
-const GRACE: Duration = Duration::from_secs(10);
+use crate::process::group::{FORWARDED, GRACE, kill_rest, signal_group, terminate};
+use crate::process::guard::Guard;
+use crate::process::program::own_program;
+use crate::process::signals::{Signals, is_ignored};
+use crate::process::terminal::Terminal;
 
 /// Maximum grace period between SIGTERM and SIGKILL after the lock is lost. It is short because another client may
 /// already hold the lock.
@@ -38,14 +37,6 @@ const TERM_DIVISOR: u32 = 3;
 
 /// Send SIGKILL to the child process when only a tenth of the lease's TTL remains.
 const KILL_DIVISOR: u32 = 10;
-
-/// Interval between checks for whether a process group has exited.
-const POLL: Duration = Duration::from_millis(20);
-
-/// Signals that are forwarded to the child process. Any that were ignored at startup (e.g. under `nohup`) remain
-/// ignored.
-pub(crate) const FORWARDED: [Signal; 6] =
-    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
 /// Signal listeners for supervising child processes. The listeners are reused, so that no signal is lost after one
 /// child exits and before the next one starts.
@@ -84,6 +75,7 @@ impl ChildSignals {
 pub(crate) trait Held {
     fn is_lost(&self) -> bool;
     fn certain_for(&self) -> Duration;
+    fn lost(&self) -> impl Future<Output = ()> + Send;
     fn lost_within(&self, margin: Duration) -> impl Future<Output = ()> + Send;
 }
 
@@ -94,6 +86,10 @@ impl Held for LockGuard {
 
     fn certain_for(&self) -> Duration {
         self.certain_for()
+    }
+
+    fn lost(&self) -> impl Future<Output = ()> + Send {
+        self.lost()
     }
 
     fn lost_within(&self, margin: Duration) -> impl Future<Output = ()> + Send {
@@ -108,6 +104,10 @@ impl Held for LeaderGuard {
 
     fn certain_for(&self) -> Duration {
         self.certain_for()
+    }
+
+    fn lost(&self) -> impl Future<Output = ()> + Send {
+        self.lost()
     }
 
     fn lost_within(&self, margin: Duration) -> impl Future<Output = ()> + Send {
@@ -304,40 +304,6 @@ fn feed(child: &mut Child, stdin: Option<Vec<u8>>) {
         // Use a dedicated thread, because the write blocks indefinitely if the child never reads the pipe.
         thread::spawn(move || drop(pipe.write_all(&bytes)));
     }
-}
-
-/// Sends a signal to a process group. Errors are ignored, because the group may have already exited.
-fn signal_group(group: Pid, signal: Signal) {
-    kill_process_group(group, signal).unwrap_or_default();
-}
-
-/// Sends SIGTERM to every process in the group.
-fn terminate(group: Pid) {
-    signal_group(group, Signal::TERM);
-    // Resume any stopped processes so that they can handle SIGTERM.
-    signal_group(group, Signal::CONT);
-}
-
-/// Waits for the remaining processes in the group to exit. Any that are still running at `kill_at` are killed.
-async fn kill_rest(group: Pid, kill_at: Instant) {
-    while is_alive(group) && Instant::now() < kill_at {
-        sleep_until(kill_at.min(Instant::now() + POLL)).await;
-    }
-    signal_group(group, Signal::KILL);
-}
-
-/// Terminates a process group with SIGTERM. Sends SIGKILL after the grace period or at `until`, whichever comes first.
-pub(crate) async fn end_group(group: Pid, until: Option<Instant>) {
-    let patient = Instant::now() + GRACE;
-    terminate(group);
-    kill_rest(group, until.map_or(patient, |until| until.min(patient))).await;
-}
-
-/// Returns whether any process in the group is still running. Reaps zombies first, because `mokv` inherits orphaned
-/// processes when it runs as PID 1 in a container.
-fn is_alive(group: Pid) -> bool {
-    while matches!(waitpgid(group, WaitOptions::NOHANG), Ok(Some(_))) {}
-    test_kill_process_group(group).is_ok()
 }
 
 /// Converts a wait status into a result. Following shell convention, a process killed by signal N has exit code 128 +

@@ -8,7 +8,6 @@
 use std::fmt::Arguments;
 use std::io::{self, BufRead, Write};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::thread;
 use std::time::Duration;
@@ -22,9 +21,10 @@ use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::child::{FORWARDED, end_group};
 use crate::exit::Failure;
-use crate::signals::Signals;
+use crate::process::group::{FORWARDED, end_group};
+use crate::process::program::own_program;
+use crate::process::signals::Signals;
 
 /// Handle to the watchdog process that terminates the user's command if `mokv` is killed or suspended.
 pub(crate) struct Guard {
@@ -85,13 +85,6 @@ impl Drop for Guard {
         drop(self.pipe.take());
         drop(self.process.wait());
     }
-}
-
-/// Returns the path of the current executable.
-pub(crate) fn own_program() -> io::Result<PathBuf> {
-    // Prefer `/proc/self/exe`, which still works after the binary has been replaced on disk.
-    let own = PathBuf::from("/proc/self/exe");
-    if own.exists() { Ok(own) } else { std::env::current_exe() }
 }
 
 /// Internal watchdog that terminates a command if the parent mokv process dies

@@ -1,4 +1,4 @@
-//! A launcher process that delays executing the user's command until the [watchdog](crate::guard) knows its process
+//! A launcher process that delays executing the user's command until the [watchdog](crate::process::guard) knows its process
 //! group.
 //!
 //! Without this step, killing `mokv` right after it spawned the command would leave the command running unsupervised.

@@ -1,16 +1,25 @@
-//! Terminal size and job control. Only the foreground process group may read from the terminal, so an interactive child
+//! Terminal size, key presses and job control. Only the foreground process group may read from the terminal, so an interactive child
 //! must be moved to the foreground.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
+use std::os::fd::AsFd;
 
 use nix::sys::signal::{SigSet, Signal};
 use rustix::process::{Pid, getpgrp};
-use rustix::termios::{tcgetpgrp, tcgetwinsize, tcsetpgrp};
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr, tcsetpgrp,
+};
+use tokio::task::spawn_blocking;
 
 /// Returns the terminal width in columns, or `None` if standard output is not a terminal.
 pub(crate) fn width() -> Option<usize> {
-    let size = tcgetwinsize(io::stdout()).ok()?;
+    width_of(io::stdout())
+}
+
+/// Returns the width of `stream` in columns, or `None` if it is not a terminal.
+pub(crate) fn width_of(stream: impl AsFd) -> Option<usize> {
+    let size = tcgetwinsize(stream).ok()?;
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
@@ -45,5 +54,35 @@ impl Terminal {
             blocked.thread_unblock().unwrap_or_default();
         }
         true
+    }
+}
+
+/// Reads single key presses from the terminal on standard input, without echo. Dropping it restores the terminal.
+#[derive(Debug)]
+pub(crate) struct Keyboard(Termios);
+
+impl Keyboard {
+    /// Returns `None` if standard input is not a terminal, or if this process runs in the background.
+    pub(crate) fn open() -> Option<Self> {
+        tcgetpgrp(io::stdin()).ok().filter(|owner| *owner == getpgrp())?;
+        let before = tcgetattr(io::stdin()).ok()?;
+        let mut modes = before.clone();
+        modes.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+        modes.special_codes[SpecialCodeIndex::VMIN] = 1;
+        tcsetattr(io::stdin(), OptionalActions::Now, &modes).ok()?;
+        Some(Self(before))
+    }
+
+    /// Waits until one of `keys` is pressed or the terminal is closed.
+    pub(crate) async fn pressed(&self, keys: &'static [u8]) {
+        let wait = move || io::stdin().lock().bytes().map_while(Result::ok).any(|key| keys.contains(&key));
+        drop(spawn_blocking(wait).await);
+    }
+}
+
+impl Drop for Keyboard {
+    fn drop(&mut self) {
+        // Ignore errors, because the terminal may have been closed.
+        tcsetattr(io::stdin(), OptionalActions::Now, &self.0).unwrap_or_default();
     }
 }

@@ -9,9 +9,9 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::value::RawValue;
 
-use crate::pair::{Key, Pair, millis};
+use crate::output::pair::{Key, Pair, millis};
 
 /// The JSON object that `mokv export` writes for each key.
 #[derive(Debug, Serialize)]
@@ -31,12 +31,12 @@ struct Read {
     key: Option<String>,
     /// Present instead of `key` if the key is not valid UTF-8. Such keys cannot be imported.
     key_base64: Option<IgnoredAny>,
-    value: Option<String>,
+    value: Option<Box<RawValue>>,
     value_base64: Option<String>,
     ttl_ms: Option<u64>,
     lease_id: Option<u64>,
     /// Present only in Consul exports, where `value` is base64-encoded.
-    flags: Option<IgnoredAny>,
+    flags: Option<u64>,
     #[serde(rename = "revision", alias = "namespace")]
     _revision: Option<IgnoredAny>,
     #[serde(rename = "create_revision", alias = "partition")]
@@ -47,6 +47,15 @@ struct Read {
     _version: Option<IgnoredAny>,
     #[serde(rename = "served")]
     _served: Option<IgnoredAny>,
+}
+
+/// The fields that tell the formats of an object apart.
+#[derive(Debug, Deserialize)]
+struct Kind<'a> {
+    #[serde(borrow)]
+    kvs: Option<Vec<&'a RawValue>>,
+    #[serde(rename = "Key")]
+    consul_key: Option<IgnoredAny>,
 }
 
 /// A key-value pair from an etcd JSON response. Both key and value are base64-encoded.
@@ -66,10 +75,12 @@ struct ConsulPair {
     key: String,
     /// The base64-encoded value. Consul returns `null` for an empty value.
     value: Option<String>,
+    flags: Option<u64>,
+    modify_index: Option<IgnoredAny>,
 }
 
 /// A key-value pair parsed from an import file.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Exported {
     pub(crate) key: String,
     pub(crate) value: Vec<u8>,
@@ -77,17 +88,23 @@ pub(crate) struct Exported {
     pub(crate) ttl: Option<Duration>,
     /// Whether the key was attached to a lease when it was exported.
     pub(crate) is_leased: bool,
+    /// Whether the pair had Consul's flags, which mökv does not store.
+    pub(crate) has_flags: bool,
 }
 
 /// An error from parsing a line of an export file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LineError {
-    #[error("not a JSON object with the string fields \"key\" and either \"value\" or \"value_base64\": {0}")]
+    #[error("not a JSON object with the fields \"key\" and either \"value\" or \"value_base64\": {0}")]
     Json(#[from] serde_json::Error),
     #[error("not a JSON object like {{\"key\": \"a\", \"value\": \"1\"}}")]
     NoObject,
     #[error("exactly one of \"value\" and \"value_base64\" is required")]
     Value,
+    #[error("\"Value\" may be text or Consul's base64: name the fields \"key\", and \"value\" or \"value_base64\"")]
+    MaybeConsul,
+    #[error("the value is null: use \"\" for an empty value")]
+    Null,
     #[error("the \"key\" field is missing")]
     NoKey,
     #[error("binary keys can't be imported from a file: write them through etcd's API instead")]
@@ -112,7 +129,7 @@ pub(crate) fn plain_line(pair: &mokv_client::Pair) -> Result<String, serde_json:
 impl Exported {
     /// Creates a pair with no TTL or lease.
     pub(crate) fn lasting(key: String, value: Vec<u8>) -> Self {
-        Self { key, value, ttl: None, is_leased: false }
+        Self { key, value, ttl: None, is_leased: false, has_flags: false }
     }
 
     /// Parses one line of a JSON Lines file.
@@ -124,20 +141,43 @@ impl Exported {
         }
     }
 
-    /// Converts a parsed JSON object in mökv or Consul format into a pair.
-    pub(crate) fn of_json(item: Value) -> Result<Self, LineError> {
-        if item.get("Key").is_some() {
-            let ConsulPair { key, value } = serde_json::from_value(item)?;
-            return Ok(Self::lasting(key, BASE64_STANDARD.decode(value.unwrap_or_default())?));
+    /// Parses a JSON object: one pair in the format of mökv or Consul, or an etcd response with many pairs.
+    pub(crate) fn of_json(item: &str) -> Vec<Result<Self, LineError>> {
+        match serde_json::from_str(item) {
+            _ if !item.starts_with('{') => vec![Err(LineError::NoObject)],
+            Ok(Kind { kvs: Some(pairs), .. }) => pairs.into_iter().map(Self::of_etcd).collect(),
+            Ok(Kind { consul_key: Some(_), .. }) => vec![Self::of_consul(item)],
+            Ok(_) => vec![Self::parse(item.as_bytes())],
+            Err(error) => vec![Err(error.into())],
         }
-        if item.is_object() { Self::of(serde_json::from_value(item)?) } else { Err(LineError::NoObject) }
     }
 
-    /// Converts an element of the `kvs` array in an etcd response into a pair.
-    pub(crate) fn of_etcd(item: Value) -> Result<Self, String> {
-        let EtcdPair { key, value, lease } = serde_json::from_value(item).map_err(|error| error.to_string())?;
-        let key = String::from_utf8(Self::decode(&key)?).map_err(|_| "the key is not valid UTF-8".to_owned())?;
-        Ok(Self { is_leased: lease != 0, ..Self::lasting(key, Self::decode(&value)?) })
+    fn of_consul(item: &str) -> Result<Self, LineError> {
+        let ConsulPair { key, value, flags, modify_index } = serde_json::from_str(item)?;
+        // Other programs use `Key` and `Value` for plain text, and a word such as `test` is valid base64, too.
+        if value.is_some() && flags.is_none() && modify_index.is_none() {
+            return Err(LineError::MaybeConsul);
+        }
+        Ok(Self {
+            has_flags: flags.is_some_and(|flags| flags != 0),
+            ..Self::lasting(key, BASE64_STANDARD.decode(value.unwrap_or_default())?)
+        })
+    }
+
+    fn of_etcd(item: &RawValue) -> Result<Self, LineError> {
+        let EtcdPair { key, value, lease } = serde_json::from_str(item.get())?;
+        let key = String::from_utf8(BASE64_STANDARD.decode(key.trim())?).map_err(|_| LineError::KeyBytes)?;
+        Ok(Self { is_leased: lease != 0, ..Self::lasting(key, BASE64_STANDARD.decode(value.trim())?) })
+    }
+
+    /// Returns the bytes to store for a JSON value: the content of a string, or else the JSON text as it was written.
+    pub(crate) fn value_of(json: &RawValue) -> Result<Vec<u8>, LineError> {
+        match json.get() {
+            "null" => Err(LineError::Null),
+            text if text.starts_with('"') => Ok(serde_json::from_str::<String>(text)?.into_bytes()),
+            // Line breaks are only layout here, so a file saved on Windows gives the same value.
+            text => Ok(text.replace("\r\n", "\n").into_bytes()),
+        }
     }
 
     /// Decodes base64, ignoring surrounding whitespace.
@@ -153,8 +193,8 @@ impl Exported {
             (Some(key), None) => key,
         };
         let value = match (value, value_base64) {
-            (Some(encoded), None) if flags.is_some() => BASE64_STANDARD.decode(encoded)?,
-            (Some(text), None) => text.into_bytes(),
+            (Some(encoded), None) if flags.is_some() => BASE64_STANDARD.decode(Self::value_of(&encoded)?)?,
+            (Some(json), None) => Self::value_of(&json)?,
             (None, Some(encoded)) => BASE64_STANDARD.decode(encoded)?,
             _ => return Err(LineError::Value),
         };
@@ -162,7 +202,7 @@ impl Exported {
         if ttl.is_some_and(|ttl| ttl.is_zero()) {
             return Err(LineError::NoTime);
         }
-        Ok(Self { key, value, ttl, is_leased: lease_id.is_some() })
+        Ok(Self { key, value, ttl, is_leased: lease_id.is_some(), has_flags: flags.is_some_and(|flags| flags != 0) })
     }
 }
 
@@ -182,7 +222,7 @@ mod tests {
             r#"{"key":"a"}"#,
             r#"{"value":"a"}"#,
             r#"{"key_base64":"/w==","value":"a"}"#,
-            r#"{"key":"a","value":1}"#,
+            r#"{"key":"a","value":null}"#,
             r#"{"key":"a","value":"1","value_base64":"MQ=="}"#,
             r#"{"key":"a","value_base64":"!"}"#,
             r#"{"key":"a","value":"1","ttl":5}"#,
@@ -201,7 +241,7 @@ mod tests {
             let line = line(pair.into()).expect("JSON");
             prop_assert!(!line.contains('\n'));
             let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
-            let expected = Exported { key, value, ttl, is_leased: lease_id > 0 };
+            let expected = Exported { key, value, ttl, is_leased: lease_id > 0, has_flags: false };
             prop_assert_eq!(Exported::parse(line.as_bytes()).expect("a pair"), expected);
         }
 

@@ -1,7 +1,10 @@
 //! Tests for the contents and rotation of the audit log.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::Path;
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -9,27 +12,67 @@ use mokv_client::{Client, ClientTls, Error};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::serve::Server;
-use crate::tls::Certs;
-use crate::{cluster, free_ports, wait_until};
+use crate::cli::tls::Certs;
+use crate::cli::{free_ports, run_with_stdin, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 /// A TLS-enabled test node, together with a client certificate for connecting to it.
 struct Node {
     server: Server,
+    node_dir: String,
     user_dir: String,
     _dir: TempDir,
 }
 
 impl Node {
     fn start(more: &[&str]) -> Self {
-        let dir = cluster::directory();
+        let dir = directory();
         let certs = Certs::new(dir.path(), "ca");
         let (node_dir, user_dir) = (certs.make(&["create-node", "node"]), certs.make(&["create-client", "app"]));
         let more = [&["--bootstrap", "--tls-dir", &node_dir], more].concat();
         let server = Server::start_at(free_ports(3), &dir.path().join("data"), &more, &[]);
         wait_until("the node is ready", || server.is_ready());
-        Self { server, user_dir, _dir: dir }
+        Self { server, node_dir, user_dir, _dir: dir }
+    }
+
+    /// Starts a node with permissions and the root user `boss`, whose password is `pw`.
+    fn with_boss(audit_log: &Path) -> Self {
+        let node = Self::start(&["--audit-writes", "--audit-log", audit_log.to_str().expect("UTF-8")]);
+        wait_until("the user is added", || node.as_node(&["user", "add", "boss", "--role", "root"]).is_some());
+        node.as_node(&["auth", "enable"]).expect("permissions");
+        node
+    }
+
+    /// Runs a command with the node's certificate. Returns its output if it succeeds.
+    fn as_node(&self, args: &[&str]) -> Option<String> {
+        let ended = run_with_stdin(
+            &[args, &["--tls-dir", &self.node_dir, "--endpoints", self.server.endpoint()]].concat(),
+            b"pw\n",
+        );
+        (ended.code == 0).then_some(ended.out)
+    }
+
+    /// Sends an HTTPS request without a client certificate, and does not wait for the response.
+    fn send(&self, call: &str, headers: &str, body: &str) -> StreamOwned<ClientConnection, TcpStream> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::from_pem_file(Path::new(&self.node_dir).join("ca.crt")));
+        let config = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        let tls = ClientConnection::new(config, mokv_tls::NODE_NAME.try_into().expect("a name")).expect("TLS");
+        let mut stream = StreamOwned::new(tls, TcpStream::connect(self.server.endpoint()).expect("a connection"));
+        stream.sock.set_nodelay(true).expect("no delay");
+        let head = format!("{call} HTTP/1.1\r\nhost: localhost\r\n{headers}content-length: {}", body.len());
+        stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).and_then(|()| stream.flush()).expect("a request");
+        stream
+    }
+
+    fn status(&self, call: &str, headers: &str, body: &str) -> String {
+        let line = BufReader::new(self.send(call, headers, body)).lines().next().expect("a response").expect("text");
+        line.split(' ').nth(1).expect("a status").to_owned()
     }
 
     /// Attempts to log in with a wrong password, which produces an audit event.
@@ -117,4 +160,64 @@ fn old_file_is_used_if_reopen_fails() {
     let log = node.server.stop_and_say();
     assert!(log.contains("log/audit can't be reopened: No such file or directory"), "{log}");
     assert_eq!(users(&moved.join("audit")), ["alice"]);
+}
+
+#[test]
+fn each_refusal_and_each_key_of_a_revoked_lease_is_logged_once() {
+    let dir = tempfile::tempdir().expect("directory");
+    let file = dir.path().join("audit");
+    let node = Node::with_boss(&file);
+    let json = "content-type: application/json\r\n";
+    assert_eq!(node.status("PUT /v1/kv/k", "", "v"), "401");
+    assert_eq!(node.status("POST /v1/txn", json, "{}"), "401");
+    assert_eq!(node.status("POST /v1/login", json, r#"{"user": "mallory", "password": "x"}"#), "401");
+    let lease = node.as_node(&["lease", "grant", "1h"]).expect("a lease");
+    node.as_node(&["set", "leased-key", "v", "--lease", lease.trim()]).expect("a key");
+    node.as_node(&["lease", "revoke", lease.trim()]).expect("revoked");
+    node.as_node(&["txn", "--then", "set taken v", "--else", "set not-run v"]).expect("a transaction");
+    node.server.stop();
+    let log = fs::read_to_string(&file).expect("the log");
+    assert!(log.contains("taken") && !log.contains("not-run"), "{log}");
+    let counts =
+        [r#""refused""#, "api.KV/Set", "api.KV/Txn", "log in", "leased-key"].map(|text| log.matches(text).count());
+    assert_eq!(counts, [3, 1, 1, 1, 2], "{log}");
+}
+
+#[test]
+fn changes_are_logged_even_if_the_caller_hangs_up() {
+    let dir = tempfile::tempdir().expect("directory");
+    let file = dir.path().join("audit");
+    let node = Node::with_boss(&file);
+    let stream =
+        node.send("POST /v3/auth/authenticate", "connection: close\r\n", r#"{"name": "boss", "password": "pw"}"#);
+    let answer = BufReader::new(stream).lines().map_while(Result::ok).last().expect("a body");
+    let answer: Value = serde_json::from_str(&answer).expect("JSON");
+    let login = format!("authorization: {}\r\n", answer["token"].as_str().expect("a token"));
+    // Hang up at many different moments, so that some fall between the proposal and its result.
+    for number in 0..40 {
+        for (call, body) in [
+            ("POST /v3/auth/role/add".into(), format!(r#"{{"name": "role-{number}-"}}"#)),
+            (format!("PUT /v1/kv/key-{number}-"), "v".into()),
+        ] {
+            let _open = node.send(&call, &login, &body);
+            thread::sleep(Duration::from_micros(4 * number * number));
+        }
+    }
+    let made =
+        [&["role", "list", "-o", "plain"][..], &["list"]].map(|list| node.as_node(list).expect("a list")).concat();
+    assert!(made.contains("role-") && made.contains("key-"), "{made}");
+    for name in made.split_whitespace().filter(|word| word.ends_with('-') && word.len() > 1) {
+        wait_until(name, || fs::read_to_string(&file).is_ok_and(|log| log.contains(name)));
+    }
+}
+
+#[test]
+fn password_that_is_set_again_keeps_working_over_http() {
+    let dir = tempfile::tempdir().expect("directory");
+    let node = Node::with_boss(&dir.path().join("audit"));
+    for _ in 0..2 {
+        // This is `boss:pw` in base64.
+        assert_eq!(node.status("GET /v1/me", "authorization: Basic Ym9zczpwdw==\r\n", ""), "200");
+        node.as_node(&["user", "passwd", "boss"]).expect("a password");
+    }
 }

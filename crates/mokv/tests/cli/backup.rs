@@ -7,9 +7,9 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::cluster::{self, Dev, directory};
-use crate::serve::Server;
-use crate::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::cli::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::support::dev::{Dev, cluster_ports, directory};
+use crate::support::server::Server;
 
 /// Number of 100 kB values in the large test data set.
 const LARGE_PAIRS: usize = 300;
@@ -26,7 +26,7 @@ fn text(path: &Path) -> &str {
 #[test]
 fn snapshot_is_saved_verified_and_restored() {
     let dir = directory();
-    let dev = Dev::start(&dir.path().join("cluster"), cluster::free_ports());
+    let dev = Dev::start(&dir.path().join("cluster"), cluster_ports());
     let ask = |args: &[&str]| dev.ask(&dev.endpoints(), args);
     assert_eq!(ask(&["set", "greeting", "hello"]).code, 0);
     let copy = dir.path().join("backup.snap");
@@ -164,7 +164,7 @@ fn failed_or_interrupted_save_keeps_previous_backup() {
 fn recovers_cluster_from_single_node() {
     let dir = directory();
     let cluster = dir.path().join("cluster");
-    let dev = Dev::start(&cluster, crate::cluster::free_ports());
+    let dev = Dev::start(&cluster, crate::support::dev::cluster_ports());
     assert_eq!(dev.ask(&dev.endpoints(), &["set", "greeting", "hello"]).code, 0);
     dev.wait_until_whole();
     let left = cluster.join("node-1");

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::cluster::directory;
-use crate::from_etcd::post;
-use crate::serve::Server;
-use crate::undo::{cluster_folder, json};
-use crate::{Ended, free_ports, run, wait_until};
+use crate::cli::from_etcd::post;
+use crate::cli::undo::{cluster_folder, json};
+use crate::cli::{Ended, free_ports, run, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 /// A backup directory, and the data directories of the clusters that use it.
 struct Site {
@@ -93,6 +93,24 @@ fn a_directory_that_lost_everything_is_unhealthy_until_it_is_confirmed() {
     await_safe(&server);
     server.stop();
     assert_eq!(json(&site.restore("b", &[]))["keys"], 1);
+}
+
+#[test]
+fn prefix_limits_survive_both_kinds_of_restore() {
+    let site = Site::new();
+    let first = site.start("first", &[]);
+    store(&first, "s/a");
+    assert_eq!(first.ask(&["prefix", "set", "s/", "--max-keys", "1"]).code, 0);
+    await_safe(&first);
+    first.stop();
+    assert_eq!(site.restore("offline", &[]).code, 0);
+    for server in [
+        site.start("online", &["--restore-from", &site.backups]),
+        Server::start_named(Some("offline"), free_ports(3), &site.path("offline"), &[], &[]),
+    ] {
+        wait_until("the key is back", || server.ask(&["get", "s/a"]).code == 0);
+        assert!(server.ask(&["set", "s/b", "v"]).err.contains(r#"the prefix "s/" is full"#));
+    }
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::fs;
 use std::net::TcpListener;
 
-use crate::data::Shell;
-use crate::run;
+use crate::cli::run;
+use crate::support::shell::Shell;
 
 const SHORT_RUN: [&str; 5] = ["bench", "--duration=1s", "--clients=2", "--keys=3", "--watchers=2"];
 

@@ -8,8 +8,9 @@ use rcgen::{CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, Revok
 use serde_json::Value;
 use time::{Duration, OffsetDateTime};
 
-use crate::serve::Server;
-use crate::{Ended, cluster, free_ports, run, wait_until};
+use crate::cli::{Ended, free_ports, run, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 /// A directory that contains a test CA and the certificates it has issued.
 struct Certs(PathBuf);
@@ -74,7 +75,7 @@ fn warning(server: &Server, tls_dir: &str) -> String {
 
 #[test]
 fn user_and_node_certificates_cannot_overwrite_each_other() {
-    let dir = cluster::directory();
+    let dir = directory();
     let certs = Certs::new(dir.path());
     for (args, other, reason) in [
         (["create-client", "app"], ["create-node", "app"], "already contains a certificate for user \"app\""),
@@ -93,7 +94,7 @@ fn user_and_node_certificates_cannot_overwrite_each_other() {
 
 #[test]
 fn revocation_survives_ca_rotation() {
-    let dir = cluster::directory();
+    let dir = directory();
     let certs = Certs::new(dir.path());
     let (node, gone) = (certs.make(&["create-node", "node"]), certs.make(&["create-client", "gone"]));
     let old_app = certs.make(&["create-client", "old-app"]);
@@ -118,7 +119,7 @@ fn revocation_survives_ca_rotation() {
 
 #[test]
 fn empty_revocation_list_is_reported_and_previous_list_kept() {
-    let dir = cluster::directory();
+    let dir = directory();
     let certs = Certs::new(dir.path());
     let [gone, app] = ["gone", "app"].map(|user| certs.make(&["create-client", user]));
     let node = certs.make(&["create-node", "node"]);
@@ -138,7 +139,7 @@ fn empty_revocation_list_is_reported_and_previous_list_kept() {
 
 #[test]
 fn config_command_validates_certificates() {
-    let dir = cluster::directory();
+    let dir = directory();
     let certs = Certs::new(dir.path());
     let node = certs.make(&["create-node", "node"]);
     let check = |tls_dir: &str| run(&["config", "--tls-dir", tls_dir, "-o", "json"]);
@@ -167,7 +168,7 @@ fn config_command_validates_certificates() {
 
 #[test]
 fn ca_mismatch_between_nodes_is_logged_once() {
-    let dir = cluster::directory();
+    let dir = directory();
     let port = free_ports(6);
     let join = format!("127.0.0.1:{port},127.0.0.1:{}", port + 3);
     // Give each node its own CA but the same gossip key, so that discovery succeeds and TLS fails.

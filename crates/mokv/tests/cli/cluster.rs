@@ -3,114 +3,18 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::Path;
-use std::process::{Child, ChildStdout, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::processes::child_of;
-use crate::{Ended, mokv, run_with_stdin, wait_until};
-
-/// Size of a port range. Each test cluster reserves one range for gRPC and gossip, and one for metrics.
-const PORTS_EACH: u16 = 30;
-
-/// A three-node cluster run by `mokv dev`. Dropping it kills `mokv dev`, which makes the nodes exit.
-pub(crate) struct Dev {
-    child: Child,
-    /// Kept open so that `mokv dev` does not get a broken pipe when it prints.
-    _stdout: BufReader<ChildStdout>,
-    nodes: Vec<Value>,
-}
-
-impl Dev {
-    /// Starts a cluster and waits until it is ready.
-    pub(crate) fn start(dir: &Path, port: u16) -> Self {
-        let mut command = mokv(&["dev", "--nodes", "3", "-o", "json", "--rpc-port", &port.to_string()]);
-        command.args(["--metrics-port", &(port + PORTS_EACH).to_string(), "--data-dir"]).arg(dir);
-        let mut child = command.stderr(Stdio::inherit()).spawn().expect("mokv");
-        let mut stdout = BufReader::new(child.stdout.take().expect("stdout"));
-        let mut line = String::new();
-        stdout.read_line(&mut line).expect("a line");
-        let ready: Value = serde_json::from_str(&line).expect("one JSON object");
-        let nodes = ready["nodes"].as_array().expect("nodes").clone();
-        assert_eq!(nodes.len(), 3);
-        Self { child, _stdout: stdout, nodes }
-    }
-
-    pub(crate) fn address(&self, node: usize) -> &str {
-        self.nodes[node]["rpc_addr"].as_str().expect("an address")
-    }
-
-    pub(crate) fn endpoints(&self) -> String {
-        (0..3).map(|node| self.address(node)).collect::<Vec<_>>().join(",")
-    }
-
-    /// Runs a `mokv` client command against the given endpoints.
-    pub(crate) fn ask(&self, endpoints: &str, args: &[&str]) -> Ended {
-        run_with_stdin(&[args, &["--endpoints", endpoints][..]].concat(), b"")
-    }
-
-    fn status(&self) -> Vec<Value> {
-        let ended = self.ask(&self.endpoints(), &["status", "-o", "json"]);
-        let status: Value = serde_json::from_str(&ended.out).expect("JSON");
-        status.as_array().expect("nodes").clone()
-    }
-
-    /// Waits until all nodes are ready and have the same applied index and state hash.
-    pub(crate) fn wait_until_whole(&self) {
-        wait_until("three nodes are ready and equal", || {
-            let status = self.status();
-            let first = (&status[0]["applied_index"], &status[0]["state_hash"]);
-            let is_whole =
-                |node: &Value| node["ready"] == true && (&node["applied_index"], &node["state_hash"]) == first;
-            status.len() == 3 && status.iter().all(is_whole)
-        });
-    }
-
-    pub(crate) fn leader(&self) -> usize {
-        let status = self.status();
-        status.iter().position(|node| node["state"] == "leader").expect("a leader")
-    }
-
-    /// Sends SIGKILL to the node's current process.
-    pub(crate) fn kill_node(&self, node: usize) {
-        kill_process(child_of(self.child.id(), &format!("node-{node}")), Signal::KILL).expect("a signal");
-    }
-
-    pub(crate) fn stop(mut self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
-        assert_eq!(self.child.wait().expect("mokv").code(), Some(0));
-        for node in 0..3 {
-            assert!(TcpStream::connect(self.address(node)).is_err(), "node-{node} still listens");
-        }
-    }
-}
-
-impl Drop for Dev {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have already exited.
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
-}
-
-/// Reserves enough consecutive ports for one cluster and returns the first port.
-pub(crate) fn free_ports() -> u16 {
-    crate::free_ports(2 * PORTS_EACH)
-}
-
-pub(crate) fn directory() -> TempDir {
-    tempfile::tempdir().expect("directory")
-}
+use crate::cli::{Ended, mokv, run_with_stdin, wait_until};
+use crate::support::dev::{Dev, PORTS_EACH, cluster_ports, directory};
 
 #[test]
 fn a_cluster_survives_a_killed_leader_and_a_restart() {
     let dir = directory();
-    let port = free_ports();
+    let port = cluster_ports();
     let dev = Dev::start(dir.path(), port);
 
     let set = dev.ask(dev.address(0), &["set", "greeting", "hello"]);
@@ -136,7 +40,7 @@ fn a_cluster_survives_a_killed_leader_and_a_restart() {
 #[test]
 fn basic_commands_work() {
     let dir = directory();
-    let dev = Dev::start(dir.path(), free_ports());
+    let dev = Dev::start(dir.path(), cluster_ports());
     let all = dev.endpoints();
     let ask = |args: &[&str]| dev.ask(&all, args);
 
@@ -204,7 +108,7 @@ fn basic_commands_work() {
 #[test]
 fn import_survives_node_failures() {
     let dir = directory();
-    let dev = Dev::start(dir.path(), free_ports());
+    let dev = Dev::start(dir.path(), cluster_ports());
     let file = |name: &str| dir.path().join(name).to_str().expect("UTF-8").to_owned();
     let (input, acks, output) = (file("in.jsonl"), file("acks"), file("out.jsonl"));
     let mut lines = String::new();
@@ -250,7 +154,7 @@ fn pair(line: &str) -> (String, String) {
 #[test]
 fn nodes_exit_when_dev_is_killed() {
     let dir = directory();
-    let port = free_ports();
+    let port = cluster_ports();
     let mut dev = Dev::start(dir.path(), port);
     assert_eq!(dev.ask(dev.address(0), &["set", "a", "1"]).code, 0);
     dev.child.kill().expect("a signal");

@@ -1,21 +1,23 @@
-use crate::serve::Server;
-use crate::{free_port, free_ports, run, run_with_stdin};
+use crate::cli::{free_port, free_ports, run, run_with_stdin};
+use crate::support::server::Server;
 
 #[test]
-fn help_documents_every_command_and_the_exit_codes() {
+fn help_lists_every_command_and_the_manual_lists_the_exit_codes() {
     let help = run(&["--help"]);
     assert_eq!(help.code, 0);
     let words = "serve dev get set delete list count exists history incr ttl txn watch lease lock elect status member import export shell config man";
     for word in words.split(' ') {
-        assert!(help.out.contains(&format!("\n  {word} ")), "{word} is missing:\n{}", help.out);
+        assert!(help.out.split([' ', ',', '\n']).any(|listed| listed == word), "{word} is missing:\n{}", help.out);
         assert_eq!(run(&[word, "--help"]).code, 0, "{word}");
     }
     for deprecated in ["servers", "members"] {
         assert!(run(&[deprecated, "--help"]).out.starts_with("Deprecated: use `mokv member list`"), "{deprecated}");
     }
+    let manual = run(&["man"]);
     for code in 0..=5 {
-        assert!(help.out.contains(&format!("\n  {code}  ")), "exit code {code} is missing");
+        assert!(manual.out.contains(&format!("\n  {code}  ")), "exit code {code} is missing");
     }
+    let help = run(&["serve", "--help"]);
     assert!(help.out.contains("--rpc-port <PORT>"));
     assert!(help.out.contains("[default: 8400]"));
 }
@@ -74,7 +76,8 @@ fn wrong_usage_is_exit_code_2() {
     // Use an unused port, so that a wrongly accepted command cannot reach a real cluster.
     let nobody = format!("127.0.0.1:{}", free_port());
     for args in table {
-        let ended: crate::Ended = crate::mokv(args).env("MOKV_ENDPOINTS", &nobody).output().expect("mokv").into();
+        let ended: crate::cli::Ended =
+            crate::cli::mokv(args).env("MOKV_ENDPOINTS", &nobody).output().expect("mokv").into();
         assert_eq!(ended.code, 2, "{args:?}: {}", ended.err);
         assert!(!ended.err.is_empty() && ended.out.is_empty(), "{args:?}");
     }
@@ -89,7 +92,8 @@ fn unknown_commands_get_a_suggestion_and_usage_lists_only_what_is_required() {
         assert_eq!(ended.code, 2);
         assert!(ended.err.contains(&format!("`{meant}`")), "{}", ended.err);
     }
-    let ended: crate::Ended = crate::mokv(&["get"]).env("MOKV_ENDPOINTS", "127.0.0.1:1").output().expect("mokv").into();
+    let ended: crate::cli::Ended =
+        crate::cli::mokv(&["get"]).env("MOKV_ENDPOINTS", "127.0.0.1:1").output().expect("mokv").into();
     assert_eq!(ended.code, 2);
     assert!(ended.err.contains("Usage: mokv get") && !ended.err.contains("--endpoints"), "{}", ended.err);
 }
@@ -157,8 +161,8 @@ fn status_lists_unreachable_nodes() {
 #[test]
 fn endpoints_come_from_the_environment_too() {
     let endpoint = format!("127.0.0.1:{}", free_port());
-    let ended: crate::Ended =
-        crate::mokv(&["get", "a"]).env("MOKV_ENDPOINTS", &endpoint).output().expect("mokv").into();
+    let ended: crate::cli::Ended =
+        crate::cli::mokv(&["get", "a"]).env("MOKV_ENDPOINTS", &endpoint).output().expect("mokv").into();
     assert!(ended.err.contains(&endpoint), "{}", ended.err);
 }
 

@@ -1,6 +1,6 @@
 use std::fs;
 
-use crate::{Ended, free_ports, mokv, run};
+use crate::cli::{Ended, free_ports, mokv, run};
 
 fn serve_with_file(yaml: &str) -> Ended {
     let dir = tempfile::tempdir().expect("directory");

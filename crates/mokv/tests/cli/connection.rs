@@ -7,9 +7,10 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-use crate::serve::Server;
-use crate::tls::Certs;
-use crate::{Ended, WAIT_MAX, cluster, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::cli::tls::Certs;
+use crate::cli::{Ended, WAIT_MAX, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 /// First byte of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -25,7 +26,7 @@ struct Secured {
 
 impl Secured {
     fn start() -> Self {
-        let dir = cluster::directory();
+        let dir = directory();
         let certs = Certs::new(dir.path(), "ca");
         let node_dir = certs.make(&["create-node", "node", "127.0.0.1"]);
         let more = ["--bootstrap", "--tls-dir", &node_dir];
@@ -121,7 +122,7 @@ fn https_verifies_the_server_with_the_system_roots() {
 
 #[test]
 fn https_never_connects_in_plaintext() {
-    let dir = cluster::directory();
+    let dir = directory();
     let roots = Path::new(&Certs::new(dir.path(), "ca").make(&["create-client", "app"])).join("ca.crt");
     for line in [
         "get k --endpoints https://ADDRESS",

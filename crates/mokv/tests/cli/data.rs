@@ -1,114 +1,15 @@
 //! Tests for the key-value, transaction, watch, lease and lock commands against a real cluster.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::process::{Child, Command, Stdio};
+use std::io::Write;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cluster::{Dev, directory, free_ports};
-use crate::{Ended, mokv, run_with_stdin, wait_until};
-
-/// A test cluster with helpers for running CLI commands against it.
-pub(crate) struct Shell {
-    dev: Dev,
-    endpoints: String,
-    dir: tempfile::TempDir,
-}
-
-impl Shell {
-    pub(crate) fn start() -> Self {
-        let dir = directory();
-        let dev = Dev::start(&dir.path().join("cluster"), free_ports());
-        let endpoints = dev.endpoints();
-        Self { dev, endpoints, dir }
-    }
-
-    pub(crate) fn ask(&self, args: &[&str]) -> Ended {
-        self.ask_with_stdin(args, b"")
-    }
-
-    fn ask_with_stdin(&self, args: &[&str], stdin: &[u8]) -> Ended {
-        run_with_stdin(&self.with_endpoints(args), stdin)
-    }
-
-    /// Runs a command and asserts its exit code and standard output.
-    pub(crate) fn expect(&self, args: &[&str], code: i32, out: &str) {
-        let ended = self.ask(args);
-        assert_eq!((ended.code, ended.out.as_str()), (code, out), "{args:?}: {}", ended.err);
-    }
-
-    pub(crate) fn json(&self, args: &[&str]) -> Value {
-        let ended = self.ask(&[args, &["-o", "json"][..]].concat());
-        serde_json::from_str(&ended.out)
-            .unwrap_or_else(|error| panic!("{args:?}: {error}: {} {}", ended.out, ended.err))
-    }
-
-    pub(crate) fn begin(&self, args: &[&str]) -> Running {
-        let mut child = self.spawn(args, Stdio::piped(), Stdio::inherit());
-        let lines = child.stdout.take().expect("stdout");
-        Running { child, lines: BufReader::new(Box::new(lines)) }
-    }
-
-    /// Starts a command in the background and captures its standard error.
-    pub(crate) fn begin_noting(&self, args: &[&str]) -> Running {
-        let mut child = self.spawn(args, Stdio::null(), Stdio::piped());
-        let lines = child.stderr.take().expect("stderr");
-        Running { child, lines: BufReader::new(Box::new(lines)) }
-    }
-
-    fn spawn(&self, args: &[&str], stdout: Stdio, stderr: Stdio) -> Child {
-        // Reset signal handling to the defaults, because the test runner may ignore some signals (e.g. under `nohup`).
-        let mut command = Command::new("env");
-        command.args(["--default-signal", env!("CARGO_BIN_EXE_mokv")]).args(self.with_endpoints(args));
-        command.env_clear().stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        command.spawn().expect("mokv")
-    }
-
-    /// Adds `--endpoints` to `args`, placing it before any `--` separator.
-    pub(crate) fn with_endpoints<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
-        let split = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
-        [&args[..split], &["--endpoints", &self.endpoints], &args[split..]].concat()
-    }
-}
-
-/// A command running in the background. The process is killed on drop.
-pub(crate) struct Running {
-    child: Child,
-    lines: BufReader<Box<dyn Read>>,
-}
-
-impl Running {
-    pub(crate) fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.lines.read_line(&mut line).expect("a line");
-        line.trim_end_matches('\n').to_owned()
-    }
-
-    /// Reads the command's output until a line contains `text`. Panics if the output ends first.
-    pub(crate) fn wait_for(&mut self, text: &str) {
-        let has_come = self.lines.by_ref().lines().any(|line| line.expect("text").contains(text));
-        assert!(has_come, "the command exited without printing {text:?}");
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
-    }
-
-    pub(crate) fn code(mut self) -> i32 {
-        self.child.wait().expect("mokv").code().expect("an exit code")
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have already exited.
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
-}
+use crate::cli::{Ended, mokv, wait_until};
+use crate::support::shell::Shell;
 
 #[test]
 fn writes_support_conditions_and_ttls() {

@@ -4,25 +4,17 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 
-use crate::{free_ports, mokv, run};
+use crate::cli::{free_ports, mokv, run};
+use crate::support::dev::Dev;
 
 /// Starts a single-node dev cluster, waits until it is ready, then stops it. Returns the client's TLS directory if TLS
 /// is enabled.
 fn run_once(dir: &Path, port: u16, more: &[&str]) -> Option<String> {
-    let (rpc, metrics) = (port.to_string(), (port + 2).to_string());
-    let mut command = mokv(&["dev", "--nodes", "1", "-o", "json", "--rpc-port", &rpc, "--metrics-port", &metrics]);
-    let mut dev = command.arg("--data-dir").arg(dir).args(more).spawn().expect("mokv");
-    let mut line = String::new();
-    let mut stdout = BufReader::new(dev.stdout.take().expect("stdout"));
-    stdout.read_line(&mut line).expect("a line");
-    // Ignore errors, because the process has already exited if startup failed.
-    kill_process(Pid::from_child(&dev), Signal::TERM).unwrap_or_default();
-    let ended = dev.wait_with_output().expect("mokv");
-    let ready: Value = serde_json::from_str(&line)
-        .unwrap_or_else(|_| panic!("the cluster did not start: {}", String::from_utf8_lossy(&ended.stderr)));
-    ready["tls_dir"].as_str().map(str::to_owned)
+    let dev = Dev::start_with(dir, [port, port + 2], 1, more);
+    let tls_dir = dev.tls_dir.as_ref().map(|dir| dir.display().to_string());
+    dev.stop(Signal::TERM);
+    tls_dir
 }
 
 #[test]

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cluster::directory;
-use crate::from_etcd::post;
-use crate::run;
-use crate::serve::Server;
+use crate::cli::from_etcd::post;
+use crate::cli::run;
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 /// Copies a fixture into a temporary directory. Returns the copy's path and the pairs it should contain.
 fn stored(name: &str) -> (TempDir, PathBuf, Vec<Value>) {
@@ -65,9 +65,13 @@ fn a_continuous_backup_of_format_1_is_restored() {
 fn a_continuous_backup_of_format_3_is_restored() {
     let (dir, backup, expected) = stored("backup-3");
     let from = backup.to_str().expect("UTF-8");
-    let server =
-        Server::start_at(crate::free_ports(3), &dir.path().join("new"), &["--bootstrap", "--restore-from", from], &[]);
-    crate::wait_until("the restore is complete", || server.is_ready());
+    let server = Server::start_at(
+        crate::cli::free_ports(3),
+        &dir.path().join("new"),
+        &["--bootstrap", "--restore-from", from],
+        &[],
+    );
+    crate::cli::wait_until("the restore is complete", || server.is_ready());
     assert_eq!(pairs(&server.ask(&["export", "-"]).out), expected);
     assert!(server.ask(&["user", "list"]).out.contains("ann"));
     server.stop();
@@ -83,7 +87,7 @@ fn a_continuous_backup_of_format_3_is_restored() {
         "-o",
         "json",
     ]);
-    assert_eq!(crate::undo::json(&made)["keys"], 1, "a revision of the first cluster");
+    assert_eq!(crate::cli::undo::json(&made)["keys"], 1, "a revision of the first cluster");
 }
 
 /// Opens a data directory that uses the features of level 5: permissions, binary keys, etcd transactions and

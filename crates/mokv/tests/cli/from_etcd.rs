@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use rustix::process::Signal;
 
-use crate::data::Shell;
-use crate::wait_until;
+use crate::cli::wait_until;
+use crate::support::shell::Shell;
 
 /// Sends a POST request to the etcd JSON API and returns the raw HTTP response.
 pub(crate) fn post(endpoint: &str, path: &str, body: &str) -> String {
@@ -42,7 +42,7 @@ fn import_copies_all_keys_and_mirrors_changes() {
 
     let once = new.ask(&["import", "--from-etcd", old_endpoints, "--once"]);
     assert_eq!(once.code, 0, "{}", once.err);
-    assert!(once.err.contains("kept 1 key(s) that exist in mökv but not in etcd"), "{}", once.err);
+    assert!(once.err.contains("kept 1 key found in mökv but not in etcd"), "{}", once.err);
     let everything = "k/0\tv\nk/1\tv\nk/2\tv\nown\tv\nshort\tv\n\"\\xff\\x00\"\t1\n";
     new.expect(&["list"], 0, everything);
 
@@ -89,7 +89,7 @@ fn binary_keys_are_exported_but_rejected_on_import() {
     let exported = shell.ask(&["export"]);
     assert_eq!(exported.out, "{\"key_base64\":\"/wA=\",\"value\":\"1\"}\n", "{}", exported.err);
     let endpoints = shell.with_endpoints(&["import", "-"]);
-    let imported = crate::run_with_stdin(&endpoints, exported.out.as_bytes());
+    let imported = crate::cli::run_with_stdin(&endpoints, exported.out.as_bytes());
     assert_eq!(imported.code, 1);
     assert!(imported.err.contains("etcd's API"), "{}", imported.err);
 }

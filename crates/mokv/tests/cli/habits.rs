@@ -4,8 +4,8 @@ use std::fs;
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::data::Shell;
-use crate::{Ended, mokv, run};
+use crate::cli::{Ended, mokv, run};
+use crate::support::shell::Shell;
 
 #[test]
 fn accepts_aliases_and_argument_order_of_other_stores() {
@@ -30,6 +30,8 @@ fn accepts_aliases_and_argument_order_of_other_stores() {
     assert!(deleted.err.contains("users/1 also matched users/10"), "{}", deleted.err);
     let revision = deleted.err.split("--revision ").nth(1).and_then(|rest| rest.split('`').next()).expect("a revision");
     shell.expect(&["get", "users/1", "--revision", revision], 0, "ann");
+    assert!(deleted.err.contains(&format!("`mokv list --prefix users/1 --revision {revision}`")), "{}", deleted.err);
+    assert!(deleted.err.contains(&format!("`mokv restore --prefix=users/1 --revision={revision}`")), "{}", deleted.err);
 
     let history = shell.ask(&["history", "users/1"]);
     let kinds: Vec<_> = history.out.lines().map(|line| line.split('\t').nth(1).expect("a kind")).collect();
@@ -95,7 +97,7 @@ fn import_reads_common_formats() {
     let utf16: Vec<u8> = "\u{feff}key,value\r\na,1\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     let ended = import("table.csv", &utf16, &[]);
     assert_eq!(ended.code, 0, "{}", ended.err);
-    assert!(ended.err.contains("reading CSV") && ended.err.contains("imported 1 pairs"), "{}", ended.err);
+    assert!(ended.err.contains("reading CSV") && ended.err.contains("imported 1 pair "), "{}", ended.err);
     let ended = import("etcd.json", br#"{"kvs":[{"key":"Yg==","value":"Mg=="}],"count":1}"#, &[]);
     assert_eq!(ended.code, 0, "{}", ended.err);
     let ended = import("mixed", b"C=3\nnonsense\nD=4\n", &["--keep-going"]);

@@ -1,8 +1,8 @@
 //! Tests for a node that is restarted by its supervisor after `mokv leave`.
 
-use crate::names::members;
-use crate::serve::Server;
-use crate::{free_ports, run, wait_until};
+use crate::cli::names::members;
+use crate::cli::{free_ports, run, wait_until};
+use crate::support::server::Server;
 
 /// Simulates Kubernetes, which restarts the container even after the node has left the cluster.
 #[test]

@@ -7,10 +7,10 @@ use std::process::Stdio;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::data::{Running, Shell};
-use crate::processes::runs;
-use crate::terminal::terminal;
-use crate::{mokv, wait_until};
+use crate::cli::terminal::terminal;
+use crate::cli::{mokv, wait_until};
+use crate::support::child::runs;
+use crate::support::shell::{Running, Shell};
 
 /// Waits for `mokv lock` to acquire the lock and returns the key that it prints.
 fn key(held: &mut Running) -> String {
@@ -120,11 +120,11 @@ fn export_includes_ttls_and_marks_leased_keys() {
     shell.expect(&["set", "session", "alice", "--ttl", "1h"], 0, "OK\n");
     shell.expect(&["set", "config", "blue"], 0, "OK\n");
     let exported = shell.ask(&["export"]);
-    assert!(exported.err.contains("1 exported pairs are attached to a lease"), "{}", exported.err);
+    assert!(exported.err.contains("will skip 1 pair attached to a lease"), "{}", exported.err);
     let plain = shell.ask(&["export", "--plain"]);
     assert_eq!(plain.out, "{\"key\":\"config\",\"value\":\"blue\"}\n{\"key\":\"session\",\"value\":\"alice\"}\n");
-    assert!(plain.err.contains("skipped 1 pairs that are attached to a lease"), "{}", plain.err);
-    assert!(plain.err.contains("1 pairs were exported without their TTL"), "{}", plain.err);
+    assert!(plain.err.contains("skipped 1 pair attached to a lease"), "{}", plain.err);
+    assert!(plain.err.contains("1 pair will not expire"), "{}", plain.err);
     held.signal(Signal::TERM);
     assert_eq!(held.code(), 0);
     shell.expect(&["delete", "--prefix", "s"], 0, "deleted 1 key\n");
@@ -132,7 +132,7 @@ fn export_includes_ttls_and_marks_leased_keys() {
     let mut import = mokv(&shell.with_endpoints(&["import", "-"])).stdin(Stdio::piped()).spawn().expect("mokv");
     import.stdin.take().expect("stdin").write_all(exported.out.as_bytes()).expect("a reader");
     let ended = import.wait_with_output().expect("mokv");
-    assert!(ended.status.success() && String::from_utf8_lossy(&ended.stderr).contains("skipped 1 pairs"), "{ended:?}");
+    assert!(ended.status.success() && String::from_utf8_lossy(&ended.stderr).contains("skipped 1 pair "), "{ended:?}");
     let ttl = shell.json(&["ttl", "session"])["ttl_ms"].as_u64().expect("a ttl");
     assert!((3_000_000..=3_600_000).contains(&ttl), "{ttl}");
     shell.expect(&["ttl", "config"], 0, "none\n");

@@ -5,8 +5,8 @@ use std::fs;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::serve::Server;
-use crate::{Ended, free_ports, mokv, wait_until};
+use crate::cli::{Ended, free_ports, mokv, wait_until};
+use crate::support::server::Server;
 
 /// Returns the name of each cluster member and whether it is a voter.
 pub(crate) fn members(server: &Server) -> Vec<(String, bool)> {

@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
-use crate::names::members;
-use crate::serve::Server;
-use crate::{Ended, free_ports, mokv, wait_until};
+use crate::cli::names::members;
+use crate::cli::{Ended, free_ports, mokv, wait_until};
+use crate::support::server::Server;
 
 #[test]
 fn a_client_stays_with_the_cluster_that_it_first_reached() {

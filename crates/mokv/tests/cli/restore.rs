@@ -11,9 +11,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::names::members;
-use crate::serve::Server;
-use crate::{free_ports, run, wait_until};
+use crate::cli::names::members;
+use crate::cli::{free_ports, run, wait_until};
+use crate::support::server::Server;
 
 /// Creates a backup that contains the key `k`. Returns the backup's path and revision.
 fn backup(dir: &Path) -> (PathBuf, u64) {

@@ -1,111 +1,13 @@
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::Write;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 
-use crate::{Ended, WAIT_MAX, free_ports, mokv, run, wait_until};
-
-/// A `mokv serve` process. The process shuts down when this value is dropped.
-pub(crate) struct Server {
-    child: Child,
-    endpoint: String,
-    _dir: Option<TempDir>,
-}
-
-impl Server {
-    /// Bootstraps a single-node cluster and waits until it accepts connections.
-    fn start() -> Self {
-        let dir = tempfile::tempdir().expect("directory");
-        let server = Self::start_with(&dir.path().join("data"), &["--bootstrap"], &[]);
-        Self { _dir: Some(dir), ..server }
-    }
-
-    /// Starts a node with the given data directory and waits until it accepts connections.
-    pub(crate) fn start_on(data_dir: &Path) -> Self {
-        Self::start_with(data_dir, &[], &[])
-    }
-
-    fn start_with(data_dir: &Path, more: &[&str], variables: &[(&str, &str)]) -> Self {
-        Self::start_at(free_ports(3), data_dir, more, variables)
-    }
-
-    /// Starts a node that uses `port` for gossip, `port + 1` for gRPC and `port + 2` for metrics.
-    pub(crate) fn start_at(port: u16, data_dir: &Path, more: &[&str], variables: &[(&str, &str)]) -> Self {
-        Self::start_named(Some("n"), port, data_dir, more, variables)
-    }
-
-    /// Starts a node with the given name. If `name` is `None`, the node uses the host name.
-    pub(crate) fn start_named(
-        name: Option<&str>,
-        port: u16,
-        data_dir: &Path,
-        more: &[&str],
-        variables: &[(&str, &str)],
-    ) -> Self {
-        let [gossip, endpoint] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
-        let mut command = mokv(&["serve", "--exit-with-stdin", "--bind-addr", &gossip]);
-        command.args(name.into_iter().flat_map(|name| ["--node-name", name]));
-        command.args(["--rpc-port", &(port + 1).to_string(), "--metrics-port", &(port + 2).to_string()]);
-        command.arg("--data-dir").arg(data_dir).args(more);
-        command.envs(variables.iter().copied());
-        let mut child = command.stdin(Stdio::piped()).spawn().expect("mokv");
-        wait_until("the node listens or has ended", || {
-            TcpStream::connect((Ipv4Addr::LOCALHOST, port + 1)).is_ok() || child.try_wait().expect("mokv").is_some()
-        });
-        if let Some(status) = child.try_wait().expect("mokv") {
-            panic!("the node ended, {status}: {}", Self::end(child).err);
-        }
-        Self { child, endpoint, _dir: None }
-    }
-
-    pub(crate) fn ask(&self, args: &[&str]) -> Ended {
-        run(&[args, &["--endpoints", &self.endpoint][..]].concat())
-    }
-
-    /// Stops the node and asserts that it exits with code 0.
-    pub(crate) fn stop(self) {
-        self.stop_and_say();
-    }
-
-    /// Stops the node, asserts that it exits with code 0, and returns its log output.
-    pub(crate) fn stop_and_say(self) -> String {
-        let ended = Self::end(self.child);
-        assert_eq!(ended.code, 0, "{}", ended.err);
-        ended.err
-    }
-
-    pub(crate) fn endpoint(&self) -> &str {
-        &self.endpoint
-    }
-
-    pub(crate) fn is_ready(&self) -> bool {
-        self.probe("/readyz").starts_with("HTTP/1.1 200 ")
-    }
-
-    /// Sends a GET request to the node's metrics port and returns the raw HTTP response.
-    pub(crate) fn probe(&self, path: &str) -> String {
-        let port: u16 = self.endpoint.rsplit_once(':').expect("a port").1.parse().expect("a number");
-        let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, port + 1)).expect("a listener");
-        connection.set_read_timeout(Some(WAIT_MAX)).expect("a timeout");
-        write!(connection, "GET {path} HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n").expect("write");
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).expect("an answer");
-        answer
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
-    }
-
-    fn end(child: Child) -> Ended {
-        child.wait_with_output().expect("mokv").into()
-    }
-}
+use crate::cli::{Ended, WAIT_MAX, free_ports, mokv, run, wait_until};
+use crate::support::server::Server;
 
 #[test]
 fn a_signal_stops_the_server_cleanly() {
@@ -140,6 +42,18 @@ fn only_the_server_turns_off_huge_pages() {
     assert_eq!(locked.code, 0, "{}", locked.err);
     assert_eq!(setting(&locked.out), setting_of(std::process::id()), "a command under `mokv lock` is not affected");
     server.stop();
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn small_budget_makes_the_allocator_return_memory_at_once() {
+    for (budget, is_set) in [("256MiB", true), ("8GiB", false)] {
+        let dir = tempfile::tempdir().expect("directory");
+        let server = Server::start_with(dir.path(), &["--bootstrap", "--memory-budget", budget], &[]);
+        let variables = fs::read_to_string(format!("/proc/{}/environ", server.child.id())).expect("the environment");
+        assert_eq!(variables.contains("MIMALLOC_PURGE_DELAY=0"), is_set, "{budget}");
+        server.stop();
+    }
 }
 
 #[test]
@@ -259,4 +173,15 @@ fn a_node_that_already_lives_beside_etcd_data_starts_with_a_warning() {
     put_etcd_data(&shared.path().join("default.etcd"));
     let beside = Server::start_with(&shared.path().join("data"), &["--bootstrap"], &[]);
     assert!(beside.stop_and_say().contains("mokv import --from-etcd"));
+}
+
+#[test]
+fn join_address_that_does_not_resolve_is_named_and_not_called_joined() {
+    let dir = tempfile::tempdir().expect("directory");
+    // The resolver refuses a label of more than 63 characters without asking a name server.
+    let join = format!("{}:8401", "x".repeat(64));
+    let server = Server::start_with(dir.path(), &["--bootstrap", "--retry-join", &join], &[]);
+    wait_until("the node gives up and forms a cluster", || server.is_ready());
+    let log = server.stop_and_say();
+    assert!(log.contains(&format!("{join}: ")) && !log.contains("joined the gossip pool"), "{log}");
 }

@@ -2,8 +2,8 @@
 
 use rustix::process::Signal;
 
-use crate::serve::Server;
-use crate::{free_ports, run, wait_until};
+use crate::cli::{free_ports, run, wait_until};
+use crate::support::server::Server;
 
 #[test]
 fn client_fails_over_from_hung_node_or_reports_it() {

@@ -2,14 +2,16 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::from_etcd::post;
-use crate::serve::Server;
-use crate::{Ended, cluster, free_ports, mokv, wait_until};
+use crate::cli::from_etcd::post;
+use crate::cli::{Ended, free_ports, mokv, wait_until};
+use crate::support::child::Killed;
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 struct Clusters {
     etcd: Server,
@@ -19,13 +21,13 @@ struct Clusters {
 
 /// An import that follows etcd's changes.
 struct Following {
-    child: Child,
+    child: Killed,
     log: PathBuf,
 }
 
 impl Clusters {
     fn start(etcd_settings: &[&str]) -> Self {
-        let dir = cluster::directory();
+        let dir = directory();
         let [etcd, mokv] = [("etcd", etcd_settings), ("mokv", &[])].map(|(name, settings)| {
             let server =
                 Server::start_at(free_ports(3), &dir.path().join(name), &[&["--bootstrap"], settings].concat(), &[]);
@@ -54,7 +56,7 @@ impl Clusters {
     fn follow(&self, more: &[&str]) -> Following {
         let log = self.dir.path().join("import.log");
         let mut command = self.command("import", "--from-etcd", more);
-        let child = command.stdout(Stdio::null()).stderr(File::create(&log).expect("a file")).spawn().expect("mokv");
+        let child = Killed::spawn(command.stdout(Stdio::null()).stderr(File::create(&log).expect("a file")));
         let following = Following { child, log };
         wait_until("the import follows", || following.said().contains("following etcd's changes"));
         following
@@ -73,16 +75,8 @@ impl Following {
     }
 
     fn stop(mut self) -> (Option<i32>, String) {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).expect("a signal");
+        self.child.signal(Signal::TERM);
         (self.child.wait().expect("mokv").code(), self.said())
-    }
-}
-
-impl Drop for Following {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have already exited.
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }
 
@@ -109,7 +103,7 @@ fn changes_made_in_mokv_survive_the_end_of_the_import_and_a_second_run() {
     let following = both.follow(&["--delete-others"]);
     run(&both.mokv, "set k/balance 70; delete k/job; set k/new 1");
     let (code, said) = following.stop();
-    assert!(code == Some(0) && said.contains("kept 2 key(s) that were changed or deleted in mökv"), "{said}");
+    assert!(code == Some(0) && said.contains("kept 2 keys changed or deleted in mökv"), "{said}");
     assert_eq!(run(&both.mokv, "list"), "k/balance\t70\nk/later\told\nk/new\t1\nk/same\t1\n");
 
     run(&both.etcd, "set k/later new; delete k/same");
@@ -133,7 +127,7 @@ fn a_key_changed_in_both_clusters_is_reported_and_kept() {
     assert_eq!(run(&both.mokv, "list k/"), kept);
     let (code, said) = following.stop();
     assert!(
-        code == Some(5) && said.contains("k/set was changed in both") && said.contains("3 key(s) were not"),
+        code == Some(5) && said.contains("k/set was changed in both") && said.contains("3 keys could not"),
         "{said}"
     );
     assert_eq!(run(&both.mokv, "list k/"), kept);
@@ -210,7 +204,7 @@ fn a_second_run_leaves_a_key_to_its_previous_lease_until_that_expires() {
     run(&both.etcd, "set leader new");
     lease(&both.mokv, "keepalive", 1, 0);
     let again = both.import_once(&[]);
-    assert!(again.code == 0 && again.err.contains("for the previous lease of 1 key(s)"), "{}", again.err);
+    assert!(again.code == 0 && again.err.contains("for the previous lease of 1 key to expire"), "{}", again.err);
     assert_eq!(run(&both.mokv, "get leader"), "new");
     assert!(lease(&both.mokv, "timetolive", 1, 0).contains(r#""TTL":"-1""#), "the previous lease should have ended");
 }

@@ -1,13 +1,18 @@
 //! Tests for output that is formatted differently on a terminal than in a pipe.
 
-use std::fs::File;
-use std::io::Read;
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::process::{Command, Stdio};
 
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::data::Shell;
-use crate::mokv;
+use crate::cli::{mokv, wait_until};
+use crate::support::child::Killed;
+use crate::support::shell::Shell;
+
+/// A key that no test writes. With it, a command fails and its error is shown, too.
+const MISSING: &str = "missing\x1b[2J";
 
 /// Opens a pseudo-terminal. Returns the master side and the device path for child processes.
 pub(crate) fn terminal() -> (File, String) {
@@ -23,7 +28,13 @@ fn shown(shell: &Shell, args: &[&str]) -> String {
     let screen = File::options().read(true).write(true).open(name).expect("the terminal");
     tcsetwinsize(&screen, Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 }).expect("a size");
     let mut command = mokv(&shell.with_endpoints(args));
-    assert!(command.env("NO_COLOR", "1").stdout(screen).status().expect("mokv").success());
+    command.env("NO_COLOR", "1").stdout(screen.try_clone().expect("the terminal"));
+    if args.contains(&MISSING) {
+        command.stderr(screen);
+    } else {
+        drop(screen);
+    }
+    assert_eq!(command.status().expect("mokv").success(), !args.contains(&MISSING), "{args:?}");
     // Close the command's side of the pseudo-terminal, so that the read loop terminates.
     drop(command);
     let (mut text, mut buffer) = (Vec::new(), [0; 4096]);
@@ -57,4 +68,90 @@ fn tables_fit_into_80_columns() {
         let table = shown(&shell, args);
         assert!(table.lines().count() > 1 && table.lines().all(|line| line.chars().count() <= 80), "{table}");
     }
+}
+
+#[test]
+fn terminal_gets_words_and_units_while_pipe_keeps_its_format() {
+    let shell = Shell::start();
+    shell.expect(&["set", "k", "v", "--ttl", "150m"], 0, "OK\n");
+    assert!(shown(&shell, &["ttl", "k"]).starts_with("2h "));
+    assert!(shell.ask(&["ttl", "k"]).out.ends_with("ms\n"));
+    assert!(shown(&shell, &["usage"]).contains("(no prefix)"));
+    assert!(shell.ask(&["usage", "-o", "plain"]).out.starts_with("\t1\t"));
+    assert!(shown(&shell, &["top", "--once"]).contains("the cluster can"));
+    assert!(shell.ask(&["top"]).out.contains("may fail"));
+}
+
+#[test]
+fn stored_text_is_escaped_in_every_format() {
+    let shell = Shell::start();
+    let text = "\x1b[2J\u{9b}\u{202e}\x7f";
+    shell.expect(&["set", &format!("{text}/k"), text], 0, "OK\n");
+    let commands = [
+        "list",
+        "list -0",
+        "list -o json",
+        "list -o table",
+        "export",
+        "export /dev/stdout",
+        "usage",
+        "usage -o json",
+        "delete --all --dry-run",
+    ];
+    for args in commands.map(|line| line.split(' ').collect()).into_iter().chain([vec!["get", MISSING]]) {
+        let screen = shown(&shell, &args);
+        assert!(
+            screen.contains("[2J") && !screen.contains(['\x1b', '\u{9b}', '\u{202e}', '\x7f']),
+            "{args:?}: {screen:?}"
+        );
+    }
+}
+
+/// Starts a command in a new session on a pseudo-terminal, and waits until it has printed `text`.
+#[cfg(target_os = "linux")]
+fn interactive(shell: &Shell, args: &[&str], text: &str) -> (Killed, File) {
+    let (mut terminal, name) = terminal();
+    let screen = || File::options().read(true).write(true).open(&name).expect("the terminal");
+    let mut command = Command::new("setsid");
+    command
+        .args(["--ctty", env!("CARGO_BIN_EXE_mokv")])
+        .args(shell.with_endpoints(args))
+        .env_clear()
+        .env("TERM", "xterm");
+    let child = Killed::spawn(command.stdin(screen()).stdout(screen()).stderr(screen()));
+    let (mut seen, mut buffer) = (String::new(), [0; 4096]);
+    while !seen.contains(text) {
+        let length = terminal.read(&mut buffer).expect("more output");
+        seen.push_str(&String::from_utf8_lossy(&buffer[..length]));
+    }
+    (child, terminal)
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn shell_runs_every_pasted_line_and_top_quits_on_q() {
+    let shell = Shell::start();
+    let (_running, mut keyboard) = interactive(&shell, &["shell"], "mokv> ");
+    keyboard.write_all(b"set p/1 a\rset p/2 b\r\x1b[200~set p/3 c\rset p/4 d\r\x1b[201~\r").expect("a paste");
+    wait_until("all lines have run", || shell.ask(&["count", "p/"]).out == "4\n");
+
+    let (mut top, mut keyboard) = interactive(&shell, &["top", "--interval", "1h"], "NODE");
+    keyboard.write_all(b"q").expect("a key");
+    wait_until("top has quit", || top.try_wait().expect("top").is_some_and(|status| status.success()));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn shell_survives_an_upgrade_of_its_binary() {
+    let shell = Shell::start();
+    let program = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("directory");
+    let file = program.path().join("mokv");
+    fs::hard_link(env!("CARGO_BIN_EXE_mokv"), &file).expect("a link");
+    let mut command = Command::new(&file);
+    command.args(shell.with_endpoints(&["shell"])).env_clear().stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut running = Killed::spawn(&mut command);
+    fs::remove_file(&file).expect("removed");
+    running.stdin.take().expect("stdin").write_all(b"set k v\n").expect("a command");
+    assert!(running.wait().expect("the shell").success());
+    shell.expect(&["get", "k"], 0, "v");
 }

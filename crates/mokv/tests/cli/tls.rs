@@ -21,8 +21,9 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::serve::Server;
-use crate::{cluster, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::cli::{free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::support::dev::{cluster_ports, directory};
+use crate::support::server::Server;
 
 /// A directory that contains a test CA and the certificates it has issued.
 pub(crate) struct Certs(PathBuf);
@@ -89,7 +90,7 @@ impl Counting {
 
 #[test]
 fn cluster_migrates_to_tls_under_load() {
-    let dir = cluster::directory();
+    let dir = directory();
     let certs = Certs::new(dir.path(), "ca");
     let (node, user) = (certs.make(&["create-node", "node"]), certs.make(&["create-client", "app"]));
     let port = free_ports(9);
@@ -138,7 +139,7 @@ fn cluster_migrates_to_tls_under_load() {
 
 #[test]
 fn node_refuses_to_start_with_user_certificate() {
-    let dir = cluster::directory();
+    let dir = directory();
     let user = Certs::new(dir.path(), "ca").make(&["create-client", "app"]);
     let data = dir.path().join("data");
     let port = free_ports(3);
@@ -183,8 +184,8 @@ fn metrics_page(endpoint: &str, tls_dir: &Path, is_user: bool) -> String {
 
 #[test]
 fn dev_secure_enables_tls() {
-    let dir = cluster::directory();
-    let port = cluster::free_ports();
+    let dir = directory();
+    let port = cluster_ports();
     let (rpc, metrics) = (port.to_string(), (port + 30).to_string());
     let mut command = mokv(&["dev", "--secure", "-o", "json", "--rpc-port", &rpc, "--metrics-port", &metrics]);
     let mut dev = command.arg("--data-dir").arg(dir.path()).stdin(Stdio::null()).spawn().expect("mokv");
@@ -208,7 +209,7 @@ fn dev_secure_enables_tls() {
 #[test]
 fn users_survive_restore_and_passwords_are_not_logged() {
     const PASSWORD: &str = "correct horse";
-    let dir = cluster::directory();
+    let dir = directory();
     let certs = Certs::new(dir.path(), "ca");
     let node_dir = certs.make(&["create-node", "node"]);
     let (audit, snapshot) = (dir.path().join("audit.jsonl"), dir.path().join("backup"));
@@ -292,7 +293,11 @@ fn help_does_not_leak_secrets() {
         assert!(!text.contains("rosebud") && !text.contains(KEY), "{args:?}: {text}");
         text
     };
-    let mut commands = vec![vec![]];
+    // The overview lists the commands in groups, separated by commas.
+    let overview = shown(&["--help"]);
+    let rows = overview.lines().filter_map(|line| line.strip_prefix("  ").or(line.strip_prefix("Tools: ")));
+    let names = rows.filter_map(|row| row.split("  ").next()).flat_map(|row| row.split(", "));
+    let mut commands: Vec<_> = names.map(|name| vec![name.to_owned()]).collect();
     let mut count = 0;
     while let Some(command) = commands.pop() {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();

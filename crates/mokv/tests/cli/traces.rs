@@ -1,5 +1,8 @@
 //! Tests for exporting traces to an OpenTelemetry collector.
 
+use std::fs;
+use std::io::Read;
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
@@ -7,11 +10,13 @@ use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest
 use opentelemetry_proto::tonic::trace::v1::Span;
 use tokio::runtime::Runtime;
 use tokio_stream::wrappers::TcpListenerStream;
+use tonic::transport::{Identity, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
-use crate::cluster::directory;
-use crate::serve::Server;
-use crate::{free_ports, wait_until};
+use crate::cli::tls::Certs;
+use crate::cli::{free_port, free_ports, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 /// A mock OTLP collector that stores all received spans.
 #[derive(Clone, Default)]
@@ -64,4 +69,71 @@ fn spans_record_stages_but_not_keys() {
     let all = format!("{:?}", collector.0.lock().expect("a whole list"));
     assert!(!all.contains("some-key") && !all.contains("some-value"), "{all}");
     server.stop();
+}
+
+/// Starts a node that exports its spans quickly, and makes it write one.
+fn traced(dir: &tempfile::TempDir, variables: &[(&str, &str)]) -> Server {
+    let variables = [variables, &[("OTEL_BSP_SCHEDULE_DELAY", "50")]].concat();
+    let server = Server::start_with(&dir.path().join("data"), &["--bootstrap"], &variables);
+    assert_eq!(server.ask(&["set", "k", "v"]).code, 0);
+    server
+}
+
+#[test]
+fn spans_reach_a_collector_over_mutual_tls() {
+    let (runtime, collector, dir) = (Runtime::new().expect("a runtime"), Collector::default(), directory());
+    let certs = Certs::new(dir.path(), "ca").make(&["create-node", "collector", "127.0.0.1"]);
+    let [ca, certificate, key] = ["ca.crt", "tls.crt", "tls.key"].map(|name| format!("{certs}/{name}"));
+    let pem = |file: &String| fs::read(file).expect("a file");
+    let tls = ServerTlsConfig::new().identity(Identity::from_pem(pem(&certificate), pem(&key)));
+    let tls = tls.client_ca_root(tonic::transport::Certificate::from_pem(pem(&ca)));
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
+    let url = format!("https://{}", listener.local_addr().expect("an address"));
+    let service = TraceServiceServer::new(collector.clone()).accept_compressed(tonic::codec::CompressionEncoding::Gzip);
+    let mut builder = tonic::transport::Server::builder().tls_config(tls).expect("TLS");
+    runtime.spawn(builder.add_service(service).serve_with_incoming(TcpListenerStream::new(listener)));
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*url),
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca),
+        ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", &certificate),
+        ("OTEL_EXPORTER_OTLP_CLIENT_KEY", &key),
+        ("OTEL_EXPORTER_OTLP_COMPRESSION", "GZIP"),
+    ];
+    let server = traced(&dir, &variables);
+    wait_until("the span arrives", || collector.span("api.KV/Pipeline writes").is_some());
+    server.stop();
+}
+
+#[test]
+fn spans_are_posted_over_http_with_the_given_service_name() {
+    let (listener, dir) = (TcpListener::bind("127.0.0.1:0").expect("a port"), directory());
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*url),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=orders-db"),
+    ];
+    let server = traced(&dir, &variables);
+    let (mut connection, mut request, mut buffer) =
+        (listener.accept().expect("a connection").0, String::new(), [0; 4096]);
+    while !request.contains("orders-db") {
+        let length = connection.read(&mut buffer).expect("a request");
+        assert!(length > 0, "{request}");
+        request.push_str(&String::from_utf8_lossy(&buffer[..length]));
+    }
+    assert!(request.starts_with("POST /v1/traces ") && request.contains("application/x-protobuf"), "{request}");
+    drop((connection, listener));
+    server.stop();
+}
+
+#[test]
+fn fault_in_telemetry_is_logged_once_and_does_not_stop_the_node() {
+    let url = format!("https://127.0.0.1:{}", free_port());
+    for more in [("OTEL_EXPORTER_OTLP_TIMEOUT", "50"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/no/such/file")] {
+        let dir = directory();
+        let server = traced(&dir, &[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), more]);
+        assert_eq!(server.ask(&["get", "k"]).out, "v");
+        let log = server.stop_and_say();
+        assert_eq!(log.matches("can't export traces").count(), 1, "{log}");
+    }
 }

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::cluster::directory;
-use crate::serve::Server;
-use crate::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::cli::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
 
 pub(crate) fn json(ended: &Ended) -> Value {
     serde_json::from_str(&ended.out).unwrap_or_else(|_| panic!("no JSON: {} {}", ended.out, ended.err))
@@ -65,8 +65,19 @@ fn restores_deleted_prefix_from_continuous_backup() {
     server.stop();
     let new = dir.path().join("new");
     let new_dir = new.to_str().expect("UTF-8");
-    let restored =
-        run(&["snapshot", "restore", backups, "--revision", &at, "--data-dir", new_dir, "--name", "n", "-o", "json"]);
+    let restored = run(&[
+        "snapshot",
+        "restore",
+        backups,
+        "--revision",
+        &at,
+        "--data-dir",
+        new_dir,
+        "--node-name",
+        "n",
+        "-o",
+        "json",
+    ]);
     assert_eq!(json(&restored)["keys"], 4, "{}", restored.err);
     let server = Server::start_on(&new);
     assert_eq!(server.ask(&["get", "users/eve"]).out, "eve");
@@ -132,7 +143,7 @@ fn cluster_restores_from_backup_after_losing_all_disks() {
             let pairs: String =
                 (0..700).map(|number| format!("{{\"key\":\"many/{number}\",\"value\":\"v\"}}\n")).collect();
             let imported =
-                crate::run_with_stdin(&["import", "-", "--endpoints", nodes[0].endpoint()], pairs.as_bytes());
+                crate::cli::run_with_stdin(&["import", "-", "--endpoints", nodes[0].endpoint()], pairs.as_bytes());
             assert_eq!(imported.code, 0, "{}", imported.err);
         }
         let set = ask(&["set", &format!("life-{life}"), &life.to_string(), "-o", "json"]);

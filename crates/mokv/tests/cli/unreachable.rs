@@ -5,8 +5,8 @@ use std::path::Path;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::serve::Server;
-use crate::{Ended, free_ports, mokv, wait_until};
+use crate::cli::{Ended, free_ports, mokv, wait_until};
+use crate::support::server::Server;
 
 /// Simulates `kubectl port-forward`, where a node is reachable through the endpoint but not at its advertised address.
 #[test]

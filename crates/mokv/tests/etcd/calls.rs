@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
-use crate::sides::Answer;
+use crate::etcd::sides::Answer;
 
 const KEYS: [&[u8]; 7] = [b"a", b"ab", b"b", b"c", b"\0", b"\xff", b""];
 const ENDS: [&[u8]; 7] = [b"", b"", b"\0", b"b", b"c", b"a", b"\xff"];

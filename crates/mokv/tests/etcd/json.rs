@@ -11,7 +11,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::calls::Call;
+use crate::etcd::calls::Call;
 
 /// An HTTP connection to a server's etcd JSON API.
 pub(crate) struct Pages {

@@ -2,12 +2,12 @@
 //!
 //! The tests require `etcd` (`apt-get install etcd-server`) and are ignored by default. Run them with:
 //!
-//!     MOKV_ETCD_CALLS=100000 cargo test --workspace --test etcd -- --ignored
+//!     MOKV_ETCD_CALLS=100000 cargo test --workspace --test processes -- --ignored etcd::
 //!
 //! The comparison ignores server IDs, remaining TTLs and unspecified ordering. A failure prints its seed, which can be
 //! replayed with `MOKV_ETCD_SEED`.
 
-#![allow(missing_docs, clippy::disallowed_methods)]
+#![allow(clippy::disallowed_methods)]
 
 mod calls;
 mod json;
@@ -23,8 +23,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 
-use crate::calls::{Call, Generator};
-use crate::sides::Side;
+use crate::etcd::calls::{Call, Generator};
+use crate::etcd::sides::Side;
 
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))

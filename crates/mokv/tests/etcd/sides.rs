@@ -1,9 +1,8 @@
 //! Starts the mökv and etcd servers, and normalizes their responses for comparison.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -17,8 +16,11 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-use crate::calls::Call;
-use crate::json::Pages;
+use crate::etcd::calls::Call;
+use crate::etcd::json::Pages;
+use crate::support::child::Killed;
+use crate::support::ports::free_port;
+use crate::support::server::serve_args;
 
 /// An etcd API response with server-specific fields removed.
 #[derive(Debug, PartialEq)]
@@ -69,23 +71,8 @@ pub(crate) struct Side {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     pub(crate) watch: WatchClient<Channel>,
-    _process: Ended,
+    _process: Killed,
     _dir: TempDir,
-}
-
-/// A child process that is killed on drop.
-struct Ended(Child);
-
-impl Drop for Ended {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-fn free_ports<const N: usize>() -> [u16; N] {
-    let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    listeners.map(|listener| listener.local_addr().expect("an address").port())
 }
 
 fn folder() -> TempDir {
@@ -96,16 +83,18 @@ fn folder() -> TempDir {
 
 impl Side {
     pub(crate) async fn mokv() -> Self {
-        let (dir, [rpc, gossip, metrics]) = (folder(), free_ports());
+        let (dir, ports) = (folder(), [(); 3].map(|()| free_port()));
         let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
-        command.args(["--bootstrap", "--node-name", "node", "--bind-addr", &format!("127.0.0.1:{gossip}")]);
-        command.args(["--rpc-port", &rpc.to_string(), "--metrics-port", &metrics.to_string(), "--data-dir"]);
-        command.arg(dir.path().join("data"));
-        Self::start(command, dir, rpc).await
+        command.args(serve_args("127.0.0.1", ports, &dir.path().join("data"))).args([
+            "--bootstrap",
+            "--node-name",
+            "node",
+        ]);
+        Self::start(command, dir, ports[0]).await
     }
 
     pub(crate) async fn etcd() -> Self {
-        let (dir, [client, peer]) = (folder(), free_ports());
+        let (dir, client, peer) = (folder(), free_port(), free_port());
         let (client_url, peer_url) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
         let mut command = Command::new("etcd");
         command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
@@ -117,8 +106,7 @@ impl Side {
     async fn start(mut command: Command, dir: TempDir, port: u16) -> Self {
         let log = dir.path().join("log");
         let output = fs::File::create(&log).expect("a file");
-        let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output).spawn();
-        let process = Ended(process.unwrap_or_else(|error| panic!("{command:?}: {error}")));
+        let process = Killed::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(output));
         let address = format!("127.0.0.1:{port}");
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
         let kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);

@@ -9,10 +9,13 @@ use mokv_client::messages::GetBackupResponse;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use crate::cluster::{Cluster, SMALL_FILES, eventually};
-use crate::load::{Load, Reach};
-use crate::node::{Node, Place, free_port};
-use crate::tools::{Tool, has, number, say};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::load::{Load, Reach};
+use crate::faults::node::{Machine, Node};
+use crate::faults::tools::{Tool, has, number, say};
+use crate::support::child::Killed;
+use crate::support::ports::free_port;
+use crate::support::wait::eventually;
 
 const USER: &str = "backup-test";
 const PASSWORD: &str = "backup-test-secret";
@@ -23,7 +26,7 @@ struct S3 {
     dir: PathBuf,
     addr: String,
     console: String,
-    child: Option<Child>,
+    child: Option<Killed>,
 }
 
 impl S3 {
@@ -38,16 +41,12 @@ impl S3 {
         let mut command = Command::new("minio");
         command.args(["server", "--quiet", "--address", &self.addr, "--console-address", &self.console]).arg(&self.dir);
         command.env("MINIO_ROOT_USER", USER).env("MINIO_ROOT_PASSWORD", PASSWORD).env("MINIO_UPDATE", "off");
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        self.child = Some(child.expect("an S3 server"));
+        self.child = Some(Killed::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null())));
         eventually("the S3 server listens", async || TcpStream::connect(&self.addr).await).await;
     }
 
     fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("kill");
-            child.wait().expect("wait");
-        }
+        self.child = None;
     }
 
     /// Returns the AWS environment variables for this server. Explicit credentials prevent the S3 client from querying
@@ -74,12 +73,6 @@ impl S3 {
         }
         command.envs(self.variables()).stdin(Stdio::null()).stdout(Stdio::null());
         command.spawn().expect("mokv")
-    }
-}
-
-impl Drop for S3 {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 
@@ -136,7 +129,7 @@ async fn s3_backup_is_restorable_after_kills() {
     .await;
     let restored = dir.path().join("restored");
     assert!(s3.restore(&restored, None).wait().expect("mokv").success());
-    let mut node = Node::new("restored".into(), Place::local(restored), &[], dir.path());
+    let mut node = Node::new("restored".into(), Machine::local(restored), &[], dir.path());
     node.start(false);
     eventually("the restored node serves", async || node.reads().await).await;
     assert_eq!(node.pairs().await.expect("pairs"), cluster.nodes[0].pairs().await.expect("pairs"));

@@ -11,8 +11,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
-use crate::cluster::Cluster;
-use crate::tools::{number, say};
+use crate::faults::cluster::Cluster;
+use crate::faults::tools::{number, say};
 
 /// Timeout for each client request.
 const DEADLINE: Duration = Duration::from_secs(10);

@@ -5,9 +5,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, SMALL_FILES};
-use crate::load::{Load, Reach};
-use crate::tools::{Tool, faketime_library, has, say};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::load::{Load, Reach};
+use crate::faults::tools::{Tool, faketime_library, has, say};
 
 /// The final clock offset of each node.
 const LAST: [&str; 3] = ["-1h", "+1h", "-1h"];

@@ -1,17 +1,13 @@
 //! A test cluster of three `mokv` processes.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
-use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Pair};
 use tempfile::TempDir;
 
-use crate::history::{Counts, History};
-use crate::node::{Node, Place};
-
-/// Timeout for `eventually`. It is generous so that tests also pass on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::faults::history::{Counts, History};
+use crate::faults::node::{Machine, Node};
+use crate::support::wait::eventually;
 
 /// Settings with small size limits, so that segment rotation, snapshots and log purging all happen during a fault.
 pub(crate) const SMALL_FILES: [(&str, &str); 2] = [("log-segment-size", "256KiB"), ("snapshot-threshold", "1MiB")];
@@ -25,6 +21,9 @@ pub(crate) const SMALL_AND_QUICK: [(&str, &str); 5] = [
     ("election-timeout-max", "500ms"),
 ];
 
+/// Settings with which the leader serves all reads from the longest lease that is allowed.
+pub(crate) const LEASES: [(&str, &str); 2] = [("read-lease", "200ms"), ("read-lease-reads", "all")];
+
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) dir: TempDir,
@@ -37,10 +36,10 @@ impl Cluster {
     }
 
     /// Starts a three-node cluster, calling `change` to customize each node's environment.
-    pub(crate) async fn start_with(settings: &[(&str, &str)], change: impl Fn(&mut Place)) -> Self {
+    pub(crate) async fn start_with(settings: &[(&str, &str)], change: impl Fn(&mut Machine)) -> Self {
         let dir = TempDir::new().expect("directory");
         let places = (0..3).map(|index| {
-            let mut place = Place::local(dir.path().join(format!("node-{index}")));
+            let mut place = Machine::local(dir.path().join(format!("node-{index}")));
             change(&mut place);
             place
         });
@@ -49,7 +48,7 @@ impl Cluster {
     }
 
     /// Starts one node per entry in `places` and joins them into a cluster.
-    pub(crate) async fn start_in(dir: TempDir, places: Vec<Place>, settings: &[(&str, &str)]) -> Self {
+    pub(crate) async fn start_in(dir: TempDir, places: Vec<Machine>, settings: &[(&str, &str)]) -> Self {
         let named = places.into_iter().enumerate();
         let nodes = named.map(|(index, place)| Node::new(format!("node-{index}"), place, settings, dir.path()));
         let mut cluster = Self { nodes: nodes.collect(), dir };
@@ -167,25 +166,6 @@ impl Cluster {
     pub(crate) async fn judge(&self, history: &History) -> Counts {
         self.serving().await;
         let pairs = self.settled().await;
-        match history.judge(&pairs) {
-            Ok(counts) => counts,
-            Err(faults) => {
-                panic!("{} consistency violations, starting with: {:#?}", faults.len(), &faults[..faults.len().min(10)])
-            }
-        }
-    }
-}
-
-/// Retries `attempt` until it succeeds. Panics with the last error on timeout.
-pub(crate) async fn eventually<T, E: Debug>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match attempt().await {
-            Ok(value) => return value,
-            Err(error) if Instant::now() > deadline => {
-                panic!("timed out after {PATIENCE:?} waiting until: {what}: {error:?}")
-            }
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-        }
+        history.judge(&pairs).unwrap_or_else(|violation| panic!("the history is not linearizable: {violation}"))
     }
 }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::cluster::{Cluster, SMALL_FILES};
-use crate::load::{Load, Reach};
-use crate::tools::{number, say};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::load::{Load, Reach};
+use crate::faults::tools::{number, say};
 
 /// Byte offset of the first record in a log segment. The header occupies only the first `SEGMENT_HEADER_BYTES`.
 const RECORDS_AT: usize = 512;

@@ -3,9 +3,10 @@
 use std::fs;
 use std::process::Command;
 
-use crate::cluster::{Cluster, SMALL_FILES, eventually};
-use crate::load::{Load, Reach};
-use crate::node::{Node, Place};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::load::{Load, Reach};
+use crate::faults::node::{Machine, Node};
+use crate::support::wait::eventually;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_second_process_on_a_directory_is_refused() {
@@ -13,7 +14,7 @@ async fn the_second_process_on_a_directory_is_refused() {
     let load = Load::start(&cluster, Reach::All);
     for (index, node) in cluster.nodes.iter().enumerate() {
         load.progress(50).await;
-        let place = Place::local(node.place.data_dir.clone());
+        let place = Machine::local(node.place.data_dir.clone());
         let mut second = Node::new(format!("second-{index}"), place, &[], cluster.dir.path());
         second.start(true);
         let said = second.failure().await;
@@ -42,7 +43,7 @@ async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
     let members = cluster.client(0).members().await.expect("members");
     assert!(members.iter().any(|member| member.node_id == before), "the old one is a member until it is removed");
 
-    // Replace the member using the procedure in docs/operations.md.
+    // Replace the member using the procedure in docs/cluster.md.
     mokv(&cluster, &["member", "remove", &before.to_string()]);
     mokv(&cluster, &["member", "add", &cluster.nodes[lost].addr()]);
     let members = cluster.client(0).members().await.expect("members");

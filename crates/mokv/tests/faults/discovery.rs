@@ -7,15 +7,17 @@ use mokv_client::messages::Role;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, SMALL_AND_QUICK, eventually};
-use crate::load::{Load, Reach};
-use crate::node::{Node, Place};
-use crate::tools::say;
+use crate::faults::cluster::{Cluster, SMALL_AND_QUICK};
+use crate::faults::load::{Load, Reach};
+use crate::faults::node::{Machine, Node};
+use crate::faults::tools::say;
+use crate::support::wait::eventually;
 
 /// Configures `count` nodes with each other's gossip addresses, without starting them.
 fn pool(count: usize, settings: &[(&str, &str)]) -> Cluster {
     let dir = TempDir::new().expect("directory");
-    let places: Vec<Place> = (0..count).map(|index| Place::local(dir.path().join(format!("node-{index}")))).collect();
+    let places: Vec<Machine> =
+        (0..count).map(|index| Machine::local(dir.path().join(format!("node-{index}")))).collect();
     let gossip: Vec<String> = places.iter().map(|place| format!("{}:{}", place.host, place.ports[1])).collect();
     let addresses = gossip.join(",");
     let settings = [&SMALL_AND_QUICK[..], &[("retry-join", addresses.as_str())], settings].concat();

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, SMALL_FILES, eventually};
-use crate::image::{Image, TOOLS};
-use crate::load::{Load, Reach};
-use crate::tools::{Tool, has, run, say};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::image::{Image, TOOLS};
+use crate::faults::load::{Load, Reach};
+use crate::faults::tools::{Tool, has, run, say};
+use crate::support::wait::eventually;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and loop devices"]

@@ -10,14 +10,15 @@ use mokv_tls::create::{Authority, Created};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, SMALL_FILES, eventually};
-use crate::full::fill;
-use crate::image::{self, Image};
-use crate::load::{Load, Reach};
-use crate::network::{self, Network};
-use crate::node::{Node, Place};
-use crate::strace::Strace;
-use crate::tools::{Tool, faketime_library, has, say};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::full::fill;
+use crate::faults::image::{self, Image};
+use crate::faults::load::{Load, Reach};
+use crate::faults::network::{self, Network};
+use crate::faults::node::{Machine, Node};
+use crate::faults::strace::Strace;
+use crate::faults::tools::{Tool, faketime_library, has, say};
+use crate::support::wait::eventually;
 
 /// Waits until the node reports a finding of the given kind whose summary contains `words`.
 async fn found(asked: &Node, kind: &str, words: &str) -> Finding {
@@ -84,9 +85,9 @@ async fn doctor_warns_before_the_quota_is_reached() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_sees_two_clusters_in_one_gossip() {
     let dir = TempDir::new().expect("directory");
-    let places = ["one", "other"].map(|name| Place::local(dir.path().join(name)));
+    let places = ["one", "other"].map(|name| Machine::local(dir.path().join(name)));
     let gossip = format!("127.0.0.1:{}", places[0].ports[1]);
-    let node = |place: &Place, settings| {
+    let node = |place: &Machine, settings| {
         let name = place.data_dir.file_name().expect("a name").to_string_lossy().into_owned();
         Node::new(name, place.clone(), settings, dir.path())
     };
@@ -121,7 +122,7 @@ async fn doctor_warns_before_a_certificate_expires() {
     }
     let tls = tls.to_string_lossy();
     let settings = [("tls-dir", &*tls), ("tls-mode", "prefer")];
-    let mut node = Node::new("node".into(), Place::local(dir.path().join("data")), &settings, dir.path());
+    let mut node = Node::new("node".into(), Machine::local(dir.path().join("data")), &settings, dir.path());
     node.start(true);
     found(&node, "certificate", "expires in 4 days").await;
 }

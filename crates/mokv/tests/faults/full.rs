@@ -5,11 +5,12 @@ use std::io::{ErrorKind, Write};
 
 use mokv_client::Error;
 
-use crate::cluster::{Cluster, SMALL_FILES, eventually};
-use crate::image::{Image, TOOLS};
-use crate::load::{Load, Reach};
-use crate::sync::refused_for_room;
-use crate::tools::{has, say};
+use crate::faults::cluster::{Cluster, SMALL_FILES};
+use crate::faults::image::{Image, TOOLS};
+use crate::faults::load::{Load, Reach};
+use crate::faults::sync::refused_for_room;
+use crate::faults::tools::{has, say};
+use crate::support::wait::eventually;
 
 const BALLAST: &str = "ballast";
 
@@ -69,7 +70,7 @@ async fn full_disks_refuse_writes_and_nothing_else() {
         fill(&images[index]);
     }
     for (index, node) in cluster.nodes.iter().enumerate() {
-        eventually("writes are refused", async || match node.client().set("refused", "v").await {
+        eventually("writes are refused", async || match load.recorder().set(node.client(), "refused", "v").await {
             Err(Error::DiskFull(_)) => Ok(()),
             other => Err(format!("{other:?}")),
         })
@@ -82,10 +83,9 @@ async fn full_disks_refuse_writes_and_nothing_else() {
     images.iter().for_each(empty);
     load.progress(500).await;
     let history = load.stop().await;
-    cluster.client(0).delete("refused").await.expect("delete");
     let counts = cluster.judge(&history).await;
     let refused = refused_for_room(&history);
-    assert!(refused > 0, "no client was refused");
+    assert!(refused > cluster.nodes.len(), "no client was refused");
     say(format_args!("full disks: {refused} refused, {counts:?}"));
 }
 

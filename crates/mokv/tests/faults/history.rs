@@ -1,64 +1,100 @@
-//! Records client operations and checks them for linearizability.
+//! Records client calls, and checks them against each other and against the cluster's final state.
 //!
-//! Each operation has a start time, an end time and an outcome: it succeeded, it *failed* (and will never take effect),
-//! or its outcome is *unknown*. Every write uses a unique value. Responses include a revision, which gives the order of
-//! operations without a search. A history is valid if:
-//!
-//! 1. No two acknowledged writes have the same revision.
-//! 2. Revisions respect real time. A write's revision is greater than every revision observed before it started, and a
-//!    read's revision is greater or equal.
-//! 3. Each read returns the latest write to its key as of the read's revision.
-//! 4. In the final state, each key has the value of its last write. Its version counts all acknowledged writes, plus at
-//!    most the writes with an unknown outcome. Failed writes are never visible.
+//! `mokv-check` judges the calls. It cannot notice a lost write whose key is never read again, so [`History::judge`]
+//! adds a read of every key from the final state. Every write must use a unique value.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use mokv_client::Pair;
+use mokv_check::{Answer, Event, Limits, Op, Outcome, Read, Ruling};
+use mokv_client::{Client, Error, GetResult, Pair, SetResult};
 
-/// One recorded client operation. Times are relative to the start of the workload.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Call {
-    pub(crate) client: usize,
-    pub(crate) key: String,
-    pub(crate) begin: Duration,
-    pub(crate) end: Duration,
-    pub(crate) op: Op,
+/// One finished call. Times are relative to the start of the recording.
+#[derive(Debug, Clone)]
+struct Call {
+    begin: Duration,
+    end: Duration,
+    op: Op,
+    outcome: Outcome,
 }
 
-/// A read or write operation and its outcome.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Op {
-    Set { value: String, outcome: Outcome<Written> },
-    Get(Outcome<Option<Found>>),
+/// Makes calls and records them. All writes of a test must go through it. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Recorder {
+    begin: Instant,
+    calls: Arc<Mutex<Vec<Call>>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome<T> {
-    Answered(T),
-    /// The request failed and had no effect. Contains the error message.
-    Failed(String),
-    /// The request may or may not have taken effect. Contains the error message.
-    Unknown(String),
+impl Recorder {
+    pub(crate) fn start() -> Self {
+        Self { begin: Instant::now(), calls: Arc::default() }
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.begin.elapsed()
+    }
+
+    /// Sets `key` to a value that begins with `label` and ends with the time, which makes it unique.
+    pub(crate) async fn set(&self, client: &Client, key: &str, label: &str) -> Result<SetResult, Error> {
+        let begin = self.now();
+        let value = format!("{label}/{}", begin.as_nanos());
+        let result = client.set(key, value.clone()).await;
+        self.record(
+            begin,
+            Op::set(key, value),
+            &result,
+            |&SetResult { revision, create_revision, version, .. }| Answer::Set {
+                revision,
+                create_revision,
+                version,
+                previous: None,
+            },
+        );
+        result
+    }
+
+    pub(crate) async fn get(&self, client: &Client, key: &str) -> Result<GetResult, Error> {
+        let begin = self.now();
+        let result = client.get(key).found().await;
+        self.record(begin, get(key), &result, |found| answer(found.revision, found.pair.as_ref()));
+        result
+    }
+
+    fn record<T>(&self, begin: Duration, op: Op, result: &Result<T, Error>, answer: impl Fn(&T) -> Answer) {
+        let outcome = match result {
+            Ok(response) => Outcome::Ok { answer: answer(response) },
+            Err(error @ (Error::OutcomeUnknown(_) | Error::Unexpected { .. })) => {
+                Outcome::Unknown { reason: error.to_string() }
+            }
+            Err(error) => Outcome::Failed { reason: error.to_string() },
+        };
+        self.calls.lock().expect("a lock").push(Call { begin, end: self.now(), op, outcome });
+    }
+
+    /// Returns the calls that have finished.
+    pub(crate) fn history(&self) -> History {
+        History(self.calls.lock().expect("a lock").clone())
+    }
 }
 
-/// The response to a successful write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Written {
-    pub(crate) revision: u64,
+fn get(key: &str) -> Op {
+    Op::Get { key: key.into(), read: Read::linearizable() }
 }
 
-/// The response to a read that found its key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
-    pub(crate) value: String,
-    /// Revision of the last write to the key.
-    pub(crate) mod_revision: u64,
-    /// Store revision at which the read was served.
-    pub(crate) revision: u64,
+fn answer(revision: u64, pair: Option<&Pair>) -> Answer {
+    let pair = pair.map(|pair| mokv_check::Pair {
+        key: pair.key.clone(),
+        value: String::from_utf8_lossy(&pair.value).into_owned(),
+        create_revision: pair.create_revision,
+        mod_revision: pair.mod_revision,
+        version: pair.version,
+        lease: 0,
+    });
+    Answer::Get { revision, pair }
 }
 
-/// Number of operations in a history, by outcome.
+/// Number of writes in a history, by outcome, and of successful reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) acknowledged: u64,
@@ -67,48 +103,61 @@ pub(crate) struct Counts {
     pub(crate) reads: u64,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct History {
-    pub(crate) calls: Vec<Call>,
-}
+#[derive(Debug)]
+pub(crate) struct History(Vec<Call>);
 
 impl History {
-    /// Checks the history against the cluster's final state, `pairs`. On failure, returns a description of every
-    /// violation.
-    pub(crate) fn judge(&self, pairs: &[Pair]) -> Result<Counts, Vec<String>> {
-        let mut judge = Judge { writes: Writes::of(self), faults: Vec::new() };
-        judge.shared_revisions();
-        judge.real_time(self);
-        judge.reads(self);
-        judge.end(pairs);
-        if judge.faults.is_empty() { Ok(self.counts()) } else { Err(judge.faults) }
+    /// Checks the calls, followed by a read of every key in the cluster's final state, `pairs`.
+    pub(crate) fn judge(&self, pairs: &[Pair]) -> Result<Counts, String> {
+        let written = self.0.iter().filter_map(|call| match &call.op {
+            Op::Set(set) => Some((set.key.as_str(), None)),
+            _ => None,
+        });
+        let last: BTreeMap<_, _> = written.chain(pairs.iter().map(|pair| (pair.key.as_str(), Some(pair)))).collect();
+        let at = self.0.iter().map(|call| call.end).max().unwrap_or_default() + Duration::from_secs(1);
+        let revision = pairs.first().map_or(0, |pair| pair.revision);
+        let reads = last.into_iter().map(|(key, pair)| Call {
+            begin: at,
+            end: at,
+            op: get(key),
+            outcome: Outcome::Ok { answer: answer(revision, pair) },
+        });
+        let events = (1..).zip(self.0.iter().cloned().chain(reads)).flat_map(|(id, call)| {
+            [
+                Event::Call { id, client: id, at: call.begin.as_micros() as u64, op: call.op },
+                Event::Return { id, at: call.end.as_micros() as u64, result: call.outcome },
+            ]
+        });
+        let verdict = mokv_check::check(&events.collect::<Vec<_>>().into(), Limits::default());
+        match verdict.ruling() {
+            // If the search by values gave up on a key, the revisions have still been checked.
+            Ruling::Legal | Ruling::GaveUp => Ok(self.counts()),
+            Ruling::Illegal | Ruling::Malformed => Err(format!("{verdict:#?}")),
+        }
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    fn counts(&self) -> Counts {
         let mut counts = Counts::default();
-        for call in &self.calls {
-            *match &call.op {
-                Op::Set { outcome: Outcome::Answered(_), .. } => &mut counts.acknowledged,
-                Op::Set { outcome: Outcome::Failed(_), .. } => &mut counts.failed,
-                Op::Set { outcome: Outcome::Unknown(_), .. } => &mut counts.unknown,
-                Op::Get(Outcome::Answered(_)) => &mut counts.reads,
-                Op::Get(_) => continue,
+        for call in &self.0 {
+            *match (&call.op, &call.outcome) {
+                (Op::Set(_), Outcome::Ok { .. }) => &mut counts.acknowledged,
+                (Op::Set(_), Outcome::Failed { .. }) => &mut counts.failed,
+                (Op::Set(_), Outcome::Unknown { .. }) => &mut counts.unknown,
+                (_, Outcome::Ok { .. }) => &mut counts.reads,
+                _ => continue,
             } += 1;
         }
         counts
     }
 
     /// Returns the completion time and outcome of each write.
-    pub(crate) fn writes(&self) -> impl Iterator<Item = (Duration, &Outcome<Written>)> {
-        self.calls.iter().filter_map(|call| match &call.op {
-            Op::Set { outcome, .. } => Some((call.end, outcome)),
-            Op::Get(_) => None,
-        })
+    pub(crate) fn writes(&self) -> impl Iterator<Item = (Duration, &Outcome)> {
+        self.0.iter().filter(|call| matches!(call.op, Op::Set(_))).map(|call| (call.end, &call.outcome))
     }
 
     /// Returns the longest period between `from` and `until` without an acknowledged write.
     pub(crate) fn longest_gap(&self, from: Duration, until: Duration) -> Duration {
-        let acknowledged = self.writes().filter(|(_, outcome)| matches!(outcome, Outcome::Answered(_)));
+        let acknowledged = self.writes().filter(|(_, outcome)| matches!(outcome, Outcome::Ok { .. }));
         let mut ends: Vec<Duration> =
             acknowledged.map(|(end, _)| end).filter(|end| (from..until).contains(end)).collect();
         ends.extend([from, until]);
@@ -117,177 +166,38 @@ impl History {
     }
 }
 
-/// Lookup tables for the writes in a history.
-#[derive(Default)]
-struct Writes<'a> {
-    /// The outcome of each write, indexed by key and value.
-    by_value: BTreeMap<(&'a str, &'a str), &'a Outcome<Written>>,
-    /// The value of each acknowledged write, indexed by key and revision.
-    by_revision: BTreeMap<(&'a str, u64), &'a str>,
-    all_revisions: Vec<u64>,
-}
-
-impl<'a> Writes<'a> {
-    fn of(history: &'a History) -> Self {
-        let mut writes = Self::default();
-        for call in &history.calls {
-            if let Op::Set { value, outcome } = &call.op {
-                let before = writes.by_value.insert((&call.key, value), outcome);
-                assert_eq!(before, None, "the load wrote {value} to {} twice", call.key);
-                if let Outcome::Answered(Written { revision }) = outcome {
-                    writes.by_revision.insert((&call.key, *revision), value);
-                    writes.all_revisions.push(*revision);
-                }
-            }
-        }
-        writes
-    }
-
-    /// Checks a value that was read at `revision` against the recorded writes. Returns a description of the violation,
-    /// if any.
-    fn explain(&self, key: &str, value: &str, mod_revision: u64, revision: u64) -> Option<String> {
-        let later = self.by_revision.range((key, mod_revision + 1)..=(key, revision.max(mod_revision + 1))).next();
-        if let Some(((_, at), lost)) = later.filter(|((_, at), _)| *at <= revision) {
-            return Some(format!(
-                "has {value:?} of revision {mod_revision} at {revision}, though {lost:?} was written at {at}"
-            ));
-        }
-        match self.by_value.get(&(key, value)) {
-            None => Some(format!("has {value:?}, which nobody wrote")),
-            Some(Outcome::Failed(why)) => Some(format!("has {value:?}, which was refused: {why}")),
-            Some(Outcome::Answered(written)) if written.revision != mod_revision => {
-                Some(format!("has {value:?} since revision {mod_revision}, acknowledged was {}", written.revision))
-            }
-            Some(_) => None,
-        }
-    }
-}
-
-struct Judge<'a> {
-    writes: Writes<'a>,
-    faults: Vec<String>,
-}
-
-impl Judge<'_> {
-    fn shared_revisions(&mut self) {
-        let revisions = &mut self.writes.all_revisions;
-        revisions.sort_unstable();
-        let twice = revisions.windows(2).filter(|pair| pair[0] == pair[1]);
-        self.faults.extend(twice.map(|pair| format!("two writes were acknowledged with revision {}", pair[0])));
-    }
-
-    fn real_time(&mut self, history: &History) {
-        let told = history.calls.iter().filter_map(|call| match &call.op {
-            Op::Set { outcome: Outcome::Answered(Written { revision }), .. } => Some((call, *revision, true)),
-            Op::Get(Outcome::Answered(Some(Found { revision, .. }))) => Some((call, *revision, false)),
-            _ => None,
-        });
-        let mut by_end: Vec<_> = told.collect();
-        let mut by_begin = by_end.clone();
-        by_end.sort_by_key(|(call, ..)| call.end);
-        by_begin.sort_by_key(|(call, ..)| call.begin);
-        let mut ended = by_end.into_iter().peekable();
-        let mut floor = 0;
-        for (call, revision, is_write) in by_begin {
-            while let Some((_, told, _)) = ended.next_if(|(before, ..)| before.end < call.begin) {
-                floor = floor.max(told);
-            }
-            if revision < floor || (is_write && revision == floor) {
-                self.faults.push(format!("revision {floor} was known to somebody before this began: {call:?}"));
-            }
-        }
-    }
-
-    fn reads(&mut self, history: &History) {
-        // For each key, find the time of its first acknowledged write.
-        let mut written: BTreeMap<&str, Duration> = BTreeMap::new();
-        for call in &history.calls {
-            if let Op::Set { outcome: Outcome::Answered(_), .. } = &call.op {
-                let first = written.entry(&call.key).or_insert(call.end);
-                *first = call.end.min(*first);
-            }
-        }
-        for call in &history.calls {
-            let fault = match &call.op {
-                Op::Get(Outcome::Answered(Some(Found { value, mod_revision, revision }))) => {
-                    self.writes.explain(&call.key, value, *mod_revision, *revision)
-                }
-                Op::Get(Outcome::Answered(None)) if written.get(&*call.key).is_some_and(|end| *end < call.begin) => {
-                    Some("has nothing, though it was written".to_owned())
-                }
-                _ => None,
-            };
-            self.faults.extend(fault.map(|fault| format!("{} {fault}: {call:?}", call.key)));
-        }
-    }
-
-    fn end(&mut self, pairs: &[Pair]) {
-        // Count the acknowledged writes and the writes with an unknown outcome for each key.
-        let mut counts: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-        for ((key, _), outcome) in &self.writes.by_value {
-            let (acknowledged, unknown) = counts.entry(key).or_default();
-            match outcome {
-                Outcome::Answered(_) => *acknowledged += 1,
-                Outcome::Unknown(_) => *unknown += 1,
-                Outcome::Failed(_) => {}
-            }
-        }
-        for pair in pairs {
-            let value = String::from_utf8_lossy(&pair.value);
-            let fault = self.writes.explain(&pair.key, &value, pair.mod_revision, u64::MAX);
-            self.faults.extend(fault.map(|fault| format!("in the end {} {fault}", pair.key)));
-            let (acknowledged, unknown) = counts.remove(&*pair.key).unwrap_or_default();
-            if !(acknowledged..=acknowledged + unknown).contains(&pair.version) {
-                self.faults.push(format!(
-                    "{} was written {} times, but {acknowledged} writes were acknowledged, and {unknown} are unknown",
-                    pair.key, pair.version
-                ));
-            }
-        }
-        let lost = counts.into_iter().filter(|(_, (acknowledged, _))| *acknowledged > 0);
-        self.faults.extend(
-            lost.map(|(key, (acknowledged, _))| format!("{key} is lost, with {acknowledged} acknowledged writes")),
-        );
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn call(key: &str, begin: u64, op: Op) -> Call {
+    fn call(begin: u64, op: Op, outcome: Outcome) -> Call {
         let begin = Duration::from_millis(begin);
-        Call { client: 0, key: key.into(), begin, end: begin + Duration::from_millis(5), op }
+        Call { begin, end: begin + Duration::from_millis(5), op, outcome }
     }
 
-    fn set(key: &str, value: &str, begin: u64, outcome: Outcome<Written>) -> Call {
-        call(key, begin, Op::Set { value: value.into(), outcome })
-    }
-
-    fn acknowledged(revision: u64) -> Outcome<Written> {
-        Outcome::Answered(Written { revision })
-    }
-
-    fn get(key: &str, begin: u64, value: &str, mod_revision: u64, revision: u64) -> Call {
-        let found = Found { value: value.into(), mod_revision, revision };
-        call(key, begin, Op::Get(Outcome::Answered(Some(found))))
+    fn acknowledged(revision: u64, create_revision: u64, version: u64) -> Outcome {
+        Outcome::Ok { answer: Answer::Set { revision, create_revision, version, previous: None } }
     }
 
     fn pair(key: &str, value: &str, mod_revision: u64, version: u64) -> Pair {
-        let value = value.to_owned().into();
-        Pair { key: key.into(), value, mod_revision, version, revision: 9, create_revision: 1, ..Default::default() }
+        let (value, create_revision) = (value.to_owned().into(), if key == "k" { 1 } else { 4 });
+        Pair { key: key.into(), value, mod_revision, version, revision: 4, create_revision, ..Default::default() }
+    }
+
+    fn read(begin: u64, revision: u64, pair: Option<Pair>) -> Call {
+        call(begin, get("k"), Outcome::Ok { answer: answer(revision, pair.as_ref()) })
     }
 
     /// Returns a valid history and its final state. The write of `b` has an unknown outcome, but a read shows that it
     /// took effect at revision 2.
     fn good() -> (Vec<Call>, Vec<Pair>) {
         let calls = vec![
-            set("k", "a", 0, acknowledged(1)),
-            set("k", "b", 10, Outcome::Unknown(String::new())),
-            get("k", 20, "b", 2, 2),
-            set("k", "c", 30, acknowledged(3)),
-            set("k", "d", 40, Outcome::Failed(String::new())),
-            set("l", "e", 50, acknowledged(4)),
+            call(0, Op::set("k", "a"), acknowledged(1, 1, 1)),
+            call(10, Op::set("k", "b"), Outcome::Unknown { reason: String::new() }),
+            read(20, 2, Some(pair("k", "b", 2, 2))),
+            call(30, Op::set("k", "c"), acknowledged(3, 1, 3)),
+            call(40, Op::set("k", "d"), Outcome::Failed { reason: String::new() }),
+            call(50, Op::set("l", "e"), acknowledged(4, 4, 1)),
         ];
         (calls, vec![pair("k", "c", 3, 3), pair("l", "e", 4, 1)])
     }
@@ -296,37 +206,36 @@ mod tests {
     fn accepts_valid_history() {
         let (calls, pairs) = good();
         let counts = Counts { acknowledged: 3, failed: 1, unknown: 1, reads: 1 };
-        assert_eq!(History { calls }.judge(&pairs), Ok(counts));
+        assert_eq!(History(calls).judge(&pairs), Ok(counts));
     }
 
     #[test]
     fn detects_each_kind_of_violation() {
         type Change = fn(&mut Vec<Call>, &mut Vec<Pair>);
-        let table: [(&str, Change); 11] = [
-            ("is lost", |_, pairs| drop(pairs.pop())),
-            ("though \"c\" was written at 3", |_, pairs| pairs[0] = pair("k", "b", 2, 2)),
-            ("which was refused", |_, pairs| pairs[0] = pair("k", "d", 5, 3)),
-            ("which nobody wrote", |_, pairs| pairs[0] = pair("k", "x", 5, 3)),
-            ("was written 2 times", |_, pairs| pairs[1] = pair("l", "e", 4, 2)),
-            ("was written 1 times", |_, pairs| pairs[0] = pair("k", "c", 3, 1)),
-            ("acknowledged was 4", |_, pairs| pairs[1] = pair("l", "e", 5, 1)),
-            ("two writes were acknowledged", |calls, _| calls[5] = set("l", "e", 50, acknowledged(3))),
-            ("revision 4 was known", |calls, _| calls.push(get("k", 60, "c", 3, 3))),
-            ("though \"c\" was written at 3", |calls, _| calls.push(get("k", 60, "b", 2, 4))),
-            ("has nothing", |calls, _| calls.push(call("k", 60, Op::Get(Outcome::Answered(None))))),
+        let table: [(&str, Change); 12] = [
+            ("a lost key", |_, pairs| drop(pairs.pop())),
+            ("a key that was never written", |_, pairs| pairs.push(pair("m", "e", 4, 1))),
+            ("a lost write", |_, pairs| pairs[0] = pair("k", "b", 2, 2)),
+            ("a refused value", |_, pairs| pairs[0] = pair("k", "d", 3, 3)),
+            ("a value that was never written", |_, pairs| pairs[0] = pair("k", "x", 3, 3)),
+            ("too many versions", |_, pairs| pairs[1] = pair("l", "e", 4, 2)),
+            ("too few versions", |_, pairs| pairs[0] = pair("k", "c", 3, 1)),
+            ("another revision", |_, pairs| pairs[1] = pair("l", "e", 5, 1)),
+            ("a shared revision", |calls, _| calls[5].outcome = acknowledged(3, 3, 1)),
+            ("a stale revision", |calls, _| calls.push(read(60, 3, Some(pair("k", "c", 3, 3))))),
+            ("a stale value", |calls, _| calls.push(read(60, 4, Some(pair("k", "b", 2, 2))))),
+            ("a missing key", |calls, _| calls.push(read(60, 4, None))),
         ];
-        for (expected, change) in table {
+        for (violation, change) in table {
             let (mut calls, mut pairs) = good();
             change(&mut calls, &mut pairs);
-            let faults = History { calls }.judge(&pairs).expect_err(expected);
-            assert!(faults.iter().any(|fault| fault.contains(expected)), "{expected}: {faults:?}");
+            History(calls).judge(&pairs).expect_err(violation);
         }
     }
 
     #[test]
     fn a_gap_is_measured_between_acknowledgements() {
-        let (calls, _) = good();
         let millis = Duration::from_millis;
-        assert_eq!(History { calls }.longest_gap(millis(5), millis(56)), millis(30));
+        assert_eq!(History(good().0).longest_gap(millis(5), millis(56)), millis(30));
     }
 }

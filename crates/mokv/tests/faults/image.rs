@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use crate::node::Place;
-use crate::tools::{Tool, run, runs};
+use crate::faults::node::Machine;
+use crate::faults::tools::{Tool, run, runs};
 
 /// Tools required by tests that use a disk image.
 pub(crate) const TOOLS: [Tool; 4] = [Tool::Root, Tool::Ext4, Tool::Python, Tool::UtilLinux];
@@ -38,8 +38,8 @@ impl Image {
     }
 
     /// Returns a node configuration with its data directory on this disk.
-    pub(crate) fn place(&self) -> Place {
-        Place::local(self.mount.join("data"))
+    pub(crate) fn place(&self) -> Machine {
+        Machine::local(self.mount.join("data"))
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
+use crate::faults::cluster::Cluster;
 
 /// Number of keys to generate if `CRASH_TEST_LINES` is not set.
 const LINES: usize = 20_000;

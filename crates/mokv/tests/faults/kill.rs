@@ -3,9 +3,9 @@
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::cluster::{Cluster, SMALL_AND_QUICK};
-use crate::load::{Load, Reach};
-use crate::tools::{number, say};
+use crate::faults::cluster::{Cluster, LEASES, SMALL_AND_QUICK};
+use crate::faults::load::{Load, Reach};
+use crate::faults::tools::{number, say};
 
 /// Number of acknowledged writes to wait for before each kill, so that the kill happens under load.
 const WRITES: u64 = 200;
@@ -49,11 +49,19 @@ async fn restarted_leader_does_not_resume_old_term() {
 /// behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_kills_neither_lose_nor_duplicate_writes() {
-    let kills = number("MOKV_FAULTS_KILLS", 50);
+    kill_at_random(&SMALL_AND_QUICK, number("MOKV_FAULTS_KILLS", 50), Reach::All).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_kills_cause_no_stale_lease_reads() {
+    kill_at_random(&[&SMALL_AND_QUICK[..], &LEASES].concat(), number("MOKV_FAULTS_KILLS", 10), Reach::One).await;
+}
+
+async fn kill_at_random(settings: &[(&str, &str)], kills: usize, reach: Reach) {
     let seed = number("MOKV_FAULTS_SEED", 1);
     let mut random = SmallRng::seed_from_u64(seed);
-    let mut cluster = Cluster::start(&SMALL_AND_QUICK).await;
-    let load = Load::start(&cluster, Reach::All);
+    let mut cluster = Cluster::start(settings).await;
+    let load = Load::start(&cluster, reach);
     let mut killed = 0;
     while killed < kills {
         load.progress(random.random_range(1..WRITES)).await;

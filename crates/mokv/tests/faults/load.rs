@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use mokv_client::{Client, Error, Pair, SetResult as Answered};
+use mokv_client::Client;
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, eventually};
-use crate::history::{Call, Found, History, Op, Outcome, Written};
+use crate::faults::cluster::Cluster;
+use crate::faults::history::{History, Recorder};
+use crate::support::wait::eventually;
 
 const CLIENTS: usize = 8;
 
@@ -32,18 +33,19 @@ pub(crate) enum Reach {
 
 pub(crate) struct Load {
     shared: Arc<Shared>,
-    clients: Vec<JoinHandle<Vec<Call>>>,
+    clients: Vec<JoinHandle<()>>,
 }
 
 struct Shared {
-    begin: Instant,
+    recorder: Recorder,
     stop: AtomicBool,
     acknowledged: AtomicU64,
 }
 
 impl Load {
     pub(crate) fn start(cluster: &Cluster, reach: Reach) -> Self {
-        let shared = Shared { begin: Instant::now(), stop: AtomicBool::new(false), acknowledged: AtomicU64::new(0) };
+        let shared =
+            Shared { recorder: Recorder::start(), stop: AtomicBool::new(false), acknowledged: AtomicU64::new(0) };
         let shared = Arc::new(shared);
         let clients = (0..CLIENTS).map(|number| {
             let node = number % cluster.nodes.len();
@@ -61,7 +63,12 @@ impl Load {
     }
 
     pub(crate) fn now(&self) -> Duration {
-        self.shared.begin.elapsed()
+        self.shared.recorder.now()
+    }
+
+    /// Returns the recorder, through which a test must make its own writes.
+    pub(crate) fn recorder(&self) -> Recorder {
+        self.shared.recorder.clone()
     }
 
     pub(crate) fn acknowledged(&self) -> u64 {
@@ -81,11 +88,10 @@ impl Load {
     /// Stops the workload, waits for in-flight requests, and returns the recorded history.
     pub(crate) async fn stop(self) -> History {
         self.shared.stop.store(true, Ordering::SeqCst);
-        let mut calls = Vec::new();
         for client in self.clients {
-            calls.extend(client.await.expect("client"));
+            client.await.expect("client");
         }
-        History { calls }
+        self.shared.recorder.history()
     }
 }
 
@@ -96,65 +102,22 @@ struct Worker {
 }
 
 impl Worker {
-    async fn run(self) -> Vec<Call> {
-        let mut calls = Vec::new();
-        for count in 0.. {
-            if self.shared.stop.load(Ordering::SeqCst) {
-                break;
+    async fn run(self) {
+        let Shared { recorder, stop, acknowledged } = &*self.shared;
+        for count in (0..).take_while(|_| !stop.load(Ordering::SeqCst)) {
+            let key = match count % 4 {
+                0 | 1 => format!("client-{}/{count}", self.number),
+                _ => format!("register-{}", (self.number + count / 4) % REGISTERS),
+            };
+            let has_failed = if count % 4 == 3 {
+                recorder.get(&self.client, &key).await.is_err()
+            } else {
+                let result = recorder.set(&self.client, &key, &self.number.to_string()).await;
+                result.map(|_| acknowledged.fetch_add(1, Ordering::SeqCst)).is_err()
+            };
+            if has_failed {
+                tokio::time::sleep(PAUSE).await;
             }
-            let call = self.call(count).await;
-            match &call.op {
-                Op::Set { outcome: Outcome::Answered(_), .. } => {
-                    self.shared.acknowledged.fetch_add(1, Ordering::SeqCst);
-                }
-                Op::Get(Outcome::Answered(_)) => {}
-                _ => tokio::time::sleep(PAUSE).await,
-            }
-            calls.push(call);
         }
-        calls
-    }
-
-    async fn call(&self, count: usize) -> Call {
-        let register = format!("register-{}", (self.number + count / 4) % REGISTERS);
-        let begin = self.shared.begin.elapsed();
-        let (key, op) = match count % 4 {
-            0 | 1 => {
-                let key = format!("client-{}/{count}", self.number);
-                let op = self.set(&key, count).await;
-                (key, op)
-            }
-            2 => {
-                let op = self.set(&register, count).await;
-                (register, op)
-            }
-            _ => {
-                let found = self.client.get(&register).await;
-                (register, Op::Get(outcome(found.map(|found| found.map(Found::from)))))
-            }
-        };
-        Call { client: self.number, key, begin, end: self.shared.begin.elapsed(), op }
-    }
-
-    async fn set(&self, key: &str, count: usize) -> Op {
-        let value = format!("{}/{count}", self.number);
-        let answer = self.client.set(key, value.clone()).await;
-        Op::Set { value, outcome: outcome(answer.map(|Answered { revision, .. }| Written { revision })) }
-    }
-}
-
-impl From<Pair> for Found {
-    fn from(Pair { value, mod_revision, revision, .. }: Pair) -> Self {
-        Self { value: String::from_utf8_lossy(&value).into_owned(), mod_revision, revision }
-    }
-}
-
-/// Classifies a client result. Any error other than `OutcomeUnknown` or `Unexpected` is assumed to have had no effect.
-fn outcome<T>(answer: Result<T, Error>) -> Outcome<T> {
-    match answer {
-        Ok(answer) => Outcome::Answered(answer),
-        Err(error @ Error::OutcomeUnknown(_)) => Outcome::Unknown(error.to_string()),
-        Err(error @ Error::Unexpected { .. }) => Outcome::Unknown(error.to_string()),
-        Err(error) => Outcome::Failed(error.to_string()),
     }
 }

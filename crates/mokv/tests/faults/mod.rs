@@ -4,7 +4,7 @@
 //! Each test runs a workload ([`load`]), injects a fault, and then checks the recorded [`history`] against the
 //! cluster's final state.
 //!
-//! `cargo test -p mokv --test faults` runs the tests that need only the binary. The others need root and the Linux
+//! `cargo test -p mokv --test processes faults::` runs the tests that need only the binary. The others need root and the Linux
 //! tools installed by `tests/faults/install`. Add `-- --include-ignored` to run them, and see [`tools`] for how missing
 //! tools are handled. These environment variables control the tests:
 //!
@@ -19,7 +19,7 @@
 //! | `MOKV_FAULTS_PROXY_SECONDS` | Duration of the nginx and HAProxy test |
 //! | `CRASH_TEST_LINES` | File whose lines are imported while the leader is killed |
 
-#![allow(missing_docs, clippy::print_stderr)]
+#![allow(clippy::print_stderr)]
 // Some helpers are used only by the Linux-specific tests.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 

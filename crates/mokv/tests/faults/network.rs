@@ -12,8 +12,8 @@ use std::thread;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::node::Place;
-use crate::tools::{Tool, run, runs};
+use crate::faults::node::Machine;
+use crate::faults::tools::{Tool, run, runs};
 
 /// Tools required by tests that use network namespaces.
 pub(crate) const TOOLS: [Tool; 4] = [Tool::Root, Tool::Namespaces, Tool::Nft, Tool::UtilLinux];
@@ -55,9 +55,9 @@ impl Network {
         }
     }
 
-    pub(crate) fn places(&self, dir: &Path) -> Vec<Place> {
+    pub(crate) fn places(&self, dir: &Path) -> Vec<Machine> {
         let nodes = self.nodes.iter().enumerate();
-        let place = |(index, node): (usize, &String)| Place {
+        let place = |(index, node): (usize, &String)| Machine {
             data_dir: dir.join(format!("node-{index}")),
             host: address(index),
             ports: [RPC_PORT, GOSSIP_PORT, METRICS_PORT],

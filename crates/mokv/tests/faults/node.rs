@@ -1,25 +1,26 @@
 //! A test node that can be killed and restarted with the same data directory and addresses.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use mokv_client::messages::StatusResponse;
 use mokv_client::{Client, Error, KeyRange, Pair};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use crate::cluster::eventually;
+use crate::support::child::Killed;
+use crate::support::ports::free_port;
+use crate::support::server::serve_args;
+use crate::support::wait::eventually;
 
 /// Timeout for status and health checks. Kept short so that a hung node does not stall the test.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data directory, addresses and process environment of a test node.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct Machine {
     pub(crate) data_dir: PathBuf,
     /// IP address to listen on. `ports` holds the gRPC, gossip and metrics ports, in that order.
     pub(crate) host: String,
@@ -29,7 +30,7 @@ pub(crate) struct Place {
     pub(crate) env: Vec<(String, String)>,
 }
 
-impl Place {
+impl Machine {
     /// Creates a configuration that listens on free localhost ports.
     pub(crate) fn local(data_dir: PathBuf) -> Self {
         let ports = [(); 3].map(|()| free_port());
@@ -39,19 +40,19 @@ impl Place {
 
 pub(crate) struct Node {
     pub(crate) name: String,
-    pub(crate) place: Place,
+    pub(crate) place: Machine,
     settings: Vec<String>,
     output: PathBuf,
     /// Offset in the log file at which the current process's output starts.
     output_begin: u64,
     client: Client,
     probe: Client,
-    child: Option<Child>,
+    child: Option<Killed>,
 }
 
 impl Node {
     /// Creates a node without starting it. Its log is written to a file in `dir`.
-    pub(crate) fn new(name: String, place: Place, settings: &[(&str, &str)], dir: &Path) -> Self {
+    pub(crate) fn new(name: String, place: Machine, settings: &[(&str, &str)], dir: &Path) -> Self {
         let client = Client::connect(&format!("{}:{}?routing=single", place.host, place.ports[0])).expect("address");
         Self {
             output: dir.join(format!("{name}.log")),
@@ -73,19 +74,15 @@ impl Node {
         assert!(self.child.is_none(), "{} runs already", self.name);
         let output = File::options().create(true).append(true).open(&self.output).expect("output");
         self.output_begin = output.metadata().expect("output").len();
-        let Place { data_dir, host, ports: [rpc, gossip, metrics], prefix, env } = &self.place;
+        let Machine { data_dir, host, ports, prefix, env } = &self.place;
         let mut words = prefix.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_mokv")]);
         let mut command = Command::new(words.next().expect("a program"));
         command
             .args(words)
-            .args(["--node-name", &self.name, "--bind-addr", &format!("{host}:{gossip}")])
-            .args(["--rpc-port", &rpc.to_string(), "--metrics-port", &metrics.to_string()])
-            .arg("--data-dir")
-            .arg(data_dir)
+            .args(serve_args(host, *ports, data_dir))
+            .args(["--node-name", &self.name])
             .args(&self.settings)
             .args(bootstrap.then_some("--bootstrap"))
-            // Make sure that the node exits if the test process is killed.
-            .arg("--exit-with-stdin")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(output);
@@ -94,7 +91,7 @@ impl Node {
             command.env_remove(variable);
         }
         command.envs(env.iter().map(|(variable, value)| (variable, value)));
-        self.child = Some(command.spawn().expect("start"));
+        self.child = Some(Killed::spawn(&mut command));
     }
 
     pub(crate) fn runs(&self) -> bool {
@@ -106,8 +103,7 @@ impl Node {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.pid()).expect("pid")).expect("pid");
-        kill_process(pid, signal).expect("signal");
+        self.child.as_ref().expect("running").signal(signal);
     }
 
     /// Sends SIGKILL to the node and waits for it to exit.
@@ -124,9 +120,7 @@ impl Node {
 
     /// Kills the process if it is still running, without checking its exit status.
     pub(crate) fn end(&mut self) {
-        let mut child = self.child.take().expect("running");
-        child.kill().expect("kill");
-        child.wait().expect("wait");
+        drop(self.child.take().expect("running"));
     }
 
     /// Waits for the process to exit and returns its exit status.
@@ -176,27 +170,12 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            drop(child.kill());
-            drop(child.wait());
-        }
+        drop(self.child.take());
         if std::thread::panicking() {
             self.output_begin = 0;
             let said = self.said();
             let lines: Vec<&str> = said.lines().collect();
             eprintln!("--- last log lines of {}:\n{}", self.name, lines[lines.len().saturating_sub(40)..].join("\n"));
-        }
-    }
-}
-
-/// Returns a free port below the ephemeral range, so that outgoing connections cannot take it.
-pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let base = 10_000 + u16::try_from(std::process::id() % 200).unwrap_or(0) * 100;
-    loop {
-        let port = base + NEXT.fetch_add(1, Ordering::Relaxed) % 1000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
         }
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::cluster::Cluster;
-use crate::load::{Load, Reach};
-use crate::network::{Network, TOOLS};
-use crate::tools::{has, say};
+use crate::faults::cluster::{Cluster, LEASES};
+use crate::faults::load::{Load, Reach};
+use crate::faults::network::{Network, TOOLS};
+use crate::faults::tools::{has, say};
 
 /// Maximum allowed time without an acknowledged write during a partition. Each partition lasts at least this long.
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
@@ -21,6 +21,10 @@ type Cut = (&'static str, fn(&Network, [usize; 3]));
 
 /// Applies each partition in turn to a healthy cluster, and checks that the cluster stays available and consistent.
 fn survive(test: &str, cuts: &[Cut]) {
+    survive_with(test, &[], Reach::All, cuts);
+}
+
+fn survive_with(test: &str, settings: &[(&str, &str)], reach: Reach, cuts: &[Cut]) {
     if !has(test, &TOOLS) {
         return;
     }
@@ -28,8 +32,8 @@ fn survive(test: &str, cuts: &[Cut]) {
     network.run(async || {
         let dir = TempDir::new().expect("directory");
         let places = network.places(dir.path());
-        let cluster = Cluster::start_in(dir, places, &[]).await;
-        let load = Load::start(&cluster, Reach::All);
+        let cluster = Cluster::start_in(dir, places, settings).await;
+        let load = Load::start(&cluster, reach);
         let mut spans = Vec::new();
         for (name, cut) in cuts {
             load.progress(200).await;
@@ -113,4 +117,14 @@ fn cluster_tolerates_partial_partition() {
             ("bridge with the leader in the middle", |network, [_, a, b]| network.cut(a, b)),
         ],
     );
+}
+
+#[test]
+#[ignore = "needs root, network namespaces and nft"]
+fn an_isolated_leader_serves_no_stale_lease_reads() {
+    let isolate: Cut = ("leader with a lease isolated", |network, [leader, a, b]| {
+        network.cut(leader, a);
+        network.cut(leader, b);
+    });
+    survive_with("an_isolated_leader_serves_no_stale_lease_reads", &LEASES, Reach::One, &[isolate]);
 }

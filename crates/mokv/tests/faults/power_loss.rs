@@ -1,9 +1,9 @@
 //! Simulates a power loss on all nodes at once, so that only synced data survives.
 
-use crate::cluster::{Cluster, SMALL_AND_QUICK};
-use crate::image::{Image, TOOLS};
-use crate::load::{Load, Reach};
-use crate::tools::{has, number, say};
+use crate::faults::cluster::{Cluster, SMALL_AND_QUICK};
+use crate::faults::image::{Image, TOOLS};
+use crate::faults::load::{Load, Reach};
+use crate::faults::tools::{has, number, say};
 
 /// Number of acknowledged writes to wait for before each power loss.
 const WRITES: u64 = 300;

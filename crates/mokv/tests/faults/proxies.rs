@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -17,9 +17,11 @@ use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, eventually};
-use crate::node::free_port;
-use crate::tools::{Tool, has, number, say};
+use crate::faults::cluster::Cluster;
+use crate::faults::tools::{Tool, has, number, say};
+use crate::support::child::Killed;
+use crate::support::ports::free_port;
+use crate::support::wait::eventually;
 
 /// Number of concurrent clients per proxy.
 const CALLERS: usize = 8;
@@ -34,7 +36,7 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(3);
 struct Proxy {
     name: &'static str,
     addr: String,
-    child: Child,
+    _child: Killed,
 }
 
 impl Proxy {
@@ -47,36 +49,25 @@ impl Proxy {
             "nginx" => command.arg("-p").arg(dir).arg("-e").arg(dir.join("nginx.log")).arg("-c").arg(&file),
             _ => command.args(["-db", "-f"]).arg(&file),
         };
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("a proxy");
-        Self { name, addr: format!("127.0.0.1:{port}"), child }
+        let child = Killed::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()));
+        Self { name, addr: format!("127.0.0.1:{port}"), _child: child }
     }
 }
 
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
-}
-
+/// Returns a configuration with the block that docs/http.md prints.
 fn nginx(nodes: &[String], port: u16) -> String {
-    let servers: String = nodes.iter().map(|addr| format!("server {addr} max_fails=0;")).collect();
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/http.md")).expect("the page");
+    let block = page.split("\n\n").find(|block| block.starts_with("    upstream mokv")).expect("the nginx block");
+    let block = block.replace("listen 8080", &format!("listen 127.0.0.1:{port}"));
+    let block =
+        (1..).zip(nodes).fold(block, |block, (number, addr)| block.replace(&format!("node-{number}:8400"), addr));
     // Run nginx as a single process, so that killing it leaves no workers behind.
     format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
         http {{
             access_log off;
             client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path f; uwsgi_temp_path u; scgi_temp_path s;
-            upstream mokv {{ {servers} keepalive 16; }}
-            server {{
-                listen 127.0.0.1:{port};
-                location / {{
-                    proxy_pass http://mokv;
-                    proxy_http_version 1.1;
-                    proxy_set_header Connection '';
-                    proxy_next_upstream error http_503;
-                }}
-            }}
+            {block}
         }}"
     )
 }
@@ -122,6 +113,12 @@ async fn no_bad_gateway_while_nodes_are_restarted() {
     let mut callers = JoinSet::new();
     for proxy in &proxies {
         eventually("the proxy listens", async || TcpStream::connect(&proxy.addr).await).await;
+        // Save a large value as the console does.
+        let save =
+            Request::put("/v1/kv/large").header("host", &proxy.addr).header("origin", format!("http://{}", proxy.addr));
+        let save = save.body(Full::new(Bytes::from(vec![0; 2_000_000]))).expect("a request");
+        let saved = open(&proxy.addr, None).await.send_request(save).await.expect("a response");
+        assert_eq!(saved.status(), 200, "{}", proxy.name);
         for caller in 0..CALLERS {
             let call = call(proxy.addr.clone(), format!("{}-{caller}", proxy.name), stop.clone());
             let name = proxy.name;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::cluster::Cluster;
-use crate::load::{Load, Reach};
-use crate::tools::say;
+use crate::faults::cluster::Cluster;
+use crate::faults::load::{Load, Reach};
+use crate::faults::tools::say;
 
 const ROUNDS: usize = 3;
 

@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::eventually;
-use crate::node::Node;
+use crate::faults::node::Node;
+use crate::support::wait::eventually;
 
 /// An attached `strace` process that injects faults until it is dropped.
 pub(crate) struct Strace {

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use mokv_check::Outcome;
 use mokv_client::Error;
 
-use crate::cluster::{Cluster, SMALL_AND_QUICK, SMALL_FILES, eventually};
-use crate::history::{History, Outcome};
-use crate::load::{Load, Reach};
-use crate::strace::Strace;
-use crate::tools::{Tool, has, number, say};
+use crate::faults::cluster::{Cluster, SMALL_AND_QUICK, SMALL_FILES};
+use crate::faults::history::History;
+use crate::faults::load::{Load, Reach};
+use crate::faults::strace::Strace;
+use crate::faults::tools::{Tool, has, number, say};
+use crate::support::wait::eventually;
 
 const TOOLS: [Tool; 1] = [Tool::Strace];
 
@@ -97,7 +99,7 @@ async fn failed_segment_allocation_rejects_only_writes() {
         full.push(Strace::inject(node, "fallocate:error=ENOSPC").await);
     }
     for (index, node) in cluster.nodes.iter().enumerate() {
-        eventually("writes are refused", async || match node.client().set("refused", "v").await {
+        eventually("writes are refused", async || match load.recorder().set(node.client(), "refused", "v").await {
             Err(Error::DiskFull(_)) => Ok(()),
             other => Err(format!("{other:?}")),
         })
@@ -116,17 +118,16 @@ async fn failed_segment_allocation_rejects_only_writes() {
         .await;
     }
     let history = load.stop().await;
-    cluster.client(0).delete("refused").await.expect("delete");
     let counts = cluster.judge(&history).await;
     let refused = refused_for_room(&history);
-    assert!(refused > 0, "no client was refused");
+    assert!(refused > cluster.nodes.len(), "no client was refused");
     say(format_args!("no room for the log: {refused} refused, {counts:?}"));
 }
 
 pub(crate) fn refused_for_room(history: &History) -> usize {
     let refused = history
         .writes()
-        .filter(|(_, outcome)| matches!(outcome, Outcome::Failed(why) if why.contains("out of disk space")));
+        .filter(|(_, outcome)| matches!(outcome, Outcome::Failed { reason } if reason.contains("out of disk space")));
     refused.count()
 }
 

@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use crate::cluster::eventually;
-use crate::node::{Node, Place};
-use crate::tools::say;
+use crate::faults::node::{Machine, Node};
+use crate::faults::tools::say;
+use crate::support::wait::eventually;
 
 const RECORDS_AT: usize = 512;
 const RECORD_HEADER_BYTES: usize = 48;
@@ -14,7 +14,7 @@ const RECORD_HEADER_BYTES: usize = 48;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_torn_tail_is_dropped_only_past_the_mark() {
     let dir = tempfile::TempDir::new().expect("directory");
-    let place = Place::local(dir.path().join("data"));
+    let place = Machine::local(dir.path().join("data"));
     let settings = [("log-segment-size", "256KiB")];
     let mut node = Node::new("alone".into(), place, &settings, dir.path());
     node.start(true);

@@ -4,14 +4,16 @@ use clap::Args;
 use mokv_client::messages::{BackupHealth, BackupSpan, GetBackupResponse};
 use serde::Serialize;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
+use crate::args::moment::moment;
 use crate::exit::Failure;
-use crate::moment::moment;
+use crate::output::wrap::wrap;
 use crate::output::{self, ValueFormat, ValueOutput};
+use crate::process::terminal;
 
 const EXIT: &str = "\
-Exits with code 0 if the backup is healthy, and with code 1 if it is failing or its health is unknown. A backup is
-healthy if it is complete, uploads work, no change is more than a minute overdue, and a test restore has succeeded
+Exits with code 0 if the backup is healthy, and with code 1 if it is failing or its health is unknown. A backup is \
+healthy if it is complete, uploads work, no change is more than a minute overdue, and a test restore has succeeded \
 within three days.
 
 Examples:
@@ -66,7 +68,7 @@ impl StatusArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let found = with_health(self.cluster.client()?.backup().await?);
         match self.output.format {
-            ValueFormat::Plain => output::text(&report(&found))?,
+            ValueFormat::Plain => output::text(&report(&found, terminal::width()))?,
             ValueFormat::Json => {
                 let spans: Vec<SpanJson> = found.spans.iter().map(SpanJson::from).collect();
                 let some = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
@@ -125,7 +127,8 @@ fn span(millis: u64) -> String {
     }
 }
 
-fn report(found: &GetBackupResponse) -> String {
+/// Formats the status as labelled lines. `width` is the width of the terminal, or `None` for a pipe.
+fn report(found: &GetBackupResponse, width: Option<usize>) -> String {
     let GetBackupResponse { target, spans, proven_ms, now_ms, lag_ms, warning, .. } = found;
     let is_whole = found.health() == BackupHealth::Healthy && lag_ms.is_none();
     let health = match (spans.last(), lag_ms) {
@@ -152,7 +155,7 @@ fn report(found: &GetBackupResponse) -> String {
     };
     lines.push(("test restore", tested));
     lines.extend(Some(("warning", warning.clone())).filter(|_| !warning.is_empty()));
-    lines.iter().map(|(label, text)| format!("{label:<14}{text}\n")).collect()
+    lines.iter().map(|(label, text)| wrap(&format!("{label:<14}"), text, 14, width)).collect()
 }
 
 #[cfg(test)]
@@ -179,10 +182,12 @@ mod tests {
              and           from {third} until now (revision 90)\n\
              test restore  last passed 5 h ago\n"
         );
-        assert_eq!(report(&found), expected);
-        let behind = report(&GetBackupResponse { lag_ms: Some(3000), ..found.clone() });
+        assert_eq!(report(&found, None), expected);
+        let narrow = report(&found, Some(50));
+        assert!(narrow.contains("is safe, up to\n              revision 90\n"), "{narrow}");
+        let behind = report(&GetBackupResponse { lag_ms: Some(3000), ..found.clone() }, None);
         assert!(behind.contains("the changes of the last 3 s are waiting"), "{behind}");
-        let unknown = report(&GetBackupResponse { health: BackupHealth::Unknown.into(), ..found });
+        let unknown = report(&GetBackupResponse { health: BackupHealth::Unknown.into(), ..found }, None);
         assert!(!unknown.contains("safe") && !unknown.contains("until now"), "{unknown}");
     }
 

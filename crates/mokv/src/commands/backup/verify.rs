@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
 use crate::output;
 

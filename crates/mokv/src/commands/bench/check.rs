@@ -68,7 +68,7 @@ impl Checked {
             let found = self.client.get(&key).await?;
             let Some(written) = written else { return Ok(None) };
             let is_right = found.is_some_and(|pair| pair.value.starts_with(format!("{written} ").as_bytes()));
-            return Ok((!is_right).then(|| format!("{key} is not what was written to it last")));
+            return Ok((!is_right).then(|| format!("{key} does not have the value that was last written to it")));
         }
         if random.random_bool(0.5) {
             let counter = random.random_range(0..COUNTERS);

@@ -24,7 +24,7 @@ use tonic::codegen::http::uri::{Authority, PathAndQuery, Scheme};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri};
 
 use super::stream;
-use crate::cluster_args::Login;
+use crate::args::cluster::Login;
 use crate::exit::Failure;
 
 /// Size of the HTTP/2 flow control window, in bytes.

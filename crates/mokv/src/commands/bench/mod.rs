@@ -9,6 +9,7 @@ mod plot;
 mod redis;
 mod report;
 mod stream;
+mod tally;
 mod target;
 mod watchers;
 
@@ -28,16 +29,17 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::check::{Checked, Counters};
-use self::load::{Caller, Tally, Workload};
+use self::load::{Caller, Workload};
 use self::pace::Pace;
 use self::report::Report;
+use self::tally::Tally;
 use self::target::{Api, Call, Connection, Watcher};
 use self::watchers::Watchers;
+use crate::args::cluster::ClusterArgs;
 use crate::atomic_file::{AtomicFile, write_failure};
-use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
 use crate::output::{self, ResultOutput};
-use crate::signals::Signals;
+use crate::process::signals::Signals;
 
 const EXAMPLES: &str = "\
 Keys begin with mokv-bench/ and are deleted at the end. SIGINT or SIGTERM ends the run early and prints the report.

@@ -7,7 +7,7 @@ use mokv_client::ClientTls;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
 
 use super::stream::{self, Stream};
-use crate::cluster_args::Login;
+use crate::args::cluster::Login;
 use crate::exit::Failure;
 
 /// Maximum number of keys to delete with a single Redis command.

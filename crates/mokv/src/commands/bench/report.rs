@@ -7,7 +7,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::latencies::Percentiles;
-use super::load::{Tally, Workload};
+use super::load::Workload;
+use super::tally::Tally;
 
 /// The result of a run. The field names appear in the JSON output.
 #[derive(Debug, Serialize)]

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use mokv_client::{Client, KeyRange, TxnOp, Watch, WatchItem};
 
 use super::{PREFIX, PREFIX_END, etcd, key, redis};
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
 
 /// The API that the benchmark uses to send requests.

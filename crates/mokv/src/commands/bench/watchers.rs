@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::load::Tally;
+use super::tally::Tally;
 use super::target::Watcher;
 
 /// Length of the timestamp at the beginning of a value, in bytes.

@@ -20,11 +20,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cert;
+use crate::commands::cert;
 use crate::exit::Failure;
+use crate::host::host;
 use crate::output::{self, ValueFormat, ValueOutput, note};
-use crate::serve::host;
-use crate::signals::Signals;
+use crate::process::signals::Signals;
 use plan::NodePlan;
 use supervisor::{Phase, Supervisor};
 
@@ -193,11 +193,12 @@ impl Cluster {
         let scheme = if self.user_dir.is_some() { "https" } else { "http" };
         // Explain how to add a user, because the web console requires a password and the `dev` user has only a
         // certificate.
-        let password = if self.user_dir.is_some() { "  (mokv user add NAME makes a user who can log in)" } else { "" };
+        let password =
+            if self.user_dir.is_some() { "  (to log in, first run: mokv user add NAME --role root)" } else { "" };
         output::line(format_args!("\nConsole: {scheme}://{}/ui/{password}", ready.nodes[0].rpc_addr))?;
         output::line(format_args!(
             "\nTry in another terminal:\n  export MOKV_ENDPOINTS={}{}\n  mokv set greeting hello\n  mokv get greeting\n  mokv status\n\n\
-             Ctrl-C stops the cluster; its data stays. Each node's log is beside its data: {}",
+             Ctrl-C stops the cluster and keeps its data.\nEach node's log is next to its data: {}",
             addresses.join(","),
             tls.unwrap_or_default(),
             ready.nodes[0].log_file

@@ -101,7 +101,7 @@ fn spawn(node: &NodePlan) -> io::Result<(Child, Option<ChildStdin>)> {
 
 fn command(node: &NodePlan, log: File) -> io::Result<Command> {
     let threads = env::var(WORKER_THREADS).unwrap_or_else(|_| workers(node.expect.into()).to_string());
-    let mut command = Command::new(env::current_exe()?);
+    let mut command = Command::from(crate::process::program::own_command()?);
     command
         .args(["serve", "--exit-with-stdin", "--node-name", &node.name])
         .arg("--data-dir")

@@ -6,8 +6,8 @@
 use std::io::BufRead;
 
 use super::record::{BadLine, LINE_BYTES_MAX, Lines, Record, Sink};
-use crate::exported::Exported;
-use crate::typography::hint;
+use crate::input::typography::hint;
+use crate::transfer::exported::Exported;
 
 /// Markers at the start and end of a PEM block.
 const PEM_BEGIN: &str = "-----BEGIN ";

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::record::{BadLine, Lines, Record, Sink, read_line};
 use super::table::{self, DELIMITERS, delimiter, is_above_header, names_delimiter};
 use super::{env, json};
-use crate::exported::{Exported, LineError};
+use crate::transfer::exported::{Exported, LineError};
 
 /// Format of an import file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -79,7 +79,7 @@ impl Format {
     fn of_object(line: &[u8], text: &mut impl BufRead, read: &mut Vec<u8>) -> io::Result<Self> {
         let is_cut_off = match serde_json::from_slice::<Value>(line) {
             Ok(Value::Object(fields)) if fields.contains_key("kvs") => return Ok(Self::Json),
-            Ok(Value::Object(fields)) if !json::is_pair_or_answer(&fields) => false,
+            Ok(Value::Object(fields)) if !json::is_pair_or_answer(fields.keys()) => false,
             // An etcd response can be a single line that is too long to read in full. Recognize it by its `kvs` field,
             // even though the JSON is incomplete.
             Err(error) if error.is_eof() && line.windows(5).any(|part| part == b"\"kvs\"") => return Ok(Self::Json),
@@ -96,14 +96,16 @@ impl Format {
         Ok(if is_jsonl { Self::Jsonl } else { Self::Json })
     }
 
-    /// Parses `text` in this format and passes each record or parse error to `sink`.
-    pub(super) fn read(self, text: impl BufRead, sink: &mut impl Sink) {
+    /// Parses `text` in this format and passes each record or parse error to `sink`. Returns the names of the CSV
+    /// columns that are not imported.
+    pub(super) fn read(self, text: impl BufRead, sink: &mut impl Sink) -> Vec<String> {
         match self {
             Self::Jsonl => read_jsonl(text, sink),
             Self::Json => json::read(text, sink),
-            Self::Csv => table::read(text, sink),
+            Self::Csv => return table::read(text, sink),
             Self::Env => env::read(text, sink),
         }
+        Vec::new()
     }
 }
 
@@ -219,20 +221,49 @@ mod tests {
     fn parses_consul_output_and_flat_objects() {
         let recurse = r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"MQ==","CreateIndex":1,"ModifyIndex":1},{"Key":"b","Value":null}]"#;
         assert_eq!(read(recurse).1, ["1 a=1", "1 b="]);
+        assert!(read(r#"[{"Key":"a","Value":"test"}]"#).1[0].starts_with("1 bad: \"Value\" may be text"));
         for text in [r#"{"greeting": "hello", "port": 8080}"#, "{\n\"greeting\": \"hello\",\n\"port\": 8080}\n\n"] {
             let (format, found) = read(text);
             assert_eq!(format, Some(Format::Json));
             assert!(found[0].ends_with(" greeting=hello") && found[1].ends_with(" port=8080"), "{found:?}");
         }
-        let found = read(r#"{"db": {"host": "a"}, "none": null, "version": 1.10}"#).1;
-        assert!(found.len() == 3 && found.iter().all(|line| line.starts_with("1 bad: ")), "{found:?}");
-        assert!(found[0].contains("db/name") && found[2].contains("quotes"), "{found:?}");
         // A sequence of arbitrary objects must be rejected. If their fields were imported as keys, each object would
         // overwrite the previous one.
         let found = read("{\"name\":\"ann\"}\n{\"name\":\"bob\"}\n").1;
         assert!(found.len() == 2 && found.iter().all(|line| line.contains(" bad: ")), "{found:?}");
         let found = read("{\n\"name\":\"ann\"\n}\n{\n\"name\":\"bob\"\n}\n").1;
         assert!(found.len() == 2 && found.iter().all(|line| line.contains(" bad: ")), "{found:?}");
+    }
+
+    #[test]
+    fn json_values_are_stored_as_written() {
+        let found = read("{\"db\": {\"host\": \"a\"},\n\"none\": null,\n\"version\": 1.10, \"list\": [1e3]\n}").1;
+        let none = r#"2 bad: "none": the value is null: use "" for an empty value"#;
+        assert_eq!(found, [r#"1 db={"host": "a"}"#, none, "3 version=1.10", "3 list=[1e3]"]);
+        for text in [r#"{"key":"a","value":0.10}"#, r#"[{"key":"a","value":0.10}]"#] {
+            assert_eq!(read(text).1, ["1 a=0.10"]);
+        }
+    }
+
+    #[test]
+    fn ambiguous_csv_is_refused() {
+        for (text, cause) in [
+            ("key,value\na,hello,world\n", "2 bad: column 3 has no name"),
+            ("key,value,,\na,hello,,world\n", "2 bad: column 4 has no name"),
+            ("key,value\na,\"open\nb,2\n", "2 bad: a quoted cell is never closed"),
+            ("key,value\na,\"say \"hi\"\"\n", "2 bad: unexpected text after a closing quote"),
+            ("key,value,Value\na,1,2\n", "1 bad: the header has the column `value` twice"),
+            ("key,value,TTL (s)\na,1,2\n", "1 bad: the column `ttl (s)` is not understood"),
+            ("key;value;ttl\na;1;1.500\n", "2 bad: the TTL 1.500 is ambiguous"),
+            ("key;value;ttl_ms\na;1;1.500\n", "2 bad: ttl_ms must be a whole number"),
+            ("key,value,ttl,ttl_ms\na,1,2,3\n", "2 bad: the row has both ttl and ttl_ms"),
+            ("key,value,value_base64\na,1,Mg==\n", "2 bad: the row has both value and value_base64"),
+        ] {
+            let found = read(text).1;
+            assert!(found.len() == 1 && found[0].starts_with(cause), "{text}: {found:?}");
+        }
+        assert_eq!(read("\"a,b\",key,value\nx,k,{\"a\":1},,\n").1, [r#"2 k={"a":1}"#]);
+        assert_eq!(Format::Csv.read(&b"key,value,Note\n"[..], &mut |_| true), ["note"]);
     }
 
     #[test]

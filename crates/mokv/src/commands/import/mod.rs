@@ -1,9 +1,10 @@
 //! The `mokv import` command.
 //!
-//! A reader thread parses the input (see `import/format.rs`). The pairs are written concurrently through a single
+//! A regular file is checked first (see `import/check.rs`). A reader thread then parses the input (see `import/format.rs`). The pairs are written concurrently through a single
 //! client session, and failed writes are retried. Writes to the same key are sent in file order, so the last occurrence
 //! wins.
 
+mod check;
 mod env;
 mod format;
 mod json;
@@ -18,22 +19,22 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use mokv_client::{Client, Error};
+use mokv_client::{Client, Error, Set};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::cluster_args::ClusterArgs;
-use crate::durations::parse_timeout;
-use crate::etcd::{self, CopyOptions, EtcdArgs};
+use crate::args::cluster::ClusterArgs;
+use crate::args::durations::parse_timeout;
 use crate::exit::Failure;
-use crate::exported::Exported;
+use crate::host::state_dir;
+use crate::input::text::Text;
 use crate::output;
-use crate::progress::Progress;
-use crate::signals::Signals;
-use crate::state_dir::state_dir;
-use crate::text::Text;
+use crate::output::progress::Progress;
+use crate::process::signals::Signals;
+use crate::transfer::etcd::{self, CopyOptions, EtcdArgs};
+use crate::transfer::exported::Exported;
 use format::Format;
-use record::{BadLine, Record};
+use record::{BadLine, Record, Sink};
 
 /// Maximum number of parsed records buffered between the reader thread and the writers.
 const READ_AHEAD: usize = 256;
@@ -46,14 +47,14 @@ Examples:
   mokv import --from-etcd 10.0.0.9:2379    copy a running etcd and mirror its changes until Ctrl-C
   mokv import everything.jsonl.gz --endpoints 10.0.0.1:8400,10.0.0.2:8400,10.0.0.3:8400
 
-Each JSON line is {\"key\": ..., \"value\": ...} or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" sets an optional TTL.
-Keys that were attached to a lease are skipped and must be recreated by the lease holder. It is safe to repeat an import.
+Each JSON line is {\"key\": ..., \"value\": ...} or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" sets an optional TTL. \
+Keys that were attached to a lease are skipped and must be recreated by the lease holder. It is safe to repeat an import. \
 With several endpoints, the import continues even if a node fails.";
 
 /// Import key-value pairs from a file
 ///
 /// Supports JSON, CSV, KEY=VALUE lines, and the output of `mokv export`, `etcdctl get -w json` and `consul kv export`.
-/// The input may be UTF-16 or gzip-compressed.
+/// The input may be UTF-16 or gzip-compressed. A file is checked first: if a line is invalid, nothing is imported.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ImportArgs {
@@ -79,7 +80,8 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     delete_others: bool,
 
-    /// With --from-etcd, replace the keys that differ in mökv when the import starts, even if clients changed them there
+    /// With --from-etcd, replace the keys that differ in mökv when the import starts, even if clients changed them
+    /// there
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     overwrite: bool,
 
@@ -121,10 +123,17 @@ impl ImportArgs {
         let client = self.cluster.patient_client()?.with_timeout(self.retry_for);
         let ack_log = self.ack_log.as_deref().map(open_ack_log).transpose()?;
         let (input, size) = open(file)?;
+        if size.is_some() && !self.keep_going {
+            check::check(&client, open(file)?.0, self.format).await?;
+        }
         let (sender, mut records) = mpsc::channel(READ_AHEAD);
         let format = self.format;
         // Use a dedicated thread, because a blocking read from a pipe cannot be cancelled.
-        thread::spawn(move || read_records(input, format, &sender));
+        thread::spawn(move || {
+            read_records(input, format, output::note, &mut |record| sender.blocking_send(record).is_ok());
+            // The import ends when the sender is dropped, so keep it until the notes are printed.
+            drop(sender);
+        });
 
         let mut import =
             Import { keeps_going: self.keep_going, ..Import::new(client, ack_log, Progress::new(size, "imported")) };
@@ -135,9 +144,15 @@ impl ImportArgs {
             output::note(format_args!("line {line}: {reason}"));
         }
         if import.leased > 0 {
-            output::note(format_args!("skipped {} pairs that were attached to a lease", import.leased));
+            output::note(format_args!("skipped {} attached to a lease", output::counted(import.leased, "pair")));
         }
-        ended.map_err(|failure| failure.of(format_args!("stopped after {count} pairs were imported")))?;
+        if import.flagged > 0 {
+            let pairs = output::counted(import.flagged, "pair");
+            output::note(format_args!("dropped the Consul flags of {pairs}, because mökv does not store flags"));
+        }
+        ended.map_err(|failure| {
+            failure.of(format_args!("stopped after {count} pairs were imported")).and(import.progress_by_line())
+        })?;
         match import.bad_lines.len() {
             0 if count == 0 && import.leased > 0 => Err(Failure::error("nothing was imported")),
             0 => Ok(()),
@@ -151,10 +166,10 @@ impl ImportArgs {
         let from = self.etcd.connect(&self.from_etcd).await?;
         let ledger_dir = state_dir().map(|dir| dir.join("imports"));
         if ledger_dir.is_none() {
-            output::note(format_args!(
+            output::note(
                 "warning: neither HOME nor XDG_STATE_HOME is set, so a later import will not know which keys this one \
-                 has copied. It would bring back keys that clients delete in mökv"
-            ));
+                 has copied. It would bring back keys that clients delete in mökv",
+            );
         }
         let options = CopyOptions {
             prefix: self.prefix.unwrap_or_default(),
@@ -181,6 +196,12 @@ struct Import {
     progress: Progress,
     /// Number of pairs that were skipped because they were attached to a lease.
     leased: u64,
+    /// Number of pairs that had Consul's flags.
+    flagged: u64,
+    /// The first line that was invalid or whose write failed.
+    first_failed: Option<u64>,
+    /// The last line whose write was started.
+    last_begun: u64,
     /// Whether to skip invalid lines instead of aborting the import.
     keeps_going: bool,
     /// The invalid lines skipped so far.
@@ -197,9 +218,28 @@ impl Import {
             ack_log,
             progress,
             leased: 0,
+            flagged: 0,
+            first_failed: None,
+            last_begun: 0,
             keeps_going: false,
             bad_lines: Vec::new(),
         }
+    }
+
+    /// Says which lines a failed import has written.
+    fn progress_by_line(&self) -> String {
+        match (self.first_failed, self.last_begun) {
+            (_, 0) => "nothing was written".into(),
+            (Some(failed), last) if failed <= last => format!(
+                "the lines before {failed} were imported, lines {failed} to {last} may have been, and later lines were not"
+            ),
+            (_, last) => format!("the lines up to {last} were imported, and later lines were not"),
+        }
+    }
+
+    fn fail_at(&mut self, line: u64, failure: Failure) -> Failure {
+        self.first_failed = Some(self.first_failed.map_or(line, |first| first.min(line)));
+        failure.of(format_args!("line {line}"))
     }
 
     async fn write_all(
@@ -207,7 +247,21 @@ impl Import {
         records: &mut mpsc::Receiver<Result<Record, BadLine>>,
         in_flight_max: usize,
     ) -> Result<(), Failure> {
-        let mut bad_line = None;
+        let mut ended = self.begin_all(records, in_flight_max).await;
+        // Wait for all in-flight writes, even after an error, so that the final count and the `--ack-log` file are
+        // accurate.
+        while !self.writing.is_empty() {
+            ended = ended.and(self.complete_one().await);
+        }
+        ended
+    }
+
+    /// Begins a write for each record. Stops at the first error.
+    async fn begin_all(
+        &mut self,
+        records: &mut mpsc::Receiver<Result<Record, BadLine>>,
+        in_flight_max: usize,
+    ) -> Result<(), Failure> {
         loop {
             tokio::select! {
                 biased;
@@ -217,32 +271,22 @@ impl Import {
                     Some(Ok(record)) if record.pair.is_leased => self.leased += 1,
                     Some(Ok(record)) => self.begin(record, in_flight_max).await?,
                     Some(Err(bad)) if self.keeps_going => self.bad_lines.push(bad),
-                    Some(Err(BadLine { line, reason })) => {
-                        bad_line = Some(Failure::error(format!("line {line}: {reason}")));
-                        break;
-                    }
-                    None => break,
+                    Some(Err(BadLine { line, reason })) => return Err(self.fail_at(line, Failure::error(reason))),
+                    None => return Ok(()),
                 },
             }
         }
-        // Wait for all in-flight writes, even after an invalid line, so that the final count and the `--ack-log` file
-        // are accurate.
-        while !self.writing.is_empty() {
-            self.complete_one().await?;
-        }
-        bad_line.map_or(Ok(()), Err)
     }
 
     async fn begin(&mut self, record: Record, in_flight_max: usize) -> Result<(), Failure> {
-        let Exported { key, value, ttl, .. } = &record.pair;
+        let key = &record.pair.key;
         while self.writing.len() >= in_flight_max || self.keys_in_flight.contains(key) {
             self.complete_one().await?;
         }
         self.keys_in_flight.insert(key.clone());
-        let mut written = self.client.set(key, value.clone());
-        if let Some(ttl) = ttl {
-            written = written.ttl(*ttl);
-        }
+        self.flagged += u64::from(record.pair.has_flags);
+        self.last_begun = record.line;
+        let written = set(&self.client, &record.pair);
         self.writing.spawn(async move {
             let written = written.await.map(drop);
             (record, written)
@@ -261,7 +305,7 @@ impl Import {
                 self.bad_lines.push(BadLine { line: record.line, reason });
                 return Ok(());
             }
-            Err(error) => return Err(Failure::from(error).of(format_args!("line {}", record.line))),
+            Err(error) => return Err(self.fail_at(record.line, error.into())),
         }
         if let Some((path, log)) = &mut self.ack_log {
             let line = format!("{}\n", escaped(&record.pair.key));
@@ -270,6 +314,10 @@ impl Import {
         self.progress.add(record.offset);
         Ok(())
     }
+}
+
+fn set(client: &Client, Exported { key, value, ttl, .. }: &Exported) -> Set {
+    ttl.iter().fold(client.set(key, value.clone()), |set, ttl| set.ttl(*ttl))
 }
 
 /// Opens the input. For a regular file, also returns its size for progress reporting.
@@ -302,9 +350,8 @@ fn open_ack_log(path: &Path) -> Result<(PathBuf, File), Failure> {
     }
 }
 
-/// Parses `input` and sends each record or parse error to `records`. Stops early if the receiver is dropped.
-fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, records: &mpsc::Sender<Result<Record, BadLine>>) {
-    let send = |record| records.blocking_send(record).is_ok();
+/// Parses `input` and passes each record or parse error to `send`, and remarks for the user to `note`.
+fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, note: impl Fn(String), send: &mut impl Sink) {
     let read = || -> io::Result<_> {
         let Text { mut reader, is_plain } = Text::read(input)?;
         let (recognised, begun) = Format::recognise(&mut reader)?;
@@ -313,12 +360,18 @@ fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, records: &m
     match read() {
         Ok((Some(format), text, is_plain)) => {
             if format != Format::Jsonl {
-                output::note(format_args!("reading {format}"));
+                note(format!("reading {format}"));
             }
             // Discard offsets for compressed or UTF-16 input, because positions in the decoded text do not match
             // positions in the file.
             let measured = |record: Record| Record { offset: if is_plain { record.offset } else { 0 }, ..record };
-            format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
+            let skipped = format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
+            if !skipped.is_empty() {
+                note(format!(
+                    "these columns are not imported: {}. Only key, value, value_base64, ttl and ttl_ms are",
+                    skipped.join(", ")
+                ));
+            }
         }
         Ok((None, ..)) => {}
         Err(error) => drop(send(Err(BadLine { line: 1, reason: format!("can't read the input: {error}") }))),
@@ -334,13 +387,11 @@ mod tests {
     use super::*;
 
     fn read(text: &'static str) -> Vec<Result<(u64, String, u64), u64>> {
-        let (sender, mut records) = mpsc::channel(READ_AHEAD);
-        read_records(Box::new(text.as_bytes()), None, &sender);
-        drop(sender);
         let mut read = Vec::new();
-        while let Some(record) = records.blocking_recv() {
+        read_records(Box::new(text.as_bytes()), None, drop, &mut |record: Result<Record, BadLine>| {
             read.push(record.map(|r| (r.line, r.pair.key, r.offset)).map_err(|bad| bad.line));
-        }
+            true
+        });
         read
     }
 

@@ -2,14 +2,14 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::exported::Exported;
+use crate::transfer::exported::Exported;
 
 /// Maximum length of an input line in bytes. This fits the largest value that a server can accept, even if every byte
 /// is escaped.
 pub(super) const LINE_BYTES_MAX: u64 = 64 << 20;
 
 /// A parsed key-value pair and its position in the input.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Record {
     pub(super) line: u64,
     pub(super) pair: Exported,

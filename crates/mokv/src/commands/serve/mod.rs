@@ -1,5 +1,8 @@
 //! The `mokv serve` command, which runs the server. It is the default if no subcommand is given.
 
+mod allocator;
+mod telemetry;
+
 use std::env;
 use std::fs;
 use std::io::{self, Read};
@@ -11,26 +14,24 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mokv_server::identity;
 use mokv_server::server;
-use mokv_server::server::config::{Config, Effective, Host, Layer, SETTINGS, Setting};
+use mokv_server::server::config::{Config, Effective, Layer, SETTINGS, Setting};
 use rustix::process::{Signal, WaitOptions, wait};
 use tokio::sync::oneshot;
 
-use crate::audit::AuditLog;
-use crate::cgroup;
 use crate::exit::Failure;
-use crate::log_text::escaped;
+use crate::host::host;
+use crate::input::text;
+use crate::input::typography::yaml_hint;
 use crate::logging;
-use crate::signals::{Signals, is_ignored};
-use crate::telemetry;
-use crate::text;
-use crate::typography::yaml_hint;
+use crate::logging::audit::AuditLog;
+use crate::logging::text::escaped;
+use crate::process::signals::{Signals, is_ignored};
 
-/// The system-wide data directory, which the container image uses. It is a possible default only if `/var/lib/mokv` was
-/// created during installation.
-const SHARED_STATE_DIR: &str = "/var/lib/mokv/data";
+/// The name under which this file logs. Users refer to it in `log-level`.
+const LOG_TARGET: &str = "mokv::serve";
 
 const EXAMPLES: &str = "\
-Each setting can be given as a flag (--rpc-port), an environment variable (MOKV_RPC_PORT) or a config file key (rpc-port).
+Each setting can be given as a flag (--rpc-port), an environment variable (MOKV_RPC_PORT) or a config file key (rpc-port). \
 Flags override environment variables, which override the config file.
 
 Examples:
@@ -66,17 +67,50 @@ pub(crate) struct NodeArgs {
     flags: Flags,
 }
 
+/// The headings of `mokv serve --help`, each with the beginnings of the names of its settings.
+const GROUPS: [(&str, &[&str]); 8] = [
+    ("This node", &["data-dir", "node-name", "log-level", "shutdown-"]),
+    ("Network", &["bind-addr", "advertise-addr", "rpc-port", "metrics-port", "ui", "http-origins"]),
+    (
+        "Forming a cluster",
+        &[
+            "retry-join",
+            "bootstrap",
+            "rejoin-",
+            "pod-uid",
+            "max-voters",
+            "voter",
+            "zone",
+            "leader-zone",
+            "remove-failed-",
+        ],
+    ),
+    ("Security", &["tls-", "metrics-tls", "encrypt-key", "auth", "audit-"]),
+    ("Backup", &["backup-", "restore-"]),
+    ("Memory and disk", &["memory-", "history-size", "snapshot-threshold", "log-segment-size"]),
+    ("Limits of requests", &["max-", "request-timeout"]),
+    ("Raft", &["heartbeat-", "election-", "lease-reads", "read-lease"]),
+];
+
+/// Returns the index of a setting's group in [`GROUPS`].
+fn group_of(setting: &Setting) -> Option<usize> {
+    GROUPS.iter().position(|(_, names)| names.iter().any(|name| setting.name.starts_with(name)))
+}
+
 /// Server settings given on the command line. One flag is generated for each entry in `SETTINGS`.
 #[derive(Debug)]
 struct Flags(Vec<(&'static Setting, String)>);
 
 impl Args for Flags {
     fn augment_args(command: Command) -> Command {
-        command.args(SETTINGS.iter().map(|setting| {
+        let mut settings: Vec<_> = SETTINGS.iter().collect();
+        settings.sort_by_key(|setting| group_of(setting));
+        command.args(settings.into_iter().map(|setting| {
             let default = setting.default.map(|default| format!(" [default: {default}]")).unwrap_or_default();
             let arg = Arg::new(setting.name)
                 .long(setting.name)
                 .aliases(setting.old_name)
+                .help_heading(group_of(setting).map(|group| GROUPS[group].0))
                 .value_name(setting.value_name)
                 .help(format!("{}{default}", setting.help));
             match (setting.is_switch, setting.is_list) {
@@ -109,10 +143,17 @@ impl FromArgMatches for Flags {
 
 impl ServeArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        // A pipe, as in `--config-file <(...)`, can be read only once.
+        let is_repeatable =
+            self.node.config_file.as_ref().is_none_or(|file| file.as_os_str().is_empty() || file.is_file());
         let (config, _) = self.node.load()?;
+        let fitted = if is_repeatable { allocator::fit_to(config.memory_budget) } else { Ok(()) };
         let audit_log = config.audit_log.as_deref().map(AuditLog::open).transpose()?;
         let logs = logging::start(&config.log_level, audit_log)?;
-        let telemetry = telemetry::start(&config.node_name).map_err(Failure::usage)?;
+        if let Err(error) = fitted {
+            tracing::warn!(target: LOG_TARGET, %error, "large requests may exceed memory-budget: set MIMALLOC_PURGE_DELAY=0 to prevent that");
+        }
+        let telemetry = telemetry::start(&config.node_name);
         // Install the signal handlers before starting the server, so that no signal is missed.
         let mut signals = Signals::of(&stopping())?;
         tokio::spawn(ignore_signals(Signals::of(&[Signal::USR1, Signal::USR2])?));
@@ -125,11 +166,11 @@ impl ServeArgs {
             tokio::select! {
                 biased;
                 _ = signals.next() => {}
-                () = gone(&mut parent) => tracing::info!("the parent process closed standard input, shutting down"),
+                () = gone(&mut parent) => tracing::info!(target: LOG_TARGET, "the parent process closed standard input, shutting down"),
             }
             tokio::spawn(async move {
                 signals.next().await;
-                tracing::warn!("received a second signal, stopping immediately");
+                tracing::warn!(target: LOG_TARGET, "received a second signal, stopping immediately");
                 last.end();
                 process::exit(1);
             });
@@ -192,22 +233,6 @@ fn find(setting: &Setting, path: &Path) -> Option<PathBuf> {
     if is_there { path.canonicalize().ok() } else { None }
 }
 
-/// Collects the host properties from which default settings are derived.
-pub(crate) fn host() -> Host {
-    Host {
-        memory_limit: cgroup::memory_limit(),
-        hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-        // Ignore `HOME=/`, which container runtimes set for users without a home directory.
-        home: env::var_os("HOME").filter(|home| !home.is_empty() && home != "/").map(PathBuf::from),
-        shared_state_dir: Path::new(SHARED_STATE_DIR)
-            .parent()
-            .filter(|dir| dir.is_dir())
-            .map(|_| SHARED_STATE_DIR.into()),
-        xdg_state_home: env::var_os("XDG_STATE_HOME").map(PathBuf::from),
-        is_root: rustix::process::geteuid().is_root(),
-    }
-}
-
 /// Returns the signals that trigger a graceful shutdown. SIGHUP is excluded if it was ignored at startup, e.g. under
 /// `nohup`.
 fn stopping() -> Vec<Signal> {
@@ -220,7 +245,7 @@ fn stopping() -> Vec<Signal> {
 async fn ignore_signals(mut signals: Signals) {
     loop {
         let signal = signals.next().await;
-        tracing::info!(?signal, "ignoring signal");
+        tracing::info!(target: LOG_TARGET, ?signal, "ignoring signal");
     }
 }
 
@@ -249,5 +274,15 @@ async fn gone(parent: &mut Option<oneshot::Receiver<()>>) {
     match parent {
         Some(end) => drop(end.await),
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_setting_has_a_heading_in_the_help() {
+        assert_eq!(SETTINGS.iter().find(|setting| group_of(setting).is_none()), None);
     }
 }

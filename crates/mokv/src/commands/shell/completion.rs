@@ -11,8 +11,9 @@ use rustyline::validate::Validator;
 use rustyline::{Context, Helper};
 use tokio::runtime::Handle;
 
-use crate::typography::hint;
-use crate::words::Words;
+use crate::input::typography::hint;
+use crate::input::words::Words;
+use crate::output::escape::is_unsafe;
 
 /// Maximum number of keys to offer as completions.
 const KEYS_MAX: u64 = 200;
@@ -83,7 +84,7 @@ impl Validator for Completion {}
 /// Returns the complete words in `line` and the byte offset of the word currently being typed.
 fn split(line: &str) -> (Vec<String>, usize) {
     let start = line.trim_end_matches(|letter: char| !letter.is_whitespace()).len();
-    let mut words = Words::new(&line[..start]);
+    let mut words = Words::of_shell(&line[..start]);
     let mut before = Vec::new();
     // Stop at the first parse error, such as an unterminated quote.
     while let Ok(Some(word)) = words.next(&[]) {
@@ -115,13 +116,13 @@ fn wanted(cli: &Command, before: &[String], begun: &str) -> Wanted {
 
 /// Quotes and escapes a key if necessary, so that the shell parses it as a single word.
 fn quoted(key: &str) -> String {
-    let is_bare = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'') && hint(c).is_none();
+    let is_bare = |c: char| !c.is_whitespace() && !is_unsafe(c) && !matches!(c, '"' | '\'') && hint(c).is_none();
     if key.chars().all(is_bare) {
         return key.to_owned();
     }
     let escaped = key.chars().map(|c| match c {
         '"' | '\\' => format!("\\{c}"),
-        c if c.is_ascii_control() => format!("\\x{:02x}", u32::from(c)),
+        c if is_unsafe(c) => format!("\\u{:04x}", u32::from(c)),
         c => c.into(),
     });
     format!("\"{}\"", escaped.collect::<String>())
@@ -156,9 +157,9 @@ mod tests {
 
     #[test]
     fn quoted_key_parses_as_one_word() {
-        for key in ["users/1", "a b", "it's", "\"a\\n\"", "a\nb\0", "grüße", "“a”"] {
+        for key in ["users/1", "a b", "it's", "\"a\\n\"", "a\nb\0", "grüße", "“a”", "\u{9b}\u{202e}"] {
             let word = quoted(key);
-            let mut words = Words::new(&word);
+            let mut words = Words::of_shell(&word);
             assert_eq!(words.next(&[]), Ok(Some(key.as_bytes().to_vec())), "{word}");
             assert!(words.is_at_end());
         }

@@ -3,9 +3,12 @@
 mod completion;
 
 use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::{env, fs, process};
+use std::process::ExitStatus;
 
 use clap::{Args, Command};
 use rustix::process::Signal;
@@ -15,24 +18,29 @@ use rustyline::{CompletionType, Config, Editor};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::host::state_dir;
+use crate::input::words::Words;
 use crate::output;
-use crate::signals::Signals;
-use crate::state_dir::state_dir;
-use crate::words::Words;
+use crate::process::program::own_command;
+use crate::process::signals::Signals;
 use completion::Completion;
 
 const PROMPT: &str = "mokv> ";
 
-const EXAMPLES: &str = r#"Type commands without the `mokv` prefix. Tab completes commands, options, keys and file names. Use single or double
-quotes for arguments with spaces. Lines that start with a space are not saved in the history. Press Ctrl-D to exit.
+/// Exit code of a command that handled Ctrl-C.
+const INTERRUPTED: u8 = 130;
+
+const EXAMPLES: &str = "\
+Type commands without the `mokv` prefix. Tab completes commands, options, keys and file names. Use single or double \
+quotes around a whole argument that has spaces or quotes. Lines that start with a space are not saved in the history. Press Ctrl-D to exit. \
 Each command connects with the shell's options, such as --tls-dir and --user, unless its line sets them.
 
 Examples:
   mokv shell --endpoints 10.0.0.1:8400,10.0.0.2:8400
   mokv> set greeting 'hello there'
-  mokv> list users/"#;
+  mokv> list users/";
 
 /// Start an interactive shell with tab completion for commands and keys
 #[derive(Debug, Args)]
@@ -65,16 +73,10 @@ impl ShellArgs {
         let mut ended = 0;
         loop {
             match editor.readline(PROMPT) {
-                Ok(line) if line.trim().is_empty() => {}
-                Ok(line) => {
-                    drop(editor.add_history_entry(&line));
-                    match args(&line) {
-                        Ok(args) if args[0] == "exit" || args[0] == "quit" => break,
-                        Ok(args) => ended = self.run_command(&args)?,
-                        Err(reason) => {
-                            output::note(format_args!("error: {reason}"));
-                            ended = Failure::USAGE;
-                        }
+                Ok(text) => {
+                    text.lines().for_each(|line| drop(editor.add_history_entry(line)));
+                    if self.run_text(&text, &mut ended)?.is_break() {
+                        break;
                     }
                 }
                 Err(ReadlineError::Interrupted) => {}
@@ -89,20 +91,51 @@ impl ShellArgs {
         if ended == 0 { Ok(()) } else { Err(Failure::of_command(ended)) }
     }
 
-    /// Runs a `mokv` subcommand in a child process and returns its exit code.
-    fn run_command(&self, args: &[OsString]) -> Result<u8, Failure> {
-        let mut command = process::Command::new(env::current_exe().map_err(Failure::error)?);
+    /// Runs each line of `text`, which has several if it was pasted. Sets `ended` to the last exit code. Returns `Break`
+    /// if a line ends the shell.
+    fn run_text(&self, text: &str, ended: &mut u8) -> Result<ControlFlow<()>, Failure> {
+        // Check all lines first, because a line after an unclosed quote is data and must not run as a command.
+        let commands = match text.lines().map(args).collect::<Result<Vec<_>, _>>() {
+            Ok(commands) => commands,
+            Err(reason) => {
+                let nothing = if text.lines().count() > 1 { ". None of the pasted lines was run" } else { "" };
+                output::note(format_args!("error: {reason}{nothing}"));
+                *ended = Failure::USAGE;
+                return Ok(ControlFlow::Continue(()));
+            }
+        };
+        let mut commands = commands.iter().filter(|args| !args.is_empty());
+        while let Some(args) = commands.next() {
+            if args[0] == "exit" || args[0] == "quit" {
+                return Ok(ControlFlow::Break(()));
+            }
+            let status = self.run_command(args)?;
+            *ended = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
+            let is_interrupted = status.signal().is_some() || *ended == INTERRUPTED;
+            if is_interrupted && let left @ 1.. = commands.by_ref().count() {
+                output::note(format_args!("interrupted: skipped {}", output::counted(left, "pasted line")));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Runs a `mokv` subcommand in a child process.
+    fn run_command(&self, args: &[OsString]) -> Result<ExitStatus, Failure> {
+        let cannot = |error| Failure::error(format!("can't start the command: {error}"));
+        let mut command = own_command().map_err(cannot)?;
         self.cluster.pass_to(command.args(args))?;
-        let status = command.status().map_err(|error| Failure::error(format!("can't start the command: {error}")))?;
-        Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
+        command.status().map_err(cannot)
     }
 }
 
-/// Splits a non-blank line into arguments, dropping an optional leading `mokv`.
+/// Splits a line into arguments, dropping an optional leading `mokv`.
 fn args(line: &str) -> Result<Vec<OsString>, String> {
-    let mut words = Words::new(line);
+    let mut words = Words::of_shell(line);
     let mut args = Vec::new();
     while let Some(word) = words.next(&[])? {
+        if word.contains(&0) {
+            return Err("an argument can't contain a NUL byte: put the value in a file and pass @FILE".into());
+        }
         args.push(OsString::from_vec(word));
     }
     if args.len() > 1 && args[0] == OsStr::new("mokv") {

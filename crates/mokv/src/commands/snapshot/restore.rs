@@ -12,26 +12,25 @@ use mokv_server::environment::disk::OsDisk;
 use mokv_server::environment::runtime::Tasks;
 use mokv_server::offline::{Founded, InitialMember, REVISIONS_SKIPPED, restore, restore_moment};
 use mokv_server::server::config::parse_node_name;
-
 use rustix::process::geteuid;
 
+use crate::args::moment::{moment, parse_moment};
+use crate::commands::import;
 use crate::exit::Failure;
-use crate::facts::{Facts, founded};
-use crate::import;
-use crate::moment::{moment, parse_moment};
+use crate::host::host;
+use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
-use crate::serve::host;
 
 const EXAMPLES: &str = "\
-The restored cluster has a new ID and a single member, which becomes the leader on startup. Other nodes must join with empty
+The restored cluster has a new ID and a single member, which becomes the leader on startup. Other nodes must join with empty \
 data directories, not with data from the old cluster. Keys, sessions and leases are all restored.
 
-Unlike with etcd, restore on only one machine. If separately restored nodes discover each other, they reject client requests
+Unlike with etcd, restore on only one machine. If separately restored nodes discover each other, they reject client requests \
 until only one remains.
 
 Examples:
-  mokv snapshot restore backup.snap --data-dir /var/lib/mokv --name node-0
-  mokv snapshot restore /mnt/backups --at 12:02 --data-dir /var/lib/mokv --name node-0
+  mokv snapshot restore backup.snap --data-dir /var/lib/mokv --node-name node-0
+  mokv snapshot restore /mnt/backups --at 12:02 --data-dir /var/lib/mokv --node-name node-0
                                                              restore from a continuous backup
   mokv --data-dir /var/lib/mokv --node-name node-0 --bind-addr 10.0.0.1:8401
                                                              start the restored node
@@ -69,7 +68,7 @@ pub(crate) struct RestoreArgs {
     data_dir: PathBuf,
 
     /// Name of the new cluster's first node [default: the host name]
-    #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
+    #[arg(long, visible_alias = "node-name", value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
     /// Amount to add to the revision, so that new writes do not reuse revision numbers that clients have already seen.
@@ -113,10 +112,10 @@ impl RestoreArgs {
                 && until_ms < time_ms
             {
                 output::note(format_args!(
-                    "warning: the backup has no sign of the cluster after {}. If clients wrote between then and {}, \
+                    "warning: the backup has no record of the cluster running after {}. If clients wrote between then and {}, \
                      those writes are missing",
-                    crate::moment::moment(until_ms),
-                    crate::moment::moment(time_ms)
+                    crate::args::moment::moment(until_ms),
+                    crate::args::moment::moment(time_ms)
                 ));
             }
             return Ok(made);

@@ -7,15 +7,15 @@ use clap::Args;
 use mokv_client::SnapshotStream;
 use mokv_server::raft::snapshot::codec::{Block, Decoder};
 
+use crate::args::cluster::ClusterArgs;
 use crate::atomic_file::{AtomicFile, exists, is_stream, write_failure};
-use crate::cluster_args::ClusterArgs;
 use crate::exit::Failure;
-use crate::facts::Facts;
+use crate::output::facts::Facts;
 use crate::output::{self, TableOutput};
-use crate::signals::until_interrupted;
+use crate::process::signals::until_interrupted;
 
 const EXAMPLES: &str = "\
-The backup includes every write acknowledged before the command started. It is downloaded from the first reachable endpoint,
+The backup includes every write acknowledged before the command started. It is downloaded from the first reachable endpoint, \
 which can be a follower, and does not block writes. The cluster must have a quorum.
 
 Examples:
@@ -48,6 +48,9 @@ pub(crate) struct SaveArgs {
 impl SaveArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if self.file == Path::new("-") {
+            if output::is_terminal() {
+                return Err(Failure::usage("a snapshot is binary data: name a file, or redirect the output"));
+            }
             let mut snapshot = self.cluster.client()?.save_snapshot().await?;
             let write = |bytes: &[u8]| Ok(io::stdout().write_all(bytes)?);
             let facts = receive(&mut snapshot, write).await?;

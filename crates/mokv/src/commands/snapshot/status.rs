@@ -9,11 +9,11 @@ use mokv_server::environment::runtime::Tasks;
 use mokv_server::offline::inspect;
 
 use crate::exit::Failure;
-use crate::facts::Facts;
 use crate::output::TableOutput;
+use crate::output::facts::Facts;
 
 const EXAMPLES: &str = "\
-This command works offline and needs as much memory as a node holding the data. If the file is corrupt, it reports the
+This command works offline and needs as much memory as a node holding the data. If the file is corrupt, it reports the \
 location of the corruption and exits with code 1.
 
 Examples:

@@ -8,12 +8,12 @@ use clap::Args;
 use mokv_client::{TxnAnswer, TxnResult};
 use serde::Serialize;
 
-use crate::answer::{DeleteAnswer, DeleteRangeAnswer, SetAnswer, deleted_keys};
-use crate::cluster_args::ClusterArgs;
+use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::input::text;
+use crate::output::answer::{DeleteAnswer, DeleteRangeAnswer, SetAnswer, deleted_keys};
+use crate::output::pair::{Found, for_stdout, line_key_of, readable};
 use crate::output::{self, ResultOutput, TableFormat, note};
-use crate::pair::{Found, for_stdout, line_key_of, readable};
-use crate::text;
 
 const GRAMMAR: &str = r#"Examples:
   mokv txn --if 'mod("config") = 12' --then 'set config "new"' --else 'get config'
@@ -37,8 +37,9 @@ Operations (put and del are aliases for set and delete):
   delete KEY [--previous]
   delete --prefix PREFIX | --start KEY | --end KEY | --all
 
-Arguments are separated by spaces. Double quotes support the escapes \n \t \r \0 \\ \" and \xFF.
-Text in single quotes is taken literally.
+Arguments are separated by spaces. As in `etcdctl txn`, quotes inside a word are part of it, so
+`put k {"a":"b"}` stores the JSON. Double quotes support escapes such as \n, \\, \", \xFF and \u00e9.
+Single quotes have no escapes. @FILE reads a file even in quotes: to store such text, use --value.
 
 Prints SUCCESS or FAILURE, followed by the result of each operation. FAILURE means that a comparison
 was false, and the exit code is 5."#;
@@ -103,9 +104,9 @@ impl TxnArgs {
 
 fn read_script() -> Result<String, Failure> {
     if io::stdin().is_terminal() {
-        note(format_args!(
-            "Enter the comparisons, success operations and failure operations, with a blank line between sections. Press Ctrl-D to finish:"
-        ));
+        note(
+            "Enter the comparisons, success operations and failure operations, with a blank line between sections. Press Ctrl-D to finish:",
+        );
     }
     text::read_to_string(io::stdin()).map_err(|error| Failure::error(format!("can't read standard input: {error}")))
 }
@@ -157,9 +158,9 @@ impl From<TxnResult> for ResultJson {
 }
 
 fn print(answer: &TxnAnswer, format: TableFormat) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = output::stdout();
     writeln!(out, "{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" })?;
-    let print_pair = |out: &mut io::StdoutLock<'_>, pair: &mokv_client::Pair| {
+    let print_pair = |out: &mut dyn Write, pair: &mokv_client::Pair| {
         if format == TableFormat::Table {
             return writeln!(out, "{}  {}", line_key_of(pair), readable(&pair.value));
         }

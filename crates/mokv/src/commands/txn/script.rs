@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, value_parser};
 use mokv_client::{Compare, CompareBuilder, Txn, TxnOp};
 
-use crate::durations::parse_ttl;
-use crate::range_args::{PrefixArgs, RangeArgs};
-use crate::value::ValueArgs;
-use crate::words::Words;
+use crate::args::durations::parse_ttl;
+use crate::args::range::{PrefixArgs, RangeArgs};
+use crate::input::value::ValueArgs;
+use crate::input::words::Words;
 
 /// Builds a transaction by parsing its comparisons and the operations of both branches.
 pub(super) fn build<S: AsRef<str>>(compare: &[S], then: &[S], otherwise: &[S]) -> Result<Txn, String> {
@@ -52,7 +52,7 @@ pub(super) fn parse(script: &str) -> Result<Txn, String> {
 }
 
 fn parse_compare(line: &str) -> Result<Compare, String> {
-    let mut words = Words::new(line);
+    let mut words = Words::of_txn(line);
     let target = text(words.next(&['('])?.ok_or("a comparison must start with a target, such as value or version")?)?;
     if !words.take('(') {
         return Err("expected (\"KEY\") after the comparison target".into());
@@ -211,7 +211,7 @@ struct ListOp {
 }
 
 fn parse_op(line: &str) -> Result<TxnOp, String> {
-    let mut words = Words::new(line);
+    let mut words = Words::of_txn(line);
     let mut args = Vec::new();
     while let Some(word) = words.next(&[])? {
         args.push(OsString::from_vec(word));

@@ -18,8 +18,8 @@ use super::remote::Remote;
 use super::target::{Miss, Target, Write};
 use super::ttls::Ttls;
 use crate::exit::Failure;
-use crate::output::note;
-use crate::progress::Progress;
+use crate::output::progress::Progress;
+use crate::output::{counted, note};
 
 /// Maximum number of keys per range request. Kept small because values may be large.
 const PAGE_KEYS: i64 = 500;
@@ -117,7 +117,8 @@ impl Copy {
         if waiting(self) > 0 {
             let (keys, name) = (waiting(self), self.to.remote.name);
             note(format_args!(
-                "waiting up to {LINGERING_MAX:?} for the previous lease of {keys} key(s) to expire in {name}"
+                "waiting up to {LINGERING_MAX:?} for the previous lease of {} to expire in {name}",
+                counted(keys, "key")
             ));
         }
         let deadline = Instant::now() + LINGERING_MAX;
@@ -131,7 +132,8 @@ impl Copy {
         if missed.is_empty() {
             return Ok(());
         }
-        let mut failure = Failure::refused(format!("{} key(s) were not copied, as listed above", missed.len()));
+        let mut failure =
+            Failure::refused(format!("{} could not be copied, as listed above", counted(missed.len(), "key")));
         if missed.values().any(|why| *why == Miss::TooLarge) {
             failure = failure
                 .and(format_args!("raise max-request-bytes in {} and run the command again", self.to.remote.name));
@@ -180,13 +182,10 @@ impl Copy {
         progress.finish();
         let (from, to) = (self.from.name, self.to.remote.name);
         if pass.others > 0 {
-            note(format_args!("kept {} key(s) that exist in {to} but not in {from}", pass.others));
+            note(format_args!("kept {} found in {to} but not in {from}", counted(pass.others, "key")));
         }
         if pass.changed > 0 {
-            note(format_args!(
-                "kept {} key(s) that were changed or deleted in {to} after they were copied",
-                pass.changed
-            ));
+            note(format_args!("kept {} changed or deleted in {to} after being copied", counted(pass.changed, "key")));
         }
         Ok(Some(revision))
     }

@@ -18,8 +18,8 @@ use mokv_client::{ClientTls, TlsFiles};
 
 pub(crate) use self::copy::{Copy, CopyOptions};
 pub(crate) use self::remote::Remote;
-use crate::cluster_args::ClusterArgs;
-use crate::endpoints::Endpoints;
+use crate::args::cluster::ClusterArgs;
+use crate::args::endpoints::Endpoints;
 use crate::exit::Failure;
 
 /// TLS and login options for connecting to etcd.

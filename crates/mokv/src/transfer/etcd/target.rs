@@ -15,7 +15,7 @@ use super::plan::{self, Allowance, Step};
 use super::remote::Remote;
 use crate::exit::Failure;
 use crate::output::note;
-use crate::pair::line_key_of_bytes;
+use crate::output::pair::line_key_of_bytes;
 
 /// Maximum number of writes per transaction.
 const WRITES_MAX: usize = 100;

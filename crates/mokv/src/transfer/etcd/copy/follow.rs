@@ -11,7 +11,7 @@ use tokio_stream::StreamExt;
 use super::{Copy, LEASES_INTERVAL, Write};
 use crate::exit::Failure;
 use crate::output::note;
-use crate::signals::Signals;
+use crate::process::signals::Signals;
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -29,7 +29,7 @@ impl Copy {
             _ = signals.next() => {}
             Err(failure) = self.mirror(&mut revision) => return Err(failure),
         }
-        note(format_args!("running a final comparison of both clusters; press Ctrl-C again to skip it"));
+        note("running a final comparison of both clusters; press Ctrl-C again to skip it");
         let compare = async {
             let revision = self.copy("compared").await?;
             self.finish().await.map(|()| revision)

@@ -1,0 +1,9 @@
+//! Options and argument types that several commands share.
+
+pub(crate) mod cluster;
+pub(crate) mod command_line;
+pub(crate) mod durations;
+pub(crate) mod endpoints;
+pub(crate) mod moment;
+pub(crate) mod range;
+pub(crate) mod read;

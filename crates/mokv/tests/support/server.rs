@@ -1,0 +1,122 @@
+//! Runs a single node.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::command::{Ended, mokv, run};
+use super::ports::free_ports;
+use super::wait::{WAIT_MAX, wait_until};
+
+/// Returns the arguments of a node that listens on `host`, with the given gRPC, gossip and metrics ports. The node exits
+/// when its standard input is closed, so it cannot outlive the test.
+pub(crate) fn serve_args(host: &str, [rpc, gossip, metrics]: [u16; 3], data_dir: &Path) -> [String; 6] {
+    [
+        "serve".into(),
+        "--exit-with-stdin".into(),
+        format!("--bind-addr={host}:{gossip}"),
+        format!("--rpc-port={rpc}"),
+        format!("--metrics-port={metrics}"),
+        format!("--data-dir={}", data_dir.display()),
+    ]
+}
+
+/// A `mokv serve` process. The process shuts down when this value is dropped.
+pub(crate) struct Server {
+    pub(crate) child: Child,
+    pub(crate) endpoint: String,
+    _dir: Option<TempDir>,
+}
+
+impl Server {
+    /// Bootstraps a single-node cluster and waits until it accepts connections.
+    pub(crate) fn start() -> Self {
+        let dir = tempfile::tempdir().expect("directory");
+        let server = Self::start_with(&dir.path().join("data"), &["--bootstrap"], &[]);
+        Self { _dir: Some(dir), ..server }
+    }
+
+    /// Starts a node with the given data directory and waits until it accepts connections.
+    pub(crate) fn start_on(data_dir: &Path) -> Self {
+        Self::start_with(data_dir, &[], &[])
+    }
+
+    pub(crate) fn start_with(data_dir: &Path, more: &[&str], variables: &[(&str, &str)]) -> Self {
+        Self::start_at(free_ports(3), data_dir, more, variables)
+    }
+
+    /// Starts a node that uses `port` for gossip, `port + 1` for gRPC and `port + 2` for metrics.
+    pub(crate) fn start_at(port: u16, data_dir: &Path, more: &[&str], variables: &[(&str, &str)]) -> Self {
+        Self::start_named(Some("n"), port, data_dir, more, variables)
+    }
+
+    /// Starts a node with the given name. If `name` is `None`, the node uses the host name.
+    pub(crate) fn start_named(
+        name: Option<&str>,
+        port: u16,
+        data_dir: &Path,
+        more: &[&str],
+        variables: &[(&str, &str)],
+    ) -> Self {
+        let endpoint = format!("127.0.0.1:{}", port + 1);
+        let mut command = mokv(&[]);
+        command.args(serve_args("127.0.0.1", [port + 1, port, port + 2], data_dir));
+        command.args(name.into_iter().flat_map(|name| ["--node-name", name])).args(more);
+        command.envs(variables.iter().copied());
+        let mut child = command.stdin(Stdio::piped()).spawn().expect("mokv");
+        wait_until("the node listens or has ended", || {
+            TcpStream::connect((Ipv4Addr::LOCALHOST, port + 1)).is_ok() || child.try_wait().expect("mokv").is_some()
+        });
+        if let Some(status) = child.try_wait().expect("mokv") {
+            panic!("the node ended, {status}: {}", Self::end(child).err);
+        }
+        Self { child, endpoint, _dir: None }
+    }
+
+    pub(crate) fn ask(&self, args: &[&str]) -> Ended {
+        run(&[args, &["--endpoints", &self.endpoint][..]].concat())
+    }
+
+    /// Stops the node and asserts that it exits with code 0.
+    pub(crate) fn stop(self) {
+        self.stop_and_say();
+    }
+
+    /// Stops the node, asserts that it exits with code 0, and returns its log output.
+    pub(crate) fn stop_and_say(self) -> String {
+        let ended = Self::end(self.child);
+        assert_eq!(ended.code, 0, "{}", ended.err);
+        ended.err
+    }
+
+    pub(crate) fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.probe("/readyz").starts_with("HTTP/1.1 200 ")
+    }
+
+    /// Sends a GET request to the node's metrics port and returns the raw HTTP response.
+    pub(crate) fn probe(&self, path: &str) -> String {
+        let port: u16 = self.endpoint.rsplit_once(':').expect("a port").1.parse().expect("a number");
+        let mut connection = TcpStream::connect((Ipv4Addr::LOCALHOST, port + 1)).expect("a listener");
+        connection.set_read_timeout(Some(WAIT_MAX)).expect("a timeout");
+        write!(connection, "GET {path} HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n").expect("write");
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).expect("an answer");
+        answer
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
+    }
+
+    pub(crate) fn end(child: Child) -> Ended {
+        child.wait_with_output().expect("mokv").into()
+    }
+}
