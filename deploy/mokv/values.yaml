@@ -6,6 +6,18 @@ replicas: 3
 # least 3.
 bootstrapExpect: ""
 
+# The zone in which the leader should run, such as eu-west-1a. Each node takes its own zone from its pod's label
+# topology.kubernetes.io/zone.
+leaderZone: ""
+
+# Additional nodes that hold all data and serve clients, but never vote. They get a StatefulSet and a Service of their
+# own, whose names end in -replica. To remove them, first set `count` to 0, so that they leave the cluster.
+readReplicas:
+  enabled: false
+  count: 2
+  # If set, replaces `nodeSelector` for the read replicas.
+  nodeSelector: {}
+
 # The image is not published to a public registry. Build it with `make docker-build`, push it to a registry that your
 # cluster can pull from, and set the repository here.
 image:

@@ -37,6 +37,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"config": {"metrics-port": 9000}}, "Set metricsPort instead"),
     ({"config": {"bind-addr": "0.0.0.0:9000"}}, "Set serfPort instead"),
     ({"config": {"node-name": "a"}}, "Set fullnameOverride instead"),
+    ({"config": {"voter": False}}, "Set readReplicas.enabled instead"),
     ({"config": {"pod-uid": "a"}}, "Remove config.pod-uid"),
     ({"config": {"advertise-addr": "a.example.com"}}, "$(MOKV_NODE_NAME)"),
     ({"config": {"data-dir": "/data"}}, "/var/lib/mokv"),

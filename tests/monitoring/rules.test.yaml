@@ -111,110 +111,110 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: 'mökv c has no leader: it takes no writes'
-              runbook: docs/operations.md#mokvnoleader
+              summary: 'mökv c has no leader and rejects writes'
+              runbook: docs/monitoring.md#mokvnoleader
       - eval_time: 20m
         alertname: MokvNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: b, job: mokv}
             exp_annotations:
               summary: mökv node b does not answer
-              runbook: docs/operations.md#mokvnodedown
+              runbook: docs/monitoring.md#mokvnodedown
       - eval_time: 20m
         alertname: MokvNoFaultTolerance
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: mökv c stops when one more node fails
-              runbook: docs/operations.md#mokvnofaulttolerance
+              summary: mökv c will stop if one more node fails
+              runbook: docs/monitoring.md#mokvnofaulttolerance
       - eval_time: 20m
         alertname: MokvNoFaultToSpare
         exp_alerts:
           - exp_labels: {severity: info, cluster: c}
             exp_annotations:
               summary: 'deprecated: this alert is now called MokvNoFaultTolerance'
-              runbook: docs/operations.md#mokvnofaulttolerance
+              runbook: docs/monitoring.md#mokvnofaulttolerance
       - eval_time: 20m
         alertname: MokvNodeNotReady
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv}
             exp_annotations:
-              summary: mökv node a runs, but is not fit to serve
-              runbook: docs/operations.md#mokvnodenotready
+              summary: mökv node a is running, but is not ready
+              runbook: docs/monitoring.md#mokvnodenotready
       - eval_time: 20m
         alertname: MokvLeaderChangesOften
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
               summary: mökv c had 60 new leaders in 15 minutes
-              runbook: docs/operations.md#mokvleaderchangesoften
+              runbook: docs/monitoring.md#mokvleaderchangesoften
       - eval_time: 20m
         alertname: MokvDiskFull
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, instance: a, job: mokv}
             exp_annotations:
-              summary: 'mökv node a has no room on its disk: it takes no writes'
-              runbook: docs/operations.md#mokvdiskfull
+              summary: 'mökv node a has a full disk and cannot store writes'
+              runbook: docs/monitoring.md#mokvdiskfull
       - eval_time: 20m
         alertname: MokvDiskSlow
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a}
             exp_annotations:
               summary: the disk of mökv node a takes 990ms for a sync
-              runbook: docs/operations.md#mokvdiskslow
+              runbook: docs/monitoring.md#mokvdiskslow
       - eval_time: 20m
         alertname: MokvMemoryQuotaNear
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv}
             exp_annotations:
               summary: mökv node a holds 90B, more than 85 % of its quota
-              runbook: docs/operations.md#mokvmemoryquotanear
+              runbook: docs/monitoring.md#mokvmemoryquotanear
       - eval_time: 20m
         alertname: MokvReplicationLags
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv, peer: b}
             exp_annotations:
-              summary: mökv member b lacks 20000 entries of the log
-              runbook: docs/operations.md#mokvreplicationlags
+              summary: mökv member b is 20000 log entries behind
+              runbook: docs/monitoring.md#mokvreplicationlags
       - eval_time: 20m
         alertname: MokvConnectionsNear
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv}
             exp_annotations:
               summary: mökv node a has 90 connections, more than 85 % of its limit
-              runbook: docs/operations.md#mokvconnectionsnear
+              runbook: docs/monitoring.md#mokvconnectionsnear
       - eval_time: 20m
         alertname: MokvCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv}
             exp_annotations:
               summary: the certificate of mökv node a expires in 1d 3h 26m 40s
-              runbook: docs/operations.md#mokvcertificateexpires
+              runbook: docs/monitoring.md#mokvcertificateexpires
       - eval_time: 20m
         alertname: MokvErrors
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
               summary: more than 1 % of the calls to mökv c fail
-              runbook: docs/operations.md#mokverrors
+              runbook: docs/monitoring.md#mokverrors
       - eval_time: 20m
         alertname: MokvBackupUnhealthy
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
               summary: the backup of mökv c is failing, or its health is unknown
-              runbook: docs/operations.md#mokvbackupunhealthy
+              runbook: docs/monitoring.md#mokvbackupunhealthy
       - eval_time: 20m
         alertname: MokvBackupLate
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv}
             exp_annotations:
               summary: changes on mökv node a have not reached the backup for 10m 0s
-              runbook: docs/operations.md#mokvbackuplate
+              runbook: docs/monitoring.md#mokvbackuplate
       - eval_time: 20m
         alertname: MokvBackupUnproven
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: "the backup of mökv c was not restored for 4d 0h 0m 0s: nobody knows whether it works"
-              runbook: docs/operations.md#mokvbackupunproven
+              summary: "the backup of mökv c has not passed a test restore for 4d 0h 0m 0s"
+              runbook: docs/monitoring.md#mokvbackupunproven

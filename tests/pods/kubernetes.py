@@ -66,9 +66,14 @@ def rendered(template: str) -> dict[str, Any]:
 def environment(container: dict[str, Any], pod: str, api: Api) -> dict[str, str]:
     """Returns the container's environment variables, with references resolved as a kubelet resolves them."""
     variables = {"KUBERNETES_SERVICE_HOST": api.host, "KUBERNETES_SERVICE_PORT": str(api.port)}
+    fields = {
+        "metadata.name": pod,
+        "metadata.uid": str(uuid.uuid4()),
+        "metadata.labels['topology.kubernetes.io/zone']": "",
+    }
     for variable in container["env"]:
         field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-        value = {None: variable.get("value"), "metadata.name": pod, "metadata.uid": str(uuid.uuid4())}[field]
+        value = {None: variable.get("value"), **fields}[field]
         for known, text in variables.items():
             value = value.replace(f"$({known})", text)
         variables[variable["name"]] = value

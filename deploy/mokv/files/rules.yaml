@@ -1,4 +1,4 @@
-# Alerts for mökv. Each has a section in docs/operations.md under the same name; tests/monitoring fires each once.
+# Alerts for mökv. Each has a section in docs/monitoring.md under the same name; tests/monitoring fires each once.
 groups:
   - name: mokv
     rules:
@@ -10,15 +10,15 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: 'mökv {{ $labels.cluster }} has no leader: it takes no writes'
-          runbook: docs/operations.md#mokvnoleader
+          summary: 'mökv {{ $labels.cluster }} has no leader and rejects writes'
+          runbook: docs/monitoring.md#mokvnoleader
       - alert: MokvNodeDown
         expr: up{job="mokv"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: 'mökv node {{ $labels.instance }} does not answer'
-          runbook: docs/operations.md#mokvnodedown
+          runbook: docs/monitoring.md#mokvnodedown
       - alert: MokvNoFaultTolerance
         expr: |
           sum by (cluster) (mokv_ready{job="mokv"}) - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
@@ -26,8 +26,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 'mökv {{ $labels.cluster }} stops when one more node fails'
-          runbook: docs/operations.md#mokvnofaulttolerance
+          summary: 'mökv {{ $labels.cluster }} will stop if one more node fails'
+          runbook: docs/monitoring.md#mokvnofaulttolerance
       - alert: MokvNoFaultToSpare
         expr: |
           sum by (cluster) (mokv_ready{job="mokv"}) - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
@@ -37,34 +37,34 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'deprecated: this alert is now called MokvNoFaultTolerance'
-          runbook: docs/operations.md#mokvnofaulttolerance
+          runbook: docs/monitoring.md#mokvnofaulttolerance
       - alert: MokvNodeNotReady
         expr: mokv_ready{job="mokv"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'mökv node {{ $labels.instance }} runs, but is not fit to serve'
-          runbook: docs/operations.md#mokvnodenotready
+          summary: 'mökv node {{ $labels.instance }} is running, but is not ready'
+          runbook: docs/monitoring.md#mokvnodenotready
       - alert: MokvLeaderChangesOften
         expr: max by (cluster) (increase(mokv_raft_leader_changes_total{job="mokv"}[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: 'mökv {{ $labels.cluster }} had {{ $value | printf "%.0f" }} new leaders in 15 minutes'
-          runbook: docs/operations.md#mokvleaderchangesoften
+          runbook: docs/monitoring.md#mokvleaderchangesoften
       - alert: MokvDiskFull
         expr: mokv_log_disk_full{job="mokv"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'mökv node {{ $labels.instance }} has no room on its disk: it takes no writes'
-          runbook: docs/operations.md#mokvdiskfull
+          summary: 'mökv node {{ $labels.instance }} has a full disk and cannot store writes'
+          runbook: docs/monitoring.md#mokvdiskfull
       - alert: MokvDiskSlow
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(mokv_log_fsync_duration_seconds_bucket{job="mokv"}[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: 'the disk of mökv node {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a sync'
-          runbook: docs/operations.md#mokvdiskslow
+          runbook: docs/monitoring.md#mokvdiskslow
       - alert: MokvMemoryQuotaNear
         # The quota is 0 if there is none.
         expr: mokv_store_memory_bytes{job="mokv"} > 0.85 * (mokv_store_memory_quota_bytes{job="mokv"} > 0)
@@ -72,14 +72,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'mökv node {{ $labels.instance }} holds {{ $value | humanize1024 }}B, more than 85 % of its quota'
-          runbook: docs/operations.md#mokvmemoryquotanear
+          runbook: docs/monitoring.md#mokvmemoryquotanear
       - alert: MokvReplicationLags
         expr: mokv_raft_replication_lag_entries{job="mokv"} > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'mökv member {{ $labels.peer }} lacks {{ $value | printf "%.0f" }} entries of the log'
-          runbook: docs/operations.md#mokvreplicationlags
+          summary: 'mökv member {{ $labels.peer }} is {{ $value | printf "%.0f" }} log entries behind'
+          runbook: docs/monitoring.md#mokvreplicationlags
       - alert: MokvErrors
         expr: |
           sum by (cluster) (rate(grpc_server_handled_total{job="mokv", grpc_code=~"Unavailable|Internal|DataLoss|Unknown"}[5m]))
@@ -88,37 +88,37 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'more than 1 % of the calls to mökv {{ $labels.cluster }} fail'
-          runbook: docs/operations.md#mokverrors
+          runbook: docs/monitoring.md#mokverrors
       - alert: MokvConnectionsNear
         expr: mokv_connections{job="mokv"} > 0.85 * mokv_connections_max{job="mokv"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: 'mökv node {{ $labels.instance }} has {{ $value | printf "%.0f" }} connections, more than 85 % of its limit'
-          runbook: docs/operations.md#mokvconnectionsnear
+          runbook: docs/monitoring.md#mokvconnectionsnear
       - alert: MokvCertificateExpires
         expr: mokv_tls_cert_expiry_timestamp_seconds{job="mokv"} - time() < 14 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: 'the certificate of mökv node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
-          runbook: docs/operations.md#mokvcertificateexpires
+          runbook: docs/monitoring.md#mokvcertificateexpires
       - alert: MokvBackupUnhealthy
         expr: max by (cluster) (mokv_backup_healthy{job="mokv"}) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: 'the backup of mökv {{ $labels.cluster }} is failing, or its health is unknown'
-          runbook: docs/operations.md#mokvbackupunhealthy
+          runbook: docs/monitoring.md#mokvbackupunhealthy
       - alert: MokvBackupLate
         expr: mokv_backup_age_seconds{job="mokv"} > 300
         labels: {severity: warning}
         annotations:
           summary: 'changes on mökv node {{ $labels.instance }} have not reached the backup for {{ $value | humanizeDuration }}'
-          runbook: docs/operations.md#mokvbackuplate
+          runbook: docs/monitoring.md#mokvbackuplate
       - alert: MokvBackupUnproven
         expr: min by (cluster) (mokv_backup_verified_age_seconds{job="mokv"}) > 3 * 86400
         labels: {severity: warning}
         annotations:
-          summary: 'the backup of mökv {{ $labels.cluster }} was not restored for {{ $value | humanizeDuration }}: nobody knows whether it works'
-          runbook: docs/operations.md#mokvbackupunproven
+          summary: 'the backup of mökv {{ $labels.cluster }} has not passed a test restore for {{ $value | humanizeDuration }}'
+          runbook: docs/monitoring.md#mokvbackupunproven

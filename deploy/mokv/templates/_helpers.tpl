@@ -14,6 +14,11 @@ backup:
   to: ""
   restore: true
   existingSecret: ""
+leaderZone: ""
+readReplicas:
+  enabled: false
+  count: 2
+  nodeSelector: {}
 {{- end -}}
 
 {{- define "mokv.addValues" -}}
@@ -48,6 +53,15 @@ Copies missing keys from the second map into the first. Sprig's `merge` is unsui
 {{- end -}}
 {{- end -}}
 
+{{/* Name of a StatefulSet and of its clients' Service. */}}
+{{- define "mokv.setName" -}}
+{{- if .IsReplica -}}
+{{- printf "%s-replica" (include "mokv.fullname" . | trunc 44 | trimSuffix "-") -}}
+{{- else -}}
+{{- include "mokv.fullname" . -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Name of the headless Service that the nodes use to reach each other. */}}
 {{- define "mokv.peers" -}}
 {{- printf "%s-peers" (include "mokv.fullname" .) -}}
@@ -58,11 +72,20 @@ Copies missing keys from the second map into the first. Sprig's `merge` is unsui
 {{- printf "%s.%s.svc.%s" (include "mokv.peers" .) .Release.Namespace .Values.clusterDomain -}}
 {{- end -}}
 
-{{/* Labels that select only the pods that run mökv nodes. */}}
+{{/* Labels that select the pods of one StatefulSet. */}}
 {{- define "mokv.selectorLabels" -}}
 app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
 app.kubernetes.io/instance: {{ .Release.Name }}
-app.kubernetes.io/component: node
+app.kubernetes.io/component: {{ if .IsReplica }}replica{{ else }}node{{ end }}
+{{- end -}}
+
+{{/* Labels that select all members of the cluster, including the read replicas. */}}
+{{- define "mokv.memberLabels" -}}
+{{- $labels := include "mokv.selectorLabels" . -}}
+{{- if .Values.readReplicas.enabled -}}
+{{- $labels = omit (fromYaml $labels) "app.kubernetes.io/component" | toYaml -}}
+{{- end -}}
+{{- $labels -}}
 {{- end -}}
 
 {{/* Common labels for all resources except the node pods. */}}
@@ -288,6 +311,8 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $why = printf "the Services use port %d. Set serfPort instead" (int .root.Values.serfPort) -}}
 {{- else if eq .name "node-name" -}}
 {{- $why = "each node is named after its pod. Set fullnameOverride instead" -}}
+{{- else if eq .name "voter" -}}
+{{- $why = "it would apply to all nodes. Set readReplicas.enabled instead" -}}
 {{- else if eq .name "pod-uid" -}}
 {{- $why = "each node uses its pod's UID. Remove config.pod-uid" -}}
 {{- else if and (eq .name "advertise-addr") (not (contains "$(MOKV_NODE_NAME)" .value)) -}}
@@ -313,6 +338,12 @@ metrics-port: {{ .Values.metricsPort | toString | quote }}
 start-join-addrs: {{ printf "%s:%d" (include "mokv.peersDomain" .) (int .Values.serfPort) | quote }}
 bootstrap-expect: {{ include "mokv.bootstrapExpect" . | quote }}
 bootstrap-nodes: {{ include "mokv.bootstrapNodes" . | quote }}
+{{- if .IsReplica }}
+voter: "false"
+{{- end }}
+{{- with .Values.leaderZone }}
+leader-zone: {{ . | quote }}
+{{- end }}
 rejoin-after-leave: "true"
 shutdown-delay: {{ .Values.shutdownDelay | quote }}
 log-level: {{ .Values.logLevel | quote }}

@@ -10,14 +10,14 @@ metadata:
 spec:
   podSelector:
     matchLabels:
-      {{- include "mokv.selectorLabels" . | nindent 6 }}
+      {{- include "mokv.memberLabels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     # The nodes among themselves.
     - from:
         - podSelector:
             matchLabels:
-              {{- include "mokv.selectorLabels" . | nindent 14 }}
+              {{- include "mokv.memberLabels" . | nindent 14 }}
       ports:
         - port: {{ .Values.rpcPort }}
         - port: {{ .Values.serfPort }}

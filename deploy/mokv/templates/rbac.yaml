@@ -27,7 +27,7 @@ metadata:
 rules:
   - apiGroups: [apps]
     resources: [statefulsets]
-    resourceNames: [{{ include "mokv.fullname" . }}]
+    resourceNames: [{{ include "mokv.fullname" . }}{{ if .Values.readReplicas.enabled }}, {{ include "mokv.setName" (merge (dict "IsReplica" true) .) }}{{ end }}]
     verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -231,6 +231,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.uid
+            # Kubernetes 1.35 and later copy this label from the machine. Without it, the node has no zone.
+            - name: MOKV_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: MOKV_ADVERTISE_ADDR
               value: "$(MOKV_NODE_NAME).mokv-peers.default.svc.cluster.local"
             - name: MOKV_BIND_ADDR
