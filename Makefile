@@ -1,6 +1,6 @@
 # Development commands. `make verify` checks that a change is ready to commit, without modifying files.
 
-.PHONY: help verify test lint lint-scripts docs fix compat etcd-clients sim soak mutants faults interop upgrade bench compare compare-all console \
+.PHONY: help verify test lint lint-scripts docs reference fix compat readme openapi etcd-clients sim soak mutants faults interop upgrade bench compare compare-all hostile fuzz console \
 	kind docker-build kind-load deploy redeploy undeploy logs status smoke chart monitoring container pods context compose \
 	oldest-rust deny try-install try-package try-embedding release tag-matches release-files release-chart checksums \
 	docker-push docker-manifest
@@ -69,6 +69,14 @@ compat: ## Test Python and Go clients of the original API against a real cluster
 	cargo build --locked
 	tests/compat/run target/debug/mokv
 
+readme: ## Run the shell blocks of README.md against a real cluster (needs Linux, python3 and iproute2)
+	cargo build --locked
+	tests/readme/blocks target/debug/mokv
+
+openapi: ## Test a node against its OpenAPI description (needs python3; downloads schemathesis)
+	cargo build --locked
+	tests/openapi/run target/debug/mokv
+
 sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and print its events
 	cargo run --locked -p mokv-sim -- $(if $(SEED),replay $(SEED),run --seeds $(SEEDS))
 
@@ -88,14 +96,17 @@ console: ## Test the web console in a browser against real clusters (apt-get ins
 	tests/console/run target/debug/mokv
 
 faults: ## Inject faults into real processes, disks, networks and clocks (needs root; run tests/faults/install first)
-	cargo test --workspace --test faults --locked -- --include-ignored
+	cargo test --workspace --test processes --locked -- --include-ignored faults::
 
 interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
-	cargo test --workspace --test interop --locked
+	cargo test --workspace --test serf --locked interop::
 
 upgrade: ## Test a rolling upgrade under load from an earlier release (OLD=path/to/mokv)
 	cargo build --locked
 	tests/upgrade/play.py $(OLD) target/debug/mokv
+
+reference: ## Generate docs/commands.md from the definitions of the commands
+	UPDATE_REFERENCE=1 cargo test --workspace --locked --bin mokv reference_of_the_commands
 
 fix: ## Format the code and apply automatic lint fixes
 	cargo fmt --all
@@ -105,15 +116,24 @@ fix: ## Format the code and apply automatic lint fixes
 bench: ## Run the benchmarks
 	cargo bench --workspace
 
-compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/performance.md (OLD=path adds another mökv)
+compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/performance.md (OLD=path also prints another mökv)
 	cargo build --locked --profile production
 	$(compare) $(if $(OLD),--beside $(OLD))
 
-compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs root) and 10 million pairs
+compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs root), read leases and 10 million pairs
 	$(compare) --seconds 1 --nodes 5 --only '^(Put|Range)/64'
-	$(compare) --seconds 1 --delay 1 --only '^(Put|Range)/'
-	$(compare) --seconds 1 --delay 5 --only '^(Put|Range)/'
+	$(compare) --seconds 1 --delay 1 --only '^(Put|Range)(, follower)?/'
+	$(compare) --seconds 1 --delay 5 --only '^(Put|Range)(, follower)?/'
+	$(compare) --seconds 1 --read-lease 20ms --only '^Range/(1|64)$$'
+	$(compare) --seconds 1 --read-lease 20ms --delay 5 --only '^Range/(1|64)$$'
 	tests/compare/growth.py target/production/mokv --write docs/performance.md
+
+hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/performance.md
+	cargo build --locked --profile production
+	tests/compare/hostile.py target/production/mokv --write docs/performance.md
+
+fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compiler)
+	fuzz/run $(or $(SECONDS_EACH),600)
 
 release: ## Build a static, stripped binary and a Debian package for this machine in target/dist
 	mkdir -p target/dist

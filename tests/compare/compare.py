@@ -3,6 +3,7 @@
 
 All stores run on this machine. They take turns in each round, and the tables show the medians of the rounds.
 `etcd` and `redis-server` are taken from the PATH. A store that is not installed is left out.
+The binaries given with --beside appear in the printed table, but never in the page.
 """
 
 import argparse
@@ -17,7 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import network
-from page import publish, table
+from page import replace, table
+from plot import bar_chart
 from stores import PORT, Store, report_of, start_bench, start_etcd, start_mokv, start_redis
 
 
@@ -57,6 +59,26 @@ WORKLOADS = [
     Workload("Put of 64 KiB", 16, "set --keys 10 --value-size 65536"),
 ]
 
+# The rows of the summary at the top of the page, by workload name and callers.
+SUMMARY = {
+    ("Put", 1): "writes, 1 caller",
+    ("Put", 64): "writes, 64 callers",
+    ("Range", 1): "reads, 1 caller",
+    ("Range", 64): "reads, 64 callers",
+    ("events, 1,000 watchers", 1): "events to 1,000 watchers",
+}
+
+# The summary's plot, relative to the page.
+PLOT = "images/throughput.svg"
+
+
+@dataclasses.dataclass
+class Comparison:
+    """The median results of all workloads. Stores are identified by name, and a workload may lack some stores."""
+
+    results: dict[Workload, dict[str, Result]] = dataclasses.field(default_factory=dict)
+    peak_megabytes: dict[str, float] = dataclasses.field(default_factory=dict)
+
 
 def measure(store: Store, workload: Workload, turn: int, options: argparse.Namespace) -> Result | None:
     """Runs a workload once. Returns None if it does not apply to the store."""
@@ -75,8 +97,8 @@ def measure(store: Store, workload: Workload, turn: int, options: argparse.Names
     return Result(per_second, cpu * 1e6 / max(1, per_second * report["seconds"]), report["p99_us"] / 1000)
 
 
-def row(stores: list[Store], workload: Workload, options: argparse.Namespace) -> list[str]:
-    """Measures a workload on all stores, and returns its row of the table."""
+def medians(stores: list[Store], workload: Workload, options: argparse.Namespace) -> dict[str, Result]:
+    """Measures a workload on all stores that it applies to, and returns the median result of each."""
     runs: dict[Store, list[Result]] = {store: [] for store in stores}
     for turn in range(options.rounds):
         # Rotate the order, so that no store always runs first.
@@ -84,23 +106,69 @@ def row(stores: list[Store], workload: Workload, options: argparse.Namespace) ->
         for store in stores[first:] + stores[:first]:
             if result := measure(store, workload, turn, options):
                 runs[store].append(result)
-    cells, speeds = [workload.name, str(workload.callers)], []
-    for results in runs.values():
-        if results:
-            median = Result(*map(statistics.median, zip(*map(dataclasses.astuple, results), strict=True)))
-            cells += [f"{median.per_second:,.0f}", f"{median.cpu_us:.1f}", f"{median.p99_ms:.1f}"]
-            speeds.append(median.per_second)
+    return {
+        store.name: Result(*map(statistics.median, zip(*map(dataclasses.astuple, results), strict=True)))
+        for store, results in runs.items()
+        if results
+    }
+
+
+def ratios(results: dict[str, Result], names: list[str]) -> list[str]:
+    """Returns the speed of the first store, divided by that of each other store."""
+    speeds = [results[name].per_second if name in results else 0 for name in names]
+    return [f"{speeds[0] / speed:.2f}" if speed else "" for speed in speeds[1:]]
+
+
+def ratio_titles(names: list[str]) -> list[str]:
+    """Returns the column titles for `ratios`."""
+    return [f"mökv / {name.split()[0]}" for name in names[1:]]
+
+
+def row(workload: Workload, results: dict[str, Result], names: list[str]) -> list[str]:
+    """Returns a workload's row of the full table."""
+    cells = [workload.name, str(workload.callers)]
+    for name in names:
+        if result := results.get(name):
+            cells += [f"{result.per_second:,.0f}", f"{result.cpu_us:.1f}", f"{result.p99_ms:.1f}"]
         else:
             cells += [""] * 3
-            speeds.append(0)
-    cells += [f"{speeds[0] / speed:.2f}" if speed else "" for speed in speeds[1:]]
-    print(*cells, sep="\t", file=sys.stderr)
-    return cells
+    return cells + ratios(results, names)
+
+
+def full_table(comparison: Comparison, names: list[str]) -> str:
+    """Formats all results of the named stores as Markdown."""
+    head = ["", "callers", *(cell for name in names for cell in (f"{name} /s", "CPU µs", "p99 ms"))]
+    text = table(head + ratio_titles(names), [row(*item, names) for item in comparison.results.items()])
+    if comparison.peak_megabytes:
+        peaks = ", ".join(f"{name} {comparison.peak_megabytes[name]:.0f} MB" for name in names)
+        text += f"\n\nPeak memory of one server after the Put rows: {peaks}."
+    return text
+
+
+def write_summary(comparison: Comparison, names: list[str], page: Path) -> None:
+    """Replaces the page's summary and its plot. Does nothing unless all rows of the summary were measured."""
+    measured = {(workload.name, workload.callers): results for workload, results in comparison.results.items()}
+    if not SUMMARY.keys() <= measured.keys():
+        return
+    rows, bars = [], {}
+    for workload, title in SUMMARY.items():
+        bars[title] = {name: measured[workload][name].per_second for name in names}
+        rows.append([title, *(f"{speed:,.0f}" for speed in bars[title].values()), *ratios(measured[workload], names)])
+    summary = table(["per second", *names, *ratio_titles(names)], rows)
+    replace(f"{summary}\n\n![The same figures as a bar chart]({PLOT})", page, "summary")
+    (page.parent / PLOT).parent.mkdir(exist_ok=True)
+    (page.parent / PLOT).write_text(bar_chart(bars))
+
+
+def is_headline(options: argparse.Namespace) -> bool:
+    """Returns whether this is the main comparison. Lease reads promise less than etcd's, so they are never part of it."""
+    return options.nodes == 3 and not options.delay and not options.read_lease
 
 
 def start_stores(options: argparse.Namespace, work: Path, hosts: list[network.Host]) -> Iterator[Store]:
     """Starts the stores one after the other."""
-    yield start_mokv(options.mokv, "mökv", PORT, work, hosts)
+    leases = [f"--read-lease={options.read_lease}", "--read-lease-reads=all"] if options.read_lease else []
+    yield start_mokv(options.mokv, "mökv", PORT, work, hosts, leases)
     for number, binary in enumerate(options.beside):
         yield start_mokv(binary, binary.name, PORT + 300 + 100 * number, work, hosts)
     if shutil.which("etcd"):
@@ -109,42 +177,57 @@ def start_stores(options: argparse.Namespace, work: Path, hosts: list[network.Ho
         print("etcd is not on the PATH, so it is left out", file=sys.stderr)
     if not shutil.which("redis-server"):
         print("redis-server is not on the PATH, so it is left out", file=sys.stderr)
-    elif not options.delay and options.nodes == 3:
+    elif is_headline(options):
         yield start_redis(PORT + 200, work)
 
 
-def compare(stores: list[Store], options: argparse.Namespace) -> str:
-    """Runs the selected workloads and returns the results as Markdown."""
-    rows, memory = [], ""
+def compare(stores: list[Store], options: argparse.Namespace) -> Comparison:
+    """Runs the selected workloads, and prints each row to standard error as it is measured."""
+    comparison = Comparison()
     for workload in WORKLOADS:
         if re.search(options.only, f"{workload.name}/{workload.callers}"):
-            rows.append(row(stores, workload, options))
+            results = comparison.results[workload] = medians(stores, workload, options)
+            print(*row(workload, results, [store.name for store in stores]), sep="\t", file=sys.stderr)
             if workload.name == "Put":
-                peaks = (f"{s.name} {max(server.peak_megabytes() for server in s.servers):.0f} MB" for s in stores)
-                memory = f"\n\nPeak memory of one server after the Put rows: {', '.join(peaks)}."
-    head = ["", "callers", *(cell for store in stores for cell in (f"{store.name} /s", "CPU µs", "p99 ms"))]
-    return table(head + [f"mökv / {store.name.split()[0]}" for store in stores[1:]], rows) + memory
+                for store in stores:
+                    comparison.peak_megabytes[store.name] = max(server.peak_megabytes() for server in store.servers)
+    return comparison
+
+
+def report(comparison: Comparison, names: list[str], options: argparse.Namespace) -> None:
+    """Prints the results of all stores. With --write, also updates the page, without the --beside binaries."""
+    print(full_table(comparison, names))
+    if options.write:
+        # `start_stores` puts the --beside binaries right after mökv.
+        names = [names[0], *names[1 + len(options.beside) :]]
+        section = f"{options.nodes} nodes, {options.delay:g} ms{', read lease' if options.read_lease else ''}"
+        replace(full_table(comparison, names), options.write, section)
+        if is_headline(options):
+            write_summary(comparison, names, options.write)
 
 
 def main() -> None:
     """Parses the command line and runs the comparison."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("mokv", type=Path, help="the binary to measure, which also generates the load")
-    parser.add_argument("--beside", type=Path, action="append", default=[], help="another mökv binary to compare with")
+    parser.add_argument("--beside", type=Path, action="append", default=[], help="another mökv binary; printed only")
     parser.add_argument("--nodes", type=int, default=3, help="nodes per cluster (3)")
     parser.add_argument("--rounds", type=int, default=5, help="runs of each workload on each store (5)")
     parser.add_argument("--seconds", type=int, default=2, help="length of a run (2)")
     parser.add_argument("--delay", type=float, default=0, help="round-trip time between nodes in ms; needs root")
+    parser.add_argument("--read-lease", help="let mökv's leader serve all reads from a lease of this length: 20ms")
     parser.add_argument("--only", default="", help="regular expression that selects rows by NAME/CALLERS")
-    parser.add_argument("--write", type=Path, help="page whose table is replaced: docs/performance.md")
+    parser.add_argument("--write", type=Path, help="page whose tables are replaced: docs/performance.md")
     options = parser.parse_args()
+    if len({binary.name for binary in options.beside}) < len(options.beside):
+        parser.error("the --beside binaries need different file names, which become their column titles")
     with contextlib.ExitStack() as cleanup:
         # /tmp is often in memory, where a sync costs nothing.
         work = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
         hosts = cleanup.enter_context(network.hosts(options.nodes, options.delay))
         stores = [cleanup.enter_context(contextlib.closing(store)) for store in start_stores(options, work, hosts)]
-        text = compare(stores, options)
-    publish(text, options.write, f"{options.nodes} nodes, {options.delay:g} ms")
+        comparison = compare(stores, options)
+    report(comparison, [store.name for store in stores], options)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import time
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -106,8 +106,8 @@ class Store:
         return sum(server.cpu_seconds() for server in self.servers)
 
 
-def start_mokv(binary: Path, name: str, port: int, work: Path, hosts: list[Host]) -> Store:
-    """Starts a mökv cluster with default settings."""
+def start_mokv(binary: Path, name: str, port: int, work: Path, hosts: list[Host], flags: Sequence[str] = ()) -> Store:
+    """Starts a mökv cluster with default settings, apart from `flags`."""
     servers = []
     seeds = ",".join(f"{host.address}:{port + 3 * number}" for number, host in enumerate(hosts))
     for number, host in enumerate(hosts):
@@ -115,7 +115,7 @@ def start_mokv(binary: Path, name: str, port: int, work: Path, hosts: list[Host]
         directory = work / f"mokv-{rpc}"
         command = [str(binary), "serve", f"--node-name=n{number}", f"--data-dir={directory}"]
         command += [f"--bind-addr={host.address}:{gossip}", f"--rpc-port={rpc}", f"--metrics-port={metrics}"]
-        command += [f"--start-join-addrs={seeds}", f"--bootstrap-expect={len(hosts)}"]
+        command += [f"--start-join-addrs={seeds}", f"--bootstrap-expect={len(hosts)}", *flags]
         servers.append(Server(host, rpc, directory, command))
     return Store(name, ["etcd", "mokv"], servers)
 

@@ -125,7 +125,7 @@ test("a key is created, changed, restored and deleted with the keyboard alone", 
   await page.getByRole("dialog").getByText("keyboard/one").waitFor();
   await press(page.getByRole("dialog").getByRole("button", { name: "Delete" }));
   await until("the key is deleted", async () => (await store.get("keyboard/one")) === null);
-  await page.getByText("This key has no value.").waitFor();
+  await page.getByText("This key does not exist.").waitFor();
   await person.close();
 });
 
@@ -150,7 +150,7 @@ test("the first of 100,000 keys appear within a second", async () => {
   console.log(`the first page took ${fewest_ms} ms`);
   assert.ok(fewest_ms < 1_000, `${fewest_ms} ms`);
   assert.equal(await page.locator(".list tbody tr").count(), 100);
-  await page.getByText("100 shown, there are more.").waitFor();
+  await page.getByText("100 shown, more on the next page.").waitFor();
   await link(page, "Next page").click();
   await link(page, "000100").waitFor();
   assert.equal(await page.locator(".list tbody tr").count(), 100);
@@ -172,7 +172,7 @@ test("two people edit a key, and neither loses a change unseen", async () => {
   await bensField.fill(CONFIG.replace("workers: 8", "workers: 32"));
   await button(ben, "Save").click();
   await button(ben, "Show value").waitFor();
-  await ann.getByText("Others have just changed this key").waitFor();
+  await ann.getByText("Another client has just changed this key").waitFor();
 
   await annsField.fill(CONFIG.replace("listen: 80", "listen: 8080"));
   await button(ann, "Save").click();
@@ -182,7 +182,7 @@ test("two people edit a key, and neither loses a change unseen", async () => {
     CONFIG.replace("workers: 8", "workers: 32"),
     "Ben's change was overwritten",
   );
-  await button(ann, "Take theirs").click();
+  await button(ann, "Discard my changes").click();
   await until("Ann's field has Ben's value", async () => /workers: 32/.test(await annsField.inputValue()));
 
   await annsField.fill("Ann's");
@@ -256,7 +256,7 @@ test("a value is saved as it was, or is only for download", async () => {
   await page.goto(urlOfKey("exact/mixed"));
   await page.getByRole("heading", { name: "exact/mixed" }).waitFor();
   await button(page, "Edit").click();
-  await page.getByText("mixed line ends").waitFor();
+  await page.getByText("mixed line endings").waitFor();
   for (const key of ["exact/binary", "exact/large"]) {
     await page.goto(urlOfKey(key));
     await page.getByRole("heading", { name: key }).waitFor();
@@ -297,7 +297,7 @@ test("the page shows who holds a lock, and who waits", async () => {
     await lock.getByRole("listitem").getByText(`pid ${waiting.pid}`).waitFor();
     await assertAccessible(page, "locks");
     holder.kill("SIGINT");
-    await lock.getByRole("cell", { name: "nobody" }).waitFor();
+    await lock.getByRole("cell", { name: "none" }).waitFor();
     await lock.getByRole("cell", { name: `pid ${waiting.pid}` }).waitFor();
   } finally {
     holder.kill();
@@ -318,7 +318,7 @@ test("a paused watch stands still, and then shows what it has missed", async () 
   await store.delete("pause/1");
   await page.getByText("3 changes, 2 since the pause.").waitFor();
   assert.equal(await page.locator("tbody tr").count(), 1);
-  await button(page, "Go on").click();
+  await button(page, "Resume").click();
   await link(page, "pause/2").waitFor();
   const changes = await page.locator("tbody tr").evaluateAll((rows) => rows.map((row) => row.cells[2].textContent));
   assert.deepEqual(changes, ["deleted", "created", "created"]);

@@ -58,7 +58,7 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
   const watching = [await watch(await browser.consoleOf(follower)), await watch(`${front.url}/ui/`)];
   const health = await person.newPage();
   await health.goto(`${await browser.consoleOf(follower)}#health`);
-  await health.getByText("All 3 voters answer.").waitFor();
+  await health.getByText("All 3 voters are responding.").waitFor();
 
   const end = writeSteadily(new Store(follower));
   await watching[1].getByText("steady/00003").waitFor();
@@ -69,8 +69,9 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
   const reason_ms = Date.now() - killed_at;
   console.log(`after ${reason_ms} ms: ${await reason.innerText()}`);
 
-  const first = await watching[0].locator("tbody a").count();
-  await until("changes go on", async () => (await watching[0].locator("tbody a").count()) > first + 5);
+  const newest = async () => Number((await watching[0].locator("tbody a").first().textContent()).split("/")[1]);
+  const first = await newest();
+  await until("changes go on", async () => (await newest()) > first + 5);
   const keys = await end();
   for (const page of watching) {
     await page.getByText(keys.at(-1)).waitFor();

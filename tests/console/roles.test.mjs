@@ -112,7 +112,7 @@ test("root sees everything, and logs out", async () => {
   const page = await logIn("root");
   await link(page, "Usage").waitFor();
   assert.deepEqual(await screens(page), ["health", "nodes", "keys", "watch", "locks", "usage"]);
-  assert.equal(await page.getByText("Everybody who reaches these nodes").count(), 0);
+  assert.equal(await page.getByText("Access control is off").count(), 0);
   await page.getByRole("button", { name: "Log out" }).click();
   await page.getByLabel("Password").waitFor();
   await page.context().close();

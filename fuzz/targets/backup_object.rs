@@ -1,0 +1,5 @@
+//! Fuzzes the log objects of a backup.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::backup::fuzz_object(data));

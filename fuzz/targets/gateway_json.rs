@@ -1,0 +1,5 @@
+//! Fuzzes the JSON of etcd's gateway.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::rpc::fuzz_gateway_json(data));

@@ -1,0 +1,5 @@
+//! Fuzzes the measuring of gRPC requests.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::rpc::fuzz_request_shape(data));

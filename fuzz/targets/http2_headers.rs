@@ -1,0 +1,5 @@
+//! Fuzzes the filter for HTTP/2 headers.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::rpc::fuzz_headers(data));

@@ -1,0 +1,5 @@
+//! Fuzzes the records of the Raft log.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::raft::log::fuzz_record(data));

@@ -1,0 +1,5 @@
+//! Fuzzes snapshot files.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::raft::snapshot::fuzz_snapshot(data));
