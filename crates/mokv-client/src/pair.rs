@@ -67,8 +67,8 @@ pub struct GetResult {
     pub pair: Option<Pair>,
     /// The store revision at which the key was read, or 0 if the server didn't report it.
     pub revision: u64,
-    /// The consistency level at which the read was served. It is at least as strong as the requested level, unless the
-    /// cluster serves all reads from its read lease.
+    /// The consistency level at which the read was served. It is normally at least as strong as the requested level.
+    /// With the server setting `read-lease-reads: all`, a linearizable request may be served as a lease read.
     pub served: Consistency,
 }
 

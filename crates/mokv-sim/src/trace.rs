@@ -46,7 +46,7 @@ impl Trace {
     pub fn note(&self, event: impl fmt::Display) {
         let now = self.now();
         let mut state = self.state();
-        let line = format!("{:>12.6} {event}", now as f64 / 1e6);
+        let line = format!("{:>5}.{:06} {event}", now / 1_000_000, now % 1_000_000);
         state.hash.update(line.as_bytes());
         state.events += 1;
         if state.is_printed {

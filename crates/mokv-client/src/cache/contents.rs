@@ -1,4 +1,4 @@
-//! What a cache holds, and when it may answer. This module performs no I/O.
+//! The contents of a cache, and the check that they are fresh enough for a read. This module performs no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,7 +22,7 @@ pub(super) struct Contents {
     fresh_at: Option<Instant>,
     /// Linearizable reads whose revision the watch has not reached yet, each with the time at which it began.
     proofs: VecDeque<(Instant, u64)>,
-    /// Keys that a server has returned at a later revision than `revision`. Without them, a key could go back in time.
+    /// Results of server reads that are newer than `pairs`. They are kept so that no later read returns an older value.
     ahead: BTreeMap<String, GetResult>,
     /// The cache answers nothing below this revision.
     floor: u64,

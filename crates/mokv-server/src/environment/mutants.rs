@@ -210,19 +210,19 @@ mod active {
         AnswerBeforeOwnEntry,
         /// The leader announces its sync to a follower without raising its mark.
         EarlyCommitUnmarked,
-        /// A new leader announces its sync while it still owes a promise to the previous leader.
+        /// A new leader lets followers commit early although the previous leader's read lease may still be valid.
         EarlyCommitUngated,
         /// The read index from openraft is used although the leader's mark is higher.
         FallbackIgnoresMark,
-        /// A read lease counts from the end of its round instead of the start.
+        /// The leader starts its read lease when the followers answer instead of when it asked, so the lease ends too late.
         LeaseFromAnswer,
-        /// A node drops its promise when it helps to replace the leader, as if a refused connection proved its death.
+        /// A follower ignores the old leader's read lease, as if a refused connection proved that leader dead.
         RefusalEndsPromise,
-        /// A new leader counts acknowledgements while it still owes a promise to the previous leader.
+        /// A new leader commits entries although the previous leader's read lease may still be valid.
         NewLeaderSkipsOwnHold,
-        /// A promise to a new leader ends the hold that is left from a promise to the previous one.
+        /// A follower stops waiting for the old leader's read lease once it supports a lease of the new leader.
         NewPromiseEndsHold,
-        /// A restarted node forgets that it may have made a promise.
+        /// A restarted node ignores a read lease that it may have supported before the restart.
         PromiseLostAtRestart,
         /// A read lease stays valid while the voters change.
         ChangeUnderLease,

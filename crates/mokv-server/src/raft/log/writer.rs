@@ -78,7 +78,7 @@ pub(super) enum Request {
     Append {
         entries: Vec<Entry>,
         flushed: IOFlushed<TypeConfig>,
-        /// The entries whose proposers also wait for the sync.
+        /// Entries for which a proposer is notified once they are synced to disk.
         awaited: Vec<(LogId, Synced)>,
     },
     Vote {
