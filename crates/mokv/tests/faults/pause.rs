@@ -37,19 +37,20 @@ async fn pause_leader(settings: &[(&str, &str)]) {
 
     cluster.nodes[leader].signal(Signal::STOP);
     let paused = load.now();
-    // Send a read and a write that will queue up in the suspended leader's socket.
-    let (read, write) = {
-        let client = cluster.nodes[leader].client().clone();
-        let (writer, recorder) = (client.clone(), recorder.clone());
-        let read = tokio::spawn(async move { client.get(key).await });
-        (read, tokio::spawn(async move { recorder.set(&writer, "queued", "once").await }))
+    // Send a write that will queue up in the suspended leader's socket.
+    let client = cluster.nodes[leader].client().clone();
+    let write = {
+        let (client, recorder) = (client.clone(), recorder.clone());
+        tokio::spawn(async move { recorder.set(&client, "queued", "once").await })
     };
     let successor = cluster.leader_of(&others).await;
     eventually("the others write", async || recorder.set(cluster.nodes[successor].client(), key, "new").await).await;
+    // Queue the read only now. An earlier read may return the old value, because SIGSTOP takes effect with a delay.
+    let read = tokio::spawn(async move { client.get(key).await });
     tokio::time::sleep(PAUSE.saturating_sub(load.now() - paused)).await;
     cluster.nodes[leader].signal(Signal::CONT);
 
-    // The queued read was processed after the new value was written, so it must either fail or return the new value.
+    // The queued read was sent after the new value was written, so it must either fail or return the new value.
     if let Ok(found) = read.await.expect("read") {
         assert!(
             found.expect("the key should exist").value.starts_with(b"new"),
