@@ -73,7 +73,7 @@ def environment(container: dict[str, Any], pod: str, api: Api) -> dict[str, str]
     }
     for variable in container["env"]:
         field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-        value = {None: variable.get("value"), **fields}[field]
+        value = fields[field] if field else variable["value"]
         for known, text in variables.items():
             value = value.replace(f"$({known})", text)
         variables[variable["name"]] = value
