@@ -363,9 +363,12 @@ impl Observer {
     pub(crate) fn compare_marks<'a>(&self, node: &Node, others: impl Iterator<Item = &'a Node>) {
         let Some(applied) = node.store().progress().borrow().applied else { return };
         let is_lower = |mark: &internal::LogId| Position { term: mark.term, index: mark.index } < applied;
+        // A later leader may commit entries of this term. No majority confirms the deposed leader's mark after that.
+        let is_last_term = self.state().last_term == applied.term;
         for other in others {
             let state = other.raft().term_state();
-            let of_leader = state.leader_mark().and_then(|leader| leader.mark).filter(|mark| mark.term == applied.term);
+            let of_leader = state.leader_mark().and_then(|leader| leader.mark);
+            let of_leader = of_leader.filter(|mark| is_last_term && mark.term == applied.term);
             let leased = state.lease_mark().inspect(|_| self.trace.count("check.read lease"));
             for (what, mark) in [("its mark", of_leader), ("its read lease", leased)] {
                 if let Some(mark) = mark.filter(is_lower) {
