@@ -68,9 +68,9 @@ impl Server {
         command.args(name.into_iter().flat_map(|name| ["--node-name", name])).args(more);
         command.envs(variables.iter().copied());
         let mut child = command.stdin(Stdio::piped()).spawn().expect("mokv");
-        wait_until("the node listens or has ended", || {
-            TcpStream::connect((Ipv4Addr::LOCALHOST, port + 1)).is_ok() || child.try_wait().expect("mokv").is_some()
-        });
+        // The node opens its ports one after the other, so one open port says nothing about the next.
+        let listens = || (port + 1..=port + 2).all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
+        wait_until("the node listens or has ended", || listens() || child.try_wait().expect("mokv").is_some());
         if let Some(status) = child.try_wait().expect("mokv") {
             panic!("the node ended, {status}: {}", Self::end(child).err);
         }
