@@ -91,7 +91,7 @@ impl Pool {
         }
     }
 
-    /// Returns the number of waiters served so far, or `None` if nobody waits.
+    /// Returns the number of waiters served so far, or `None` if there are no waiters.
     pub(super) fn served_while_waiting(&self) -> Option<u64> {
         (self.waiting.load(SeqCst) > 0).then(|| self.served.load(Relaxed))
     }
@@ -130,7 +130,7 @@ impl Payer {
 
     /// Reserves memory, waiting for this connection's turn if there is not enough.
     ///
-    /// An amount that exceeds the pool counts as the whole pool, so it is granted when nobody else holds any.
+    /// An amount that exceeds the pool counts as the whole pool, so it is granted once the pool is unused.
     pub async fn reserve(&self, part: Part, bytes: usize) -> Reservation {
         match self.try_reserve(part, bytes) {
             Some(reservation) => reservation,

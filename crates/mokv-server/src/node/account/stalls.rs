@@ -1,6 +1,6 @@
 //! Closes connections whose clients have stopped reading or sending, if others wait for the memory that they hold.
 //!
-//! A slow client is left alone as long as nobody waits. A connection whose calls only wait for the cluster is never
+//! A slow client is left alone as long as no other call waits. A connection whose calls only wait for the cluster is never
 //! closed, because that is not its client's fault.
 
 use std::collections::BTreeMap;
