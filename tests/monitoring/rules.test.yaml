@@ -86,6 +86,8 @@ tests:
       - {series: 'up{job="mokv", cluster="c", instance="b"}', values: '0x80'}
       - {series: 'mokv_raft_has_leader{job="mokv", cluster="c", instance="a"}', values: '0x80'}
       - {series: 'mokv_ready{job="mokv", cluster="c", instance="a"}', values: '0x80'}
+      - {series: 'mokv_ready{job="mokv", cluster="c", instance="replica"}', values: '1x80'}
+      - {series: 'mokv_raft_is_voter{job="mokv", cluster="c", instance="replica"}', values: '0x80'}
       - {series: 'mokv_ready{job="mokv", cluster="c", instance="b"}', values: '1x80'}
       - {series: 'mokv_ready{job="mokv", cluster="c", instance="c"}', values: '1x80'}
       - {series: 'mokv_raft_voters{job="mokv", cluster="c", instance="a"}', values: '3x80'}

@@ -20,8 +20,10 @@ groups:
           summary: 'mökv node {{ $labels.instance }} does not answer'
           runbook: docs/monitoring.md#mokvnodedown
       - alert: MokvNoFaultTolerance
+        # Nodes of earlier releases lack mokv_raft_is_voter, and count as voters.
         expr: |
-          sum by (cluster) (mokv_ready{job="mokv"}) - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
+          sum by (cluster) (mokv_ready{job="mokv"} unless mokv_raft_is_voter{job="mokv"} == 0)
+          - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
           and max by (cluster) (mokv_raft_voters{job="mokv"}) >= 3
         for: 5m
         labels: {severity: critical}
@@ -30,7 +32,8 @@ groups:
           runbook: docs/monitoring.md#mokvnofaulttolerance
       - alert: MokvNoFaultToSpare
         expr: |
-          sum by (cluster) (mokv_ready{job="mokv"}) - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
+          sum by (cluster) (mokv_ready{job="mokv"} unless mokv_raft_is_voter{job="mokv"} == 0)
+          - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
           and max by (cluster) (mokv_raft_voters{job="mokv"}) >= 3
         for: 5m
         # The old name, for routes that have it.

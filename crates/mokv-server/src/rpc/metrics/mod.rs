@@ -34,7 +34,7 @@ pub fn page(status: &NodeStatus, members: &[Member], grpc: &GrpcMetrics, started
     let mut page = Page::default();
     write_build(&mut page);
     write_raft(&mut page, status);
-    write_members(&mut page, members);
+    write_members(&mut page, status, members);
     write_round_trips(&mut page, status, members);
     write_gossip(&mut page, status);
     write_log(&mut page, status);
@@ -102,7 +102,9 @@ fn write_raft(page: &mut Page, status: &NodeStatus) {
     page.histogram("mokv_store_apply_seconds", "Time taken to apply a log entry.", applies);
 }
 
-fn write_members(page: &mut Page, members: &[Member]) {
+fn write_members(page: &mut Page, status: &NodeStatus, members: &[Member]) {
+    let votes = members.iter().any(|member| member.node_id == status.node_id && member.role() == Role::Voter);
+    page.gauge("mokv_raft_is_voter", "1 if this node is a voter, otherwise 0.", u8::from(votes));
     let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
     page.gauge("mokv_raft_voters", "Number of voting members.", voters);
     page.gauge("mokv_raft_learners", "Number of non-voting members.", members.len() - voters);

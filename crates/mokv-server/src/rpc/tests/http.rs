@@ -116,6 +116,7 @@ async fn metrics_used_by_dashboards_are_exported() {
         ("mokv_raft_is_leader".into(), 1.0),
         ("mokv_raft_leader_changes_total".into(), 1.0),
         ("mokv_raft_voters".into(), 1.0),
+        ("mokv_raft_is_voter".into(), 1.0),
         (
             format!("mokv_raft_replication_lag_entries{{peer=\"{}\"}}", pages.grpc.node.membership().members()[0].name),
             0.0,
