@@ -144,6 +144,8 @@ pub struct Plan {
     pub clock_rates: Vec<f64>,
     /// Length of the leader's read lease, or zero for none.
     pub read_lease: Duration,
+    /// A host that runs without read leases, whatever `read_lease` says.
+    pub host_without_lease: Option<usize>,
     /// Whether the lease also serves reads at the default level. See [`NodeOptions::leases_all_reads`].
     pub leases_all_reads: bool,
     /// The rate of each node's [`LeaseClock`]. Further nodes repeat the list.
@@ -234,6 +236,7 @@ impl Plan {
             heartbeat,
             clock_rates,
             read_lease: Duration::ZERO,
+            host_without_lease: None,
             leases_all_reads: false,
             lease_clock_rates: (0..nodes).map(|_| one_of(rng, &[0.9, 1.0, 1.1])).collect(),
             has_rounds: rng.random_bool(0.85),
@@ -294,6 +297,7 @@ impl Plan {
             heartbeat: Duration::from_millis(100),
             clock_rates: vec![1.0; nodes + 2],
             read_lease: Duration::ZERO,
+            host_without_lease: None,
             leases_all_reads: false,
             lease_clock_rates: vec![1.0],
             has_rounds: true,
@@ -364,7 +368,7 @@ impl Plan {
                     snapshot_idle_timeout: Duration::from_secs(10),
                 },
                 lease: LeaseOptions {
-                    length: self.read_lease,
+                    length: if self.host_without_lease == Some(host) { Duration::ZERO } else { self.read_lease },
                     clock: LeaseClock::Simulated { origin: Instant::now(), rate },
                 },
             },

@@ -69,9 +69,7 @@ impl Raft {
     /// Asks the voters for promises, and takes or extends the read lease if a majority makes them.
     pub async fn renew_lease(&self) {
         let Some((began, promise)) = self.term_state.begin_lease_round() else { return };
-        let Some(mut tally) = self.round(promise).await else { return };
-        // The leader needs no promise from itself, because its lease ends before it enters another term.
-        tally.promised.insert(self.node_id);
+        let Some(tally) = self.round(promise).await else { return };
         if let Some(leader) = tally.backed_by(&tally.promised) {
             self.term_state.grant_lease(leader, began);
         }
@@ -86,7 +84,8 @@ impl Raft {
         ConfirmResponse { applied: applied.map(|Position { term, index }| LogId { term, index }), ..answer }
     }
 
-    /// Collects answers until a majority has confirmed the term. Asks for a `promise` unless it is zero.
+    /// Collects answers until a majority has confirmed the term. Unless `promise` is zero, that majority must also make
+    /// a promise of that length.
     async fn round(&self, promise: Duration) -> Option<Tally> {
         if self.store.feature_level() < CONFIRMATION_ROUNDS {
             return None;
@@ -102,11 +101,13 @@ impl Raft {
         if leader == self.node_id && tally.leader.is_none() {
             return None;
         }
+        // The leader needs no promise from itself, because its lease ends before it enters another term.
+        tally.promised.extend((!promise.is_zero()).then_some(self.node_id));
         let (sender, mut answers) = mpsc::unbounded_channel();
         self.ask_voters(leader, request, sender)?;
         let counting = async {
             let mut deadline = began + self.answer_timeout;
-            while tally.backed_by(&tally.confirmed).is_none() {
+            while tally.backed_by(if promise.is_zero() { &tally.confirmed } else { &tally.promised }).is_none() {
                 let (from, answer) = timeout_at(deadline, answers.recv()).await.ok()??;
                 tally.count(from, answer);
                 if from == leader {

@@ -11,6 +11,7 @@ use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
 
+use crate::calls::transfer;
 use crate::scenario::{
     Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, leader, node_id, planted, set, three, until,
 };
@@ -84,6 +85,18 @@ fn the_leader_answers_lease_reads_at_once_while_they_keep_coming() {
             sleep(SHORT_LEASE / 3).await;
         }
         until(&world, "an unused lease ends", || !has_lease(&world, first)).await
+    });
+}
+
+#[test]
+fn the_lease_waits_for_a_far_voter_if_the_near_one_makes_no_promise() {
+    let plan = |seed| Plan { host_without_lease: Some(2), ..with_lease(10 * SHORT_LEASE)(seed) };
+    each_seed(0..2, plan, |world| async move {
+        roles(&world).await?;
+        transfer(&world, 0, node_id(&world, 0)?, PATIENCE).await.map_err(|status| status.to_string())?;
+        world.cluster.net().slow_down(1, 0, SHORT_LEASE);
+        until(&world, "host 0 leads", || world.cluster.leader() == Some(0)).await?;
+        take_lease(&world, 0).await
     });
 }
 
