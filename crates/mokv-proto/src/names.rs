@@ -1,8 +1,20 @@
 //! The names of enum values, as the command line and the HTTP API print them. Scripts rely on them.
 
+use crate::api::Consistency;
 use crate::auth::Mode;
 use crate::cluster::{PeerState, Role};
 use crate::inspect::finding::Severity;
+
+impl Consistency {
+    /// Returns the name that mökv prints.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Linearizable => "linearizable",
+            Self::Lease => "lease",
+            Self::Local => "local",
+        }
+    }
+}
 
 impl Mode {
     /// Returns the name that mökv prints.

@@ -191,6 +191,7 @@ async fn repeated_transactions_take_effect_once() {
         );
     }
     assert_eq!(get(node, "kv/once").await.header("mokv-version"), "1");
+    assert_eq!(get(node, "kv/once?consistency=lease").await.header("mokv-consistency"), "linearizable");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -75,12 +75,3 @@ macro_rules! with_read_args {
     }};
 }
 pub(crate) use with_read_args;
-
-/// Returns the command-line name of a consistency level.
-pub(crate) fn level_name(level: Consistency) -> &'static str {
-    match level {
-        Consistency::Linearizable => "linearizable",
-        Consistency::Lease => "lease",
-        Consistency::Local => "local",
-    }
-}

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::PrefixArgs;
-use crate::args::read::{ReadArgs, level_name, with_read_args};
+use crate::args::read::{ReadArgs, with_read_args};
 use crate::exit::Failure;
 use crate::output::{self, ResultOutput};
 
@@ -43,7 +43,7 @@ impl CountArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         let counted = with_read_args!(client.count(self.keys.range()), self.read).await?;
-        let answer = Answer { count: counted.count, revision: counted.revision, served: level_name(counted.served) };
+        let answer = Answer { count: counted.count, revision: counted.revision, served: counted.served.name() };
         Ok(output::answer(self.output.format, format_args!("{}", answer.count), &answer)?)
     }
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use mokv_client::{Client, GetResult, KeyRange};
 
 use crate::args::cluster::ClusterArgs;
-use crate::args::read::{ReadArgs, level_name, with_read_args};
+use crate::args::read::{ReadArgs, with_read_args};
 use crate::commands::list;
 use crate::exit::Failure;
 use crate::output::pair::{Found, for_stdout, line_key_of};
@@ -63,7 +63,7 @@ impl GetArgs {
         let found = with_read_args!(client.get(key), self.read).found().await?;
         let pair = found.pair.ok_or_else(|| missing(key))?;
         if self.output.format != TableFormat::Plain {
-            let found = Found::from(pair).served(level_name(found.served));
+            let found = Found::from(pair).served(found.served.name());
             return Ok(output::document(self.output.format, &found)?);
         }
         let mut out = output::stdout();
@@ -100,7 +100,7 @@ impl GetArgs {
             out.write_all(b"\n")?;
             out.flush()?;
         } else {
-            output::document(self.output.format, &Found::from(pair).served(level_name(found.served)))?;
+            output::document(self.output.format, &Found::from(pair).served(found.served.name()))?;
         }
         Ok(true)
     }

@@ -22,6 +22,7 @@ const MOD_REVISION: HeaderName = HeaderName::from_static("mokv-mod-revision");
 const CREATE_REVISION: HeaderName = HeaderName::from_static("mokv-create-revision");
 const VERSION: HeaderName = HeaderName::from_static("mokv-version");
 const LEASE: HeaderName = HeaderName::from_static("mokv-lease");
+const CONSISTENCY: HeaderName = HeaderName::from_static("mokv-consistency");
 const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
 
 pub(super) async fn answer<S: HttpService>(
@@ -125,6 +126,7 @@ fn describe(headers: &mut HeaderMap, found: &GetResponse) {
     // Repeat the ETag's revision in a separate header, because compressing proxies may weaken or drop ETags.
     headers.insert(MOD_REVISION, found.mod_revision.into());
     headers.insert(CREATE_REVISION, found.create_revision.into());
+    headers.insert(CONSISTENCY, HeaderValue::from_static(found.served().name()));
     headers.insert(VERSION, found.version.into());
     if found.lease_id != 0 {
         headers.insert(LEASE, found.lease_id.into());

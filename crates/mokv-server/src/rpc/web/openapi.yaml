@@ -31,6 +31,7 @@ paths:
             Mokv-Mod-Revision: { required: true, schema: { type: integer } }
             Mokv-Create-Revision: { required: true, schema: { type: integer } }
             Mokv-Version: { required: true, schema: { type: integer } }
+            Mokv-Consistency: { required: true, schema: { type: string, enum: [linearizable, lease, local] } }
             Mokv-Lease: { schema: { type: string } }
             Mokv-Ttl-Ms: { schema: { type: integer } }
           content:
