@@ -38,6 +38,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"config": {"bind-addr": "0.0.0.0:9000"}}, "Set serfPort instead"),
     ({"config": {"node-name": "a"}}, "Set fullnameOverride instead"),
     ({"config": {"voter": False}}, "Set readReplicas.enabled instead"),
+    ({"config": {"leader-zone": "b"}, "leaderZone": "a"}, "leaderZone is a"),
     ({"config": {"pod-uid": "a"}}, "Remove config.pod-uid"),
     ({"config": {"advertise-addr": "a.example.com"}}, "$(MOKV_NODE_NAME)"),
     ({"config": {"data-dir": "/data"}}, "/var/lib/mokv"),

@@ -313,6 +313,8 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $why = "each node is named after its pod. Set fullnameOverride instead" -}}
 {{- else if eq .name "voter" -}}
 {{- $why = "it would apply to all nodes. Set readReplicas.enabled instead" -}}
+{{- else if and (eq .name "leader-zone") .own (ne .value .own) -}}
+{{- $why = printf "leaderZone is %s. Remove one of the two" .own -}}
 {{- else if eq .name "pod-uid" -}}
 {{- $why = "each node uses its pod's UID. Remove config.pod-uid" -}}
 {{- else if and (eq .name "advertise-addr") (not (contains "$(MOKV_NODE_NAME)" .value)) -}}

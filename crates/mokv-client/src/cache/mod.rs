@@ -34,7 +34,7 @@ impl Client {
     /// Loads the keys under `prefix` into this program's memory, and keeps them current in the background.
     ///
     /// A read from the cache reflects every write that was acknowledged more than `max_staleness` before it, and every
-    /// write of this client and its clones at once. If the cache cannot prove that, it asks a server.
+    /// acknowledged write of this client and its clones at once. If the cache cannot prove that, it asks a server.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {

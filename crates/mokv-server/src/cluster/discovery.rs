@@ -46,6 +46,8 @@ pub struct NodeRole {
     pub zone: Option<String>,
     /// Whether the node is a read replica, which never becomes a voter.
     pub never_votes: bool,
+    /// Whether the node's `leader-zone` is not its own zone. As the leader, it would pass the leadership on.
+    pub declines_to_lead: bool,
 }
 
 /// A peer's liveness according to gossip.

@@ -152,6 +152,7 @@ fn tags(node_id: NodeId, cluster_id: Option<&str>, options: &GossipOptions) -> T
     tags.extend(options.keyring.is_some().then(|| tag(serf::HAS_KEYS, "yes")));
     tags.extend(options.role.zone.as_deref().map(|zone| tag("zone", zone)));
     tags.extend(options.role.never_votes.then(|| tag("voter", "false")));
+    tags.extend(options.role.declines_to_lead.then(|| tag("leads", "false")));
     tags
 }
 
@@ -170,7 +171,11 @@ fn read_tags(tags: &Tags) -> Option<PeerTags> {
         rpc_addr: tag("rpc_addr")?.to_owned(),
         version: tag("version").unwrap_or_default().to_owned(),
         has_keys: tag(serf::HAS_KEYS).is_some(),
-        role: NodeRole { zone: tag("zone").map(str::to_owned), never_votes: tag("voter") == Some("false") },
+        role: NodeRole {
+            zone: tag("zone").map(str::to_owned),
+            never_votes: tag("voter") == Some("false"),
+            declines_to_lead: tag("leads") == Some("false"),
+        },
     })
 }
 

@@ -128,7 +128,9 @@ fn readiness(
         return Readiness::NoLeader("no leader is known".into());
     }
     if !leadership.is_leader() && !raft.leader_contact().is_there() {
-        return Readiness::NoLeader("the leader has not reached this node yet: it may be using an old address".into());
+        return Readiness::NoLeader(
+            "the leader does not contact this node: it is down or cut off, or uses an old address of this node".into(),
+        );
     }
     let lag = raft.progress().committed.saturating_sub(store.stats().applied.map_or(0, |at| at.index));
     if lag > READY_LAG_MAX {

@@ -230,6 +230,7 @@ fn start_membership(
         election_timeout_max: options.raft.election_timeout_max,
         bootstrap: bootstrap.outlook(),
         following: watch::Sender::default(),
+        blocked_changes: watch::Sender::default(),
     };
     autopilot::start(&parts.tasks, &membership, parts.log.clone());
     membership

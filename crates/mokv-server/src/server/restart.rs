@@ -279,7 +279,11 @@ async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
         advertise,
         rpc_addr: config.advertise_addr.clone(),
         join_addrs: config.retry_join.clone(),
-        role: NodeRole { zone: config.zone.clone(), never_votes: !config.voter },
+        role: NodeRole {
+            zone: config.zone.clone(),
+            never_votes: !config.voter,
+            declines_to_lead: config.leader_zone.is_some() && config.leader_zone != config.zone,
+        },
         keyring: key.map(EncryptKey::into_keyring),
         takes_plain: config.tls.as_ref().is_some_and(|tls| tls.takes_plain),
     })

@@ -14,7 +14,11 @@ const ZONES: [&str; 7] = ["a", "a", "a", "b", "b", "c", "c"];
 const REPLICA: usize = 6;
 
 fn plan(seed: u64) -> Plan {
-    let role = |host: usize| NodeRole { zone: Some(ZONES[host].into()), never_votes: host == REPLICA };
+    let role = |host: usize| NodeRole {
+        zone: Some(ZONES[host].into()),
+        never_votes: host == REPLICA,
+        declines_to_lead: ZONES[host] != "b",
+    };
     let leader_zone = Some("b".into());
     Plan {
         discovery: Discovery::Alone,

@@ -43,6 +43,8 @@ type Answer = Result<StatusResponse, Error>;
 #[derive(Debug)]
 struct Report {
     address: String,
+    /// The node's ID from the member list, or 0 if only its address is known.
+    node_id: u64,
     /// The node's name from the member list, or an empty string if only its address is known.
     name: String,
     status: Answer,
@@ -144,8 +146,8 @@ fn nodes(members: Vec<Member>, endpoints: Vec<String>) -> Vec<Node> {
 /// port. Its report then uses that response.
 fn reports(answers: Vec<(Node, Answer)>) -> Vec<Report> {
     let report = |(node, status): (Node, Answer)| {
-        let name = node.member.map(|(_, name)| name).unwrap_or_default();
-        Report { address: node.address, name, status }
+        let (node_id, name) = node.member.unwrap_or_default();
+        Report { address: node.address, node_id, name, status }
     };
     let (members, mut endpoints): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(node, _)| node.member.is_some());
     if members.is_empty() {
@@ -178,10 +180,13 @@ fn row(report: &Report, all: &[Report]) -> [String; 11] {
             return row;
         }
     };
-    let mut statuses = all.iter().filter_map(|report| report.status.as_ref().ok());
+    let mut names = all.iter().map(|other| match &other.status {
+        Ok(status) => (status.node_id, &status.name),
+        Err(_) => (other.node_id, &other.name),
+    });
     let leader = match status.leader_id {
         0 => "none".to_owned(),
-        id => statuses.find(|other| other.node_id == id).map_or_else(|| id.to_string(), |leader| leader.name.clone()),
+        id => names.find(|(other, _)| *other == id).map_or_else(|| id.to_string(), |(_, name)| name.clone()),
     };
     let memory = match status.memory_quota_bytes {
         0 => output::bytes(status.memory_bytes),
@@ -332,12 +337,12 @@ mod tests {
             state_hash: state_hash.into(),
             ..StatusResponse::default()
         };
-        Report { address: format!("{name}:8400"), name: name.into(), status: Ok(status) }
+        Report { address: format!("{name}:8400"), node_id: 0, name: name.into(), status: Ok(status) }
     }
 
     fn down(name: &str) -> Report {
         let status = Err(Error::Unavailable("refused".into()));
-        Report { address: "d:1".into(), name: name.into(), status }
+        Report { address: "d:1".into(), node_id: 0, name: name.into(), status }
     }
 
     #[test]

@@ -117,7 +117,7 @@ impl Reconciler {
         // an entry would use up reserved space.
         if !self.membership.raft.is_leader() || !self.log.has_room() || self.membership.halted().is_some() {
             self.deferred.clear();
-            self.waiting.clear();
+            self.say(BTreeSet::new());
             return false;
         }
         let cluster_id = self.membership.data_dir.identity().cluster_id.unwrap_or_default();
@@ -149,11 +149,12 @@ impl Reconciler {
         }
     }
 
-    /// Logs a warning for each newly blocked change.
+    /// Publishes the blocked changes for `mokv doctor`, and logs a warning for each new one.
     fn say(&mut self, waiting: BTreeSet<BlockedChange>) {
         for news in waiting.difference(&self.waiting) {
             tracing::warn!("{news}");
         }
+        self.membership.blocked_changes.send_replace(waiting.iter().map(ToString::to_string).collect());
         self.waiting = waiting;
     }
 

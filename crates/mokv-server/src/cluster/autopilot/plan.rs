@@ -17,7 +17,8 @@
 //! 6. A read replica is never promoted. A voter that restarts as a read replica is demoted, unless fewer than
 //!    [`Policy::voters_min`] voters would remain.
 //! 7. A voter swaps places with a learner if that spreads the voters more evenly over the zones.
-//! 8. The leadership moves to [`Policy::leader_zone`] once nothing else is left to do.
+//! 8. The leadership moves to [`Policy::leader_zone`] once nothing else is left to do, but not to a voter that would
+//!    pass it on to another zone.
 //!
 //! For a fixed gossip state, repeated planning converges and never cycles.
 
@@ -97,6 +98,8 @@ pub enum BlockedChange {
     ReplicasVote(Vec<String>),
     /// No voter is in the zone in which the leader should be.
     NoVoterIn(String),
+    /// The voters in the leader's `leader-zone` are configured with another one.
+    LeaderZonesDiffer(Vec<String>),
     /// A node cannot join because a live member already has its name.
     NameTaken(String),
     /// A node cannot join because it belongs to a different cluster.
@@ -138,6 +141,11 @@ impl fmt::Display for BlockedChange {
             Self::NoVoterIn(zone) => write!(
                 f,
                 "the leader stays where it is: no voter is in the leader-zone {zone}. Check the zones with `mokv member list`"
+            ),
+            Self::LeaderZonesDiffer(names) => write!(
+                f,
+                "not moving the leadership to {}: the leader-zone there differs from the leader's. Use the same value on all nodes",
+                names.join(", ")
             ),
             Self::NameTaken(name) => write!(
                 f,
@@ -277,6 +285,7 @@ struct Standing<'a> {
     going: Option<Reason>,
     zone: Option<&'a str>,
     never_votes: bool,
+    declines_to_lead: bool,
 }
 
 impl Standing<'_> {
@@ -315,6 +324,7 @@ impl<'a> Cluster<'a> {
                 going: None,
                 zone: role.and_then(|role| role.zone.as_deref()),
                 never_votes,
+                declines_to_lead: role.is_some_and(|role| role.declines_to_lead),
             };
             (member.node_id, standing)
         });
@@ -458,9 +468,11 @@ impl<'a> Cluster<'a> {
         }
         if there().next().is_none() {
             waiting.insert(BlockedChange::NoVoterIn(zone.to_owned()));
+        } else if there().all(|of| of.declines_to_lead) {
+            waiting.insert(BlockedChange::LeaderZonesDiffer(there().map(Standing::name).collect()));
         }
         let is_stable = |of: &&Standing<'_>| matches!(of.presence, Presence::Alive { since } if is_settled(since));
-        let is_fit = |of: &&Standing<'_>| of.is_healthy && of.member.has_caught_up();
+        let is_fit = |of: &&Standing<'_>| of.is_healthy && of.member.has_caught_up() && !of.declines_to_lead;
         let heir = there().filter(is_stable).filter(is_fit).find(|of| !self.view.deferred.contains(&of.id()))?;
         Some(Change::MoveLeader(heir.id()))
     }

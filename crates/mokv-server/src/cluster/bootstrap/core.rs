@@ -283,7 +283,7 @@ impl View<'_> {
         }
         match self.me.mode {
             Mode::Join => {
-                Step::Wait("no cluster was found, and this node is not configured to form one: set --retry-join, or look in the log for why its addresses fail".into())
+                Step::Wait("no cluster was found, and this node is not configured to form one: set --retry-join, or look in the log for why its addresses fail. Read replicas do not count towards bootstrap-expect".into())
             }
             Mode::Alone => self.decide_alone(answers, fresh_id),
             Mode::Expect(nodes) => self.decide_together(nodes, answers, fresh_id),

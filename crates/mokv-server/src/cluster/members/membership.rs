@@ -35,6 +35,8 @@ pub struct Membership {
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,
     /// The gossip peers and policy that autopilot uses, or `None` if gossip is not running.
     pub(crate) following: watch::Sender<Option<AutopilotConfig>>,
+    /// Describes each change that autopilot needs to make but cannot. Empty unless this node leads.
+    pub(crate) blocked_changes: watch::Sender<Vec<String>>,
 }
 
 impl Membership {

@@ -422,11 +422,14 @@ impl Membership {
     async fn transfer(&self, to: &str, deadline: Instant) -> Result<cluster::Member, RequestError> {
         let grace = deadline.saturating_duration_since(Instant::now());
         if to.is_empty() {
-            self.raft.hand_over(|_| true, grace).await;
+            self.raft.hand_over(|to| !self.role_of(to.node_id).never_votes, grace).await;
         } else {
             let to = find(&self.raft.members(), to)?;
             if !to.is_voter {
                 return Err(RequestError::Refused(format!("{} is a learner and can't lead", to.info.name)));
+            }
+            if self.role_of(to.node_id).never_votes {
+                return Err(RequestError::Refused(format!("{} is a read replica and can't lead", to.info.name)));
             }
             if to.node_id != self.node_id() {
                 if !self.raft.is_answering(to.node_id).await {
@@ -461,7 +464,7 @@ impl Membership {
     fn view_of(&self, member: &Member) -> cluster::Member {
         let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
         let role = if member.is_voter { cluster::Role::Voter } else { cluster::Role::Learner };
-        let NodeRole { zone, never_votes } = self.role_of(member.node_id);
+        let NodeRole { zone, never_votes, .. } = self.role_of(member.node_id);
         cluster::Member {
             zone: zone.unwrap_or_default(),
             never_votes,

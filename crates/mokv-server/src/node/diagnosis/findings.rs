@@ -77,6 +77,8 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(no_leader(view));
     found.extend(no_redundancy(view));
     found.extend(crowded_zone(view));
+    found.extend(missing_zones(view));
+    found.extend(different_leases(view));
     found.extend(different_states(view));
     found.extend(backup(view));
     found.extend(full_prefixes(view));
@@ -238,6 +240,34 @@ fn crowded_zone(view: &View<'_>) -> Option<Finding> {
     Some(finding("zone_majority", severity, summary).because([advice.into()]).on(there))
 }
 
+/// Reports voters without a zone, if other nodes have one.
+fn missing_zones(view: &View<'_>) -> Option<Finding> {
+    let without: Vec<_> = view.voters().filter(|node| node.answers && node.zone.is_empty()).collect();
+    if without.is_empty() || view.nodes.iter().all(|node| node.zone.is_empty()) {
+        return None;
+    }
+    let summary = format!(
+        "No zone is set on {}, so it is unknown whether the cluster survives the loss of a zone",
+        names(without.clone())
+    );
+    Some(finding("zone_missing", Severity::Info, summary).on(without))
+}
+
+/// Reports voters whose `read-lease` settings differ. A voter does not support a lease that is longer than its own.
+fn different_leases(view: &View<'_>) -> Option<Finding> {
+    let voters = || view.voters().filter(|node| node.answers);
+    let first = voters().next()?;
+    if voters().all(|node| node.read_lease_ms == first.read_lease_ms) {
+        return None;
+    }
+    let lengths = voters().map(|node| match node.read_lease_ms {
+        0 => format!("{} has no read-lease", node.name),
+        length => format!("{} has a read-lease of {length} ms", node.name),
+    });
+    let summary = "The voters have different read-lease settings, so the leader may get no lease: use one value on all";
+    Some(finding("read_leases_differ", Severity::Warning, summary.into()).because(lengths).on(voters()))
+}
+
 fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
     let heard = node.heard_ms.map(|ago| format!("last contact with the leader was {} s ago", ago / 1000));
     let reached_by: Vec<&NodeReport> = view.answering().filter(|other| other.reaches.contains(&node.node_id)).collect();
@@ -292,6 +322,9 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     }
     if !node.warning.is_empty() {
         add("warning", Severity::Warning, format!("{name}: {}", node.warning));
+    }
+    for blocked in &node.blocked_changes {
+        add("blocked_change", Severity::Warning, format!("The leader {name} reports: {blocked}"));
     }
     if !node.backup_warning.is_empty() {
         add("backup_warning", Severity::Warning, format!("The backup needs attention: {}", node.backup_warning));
@@ -418,17 +451,20 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
         .iter()
         .find(|event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED) && is_about(event, after));
     let restarted = of_old.clone().find(|event| event.kind == "started" && is_about(event, after));
-    let is_silent = view.nodes.iter().any(|node| node.name == old && !node.answers);
+    let report = view.answering().find(|node| node.name == old);
+    let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < after.time_ms);
     let reason = if let Some(stall) = stall {
         format!("on {old}, {}", stall.text)
     } else if let Some(ended) = ended {
         ended.text.clone()
     } else if let Some(restarted) = restarted {
         format!("the process of {old} had ended and was restarted at {}", time_of_day(restarted.time_ms))
-    } else if is_silent {
-        format!("{old} is no longer responding")
-    } else {
+    } else if kept_running {
         format!("the other nodes lost contact with {old}, although it kept running: check the network")
+    } else if report.is_some() {
+        format!("the cause is unknown, because {old} has restarted since")
+    } else {
+        format!("the cause is unknown, because {old} does not answer")
     };
     let new = after.text.trim_end_matches(" leads");
     let summary = format!("{new} took over from {old} at {}: {reason}", time_of_day(after.time_ms));
@@ -497,7 +533,10 @@ mod tests {
     #[test]
     fn each_node_problem_is_reported() {
         type Change = fn(&mut NodeReport);
-        let table: [(&str, Change); 12] = [
+        let table: [(&str, Change); 15] = [
+            ("blocked_change", |node| node.blocked_changes = vec!["no voter is in the leader-zone".into()]),
+            ("read_leases_differ", |node| node.read_lease_ms = 20),
+            ("zone_missing", |node| node.zone = "a".into()),
             ("no_space", |node| node.no_space = "the disk is full".into()),
             ("disk_nearly_full", |node| node.disk_free_bytes = 9),
             ("quota_nearly_reached", |node| node.memory_bytes = 95),
@@ -570,6 +609,12 @@ mod tests {
         events[0] = event("node-3", "started", "mökv started", 5, 59_000);
         let found = findings(&View { nodes: &nodes, events: &events, now_ms: NOW });
         assert!(found[0].summary.contains("the process of node-3 had ended"), "{}", found[0].summary);
+
+        let restarted = [node(1), node(2), NodeReport { uptime_ms: 1000, ..node(3) }];
+        for (nodes, reason) in [(&nodes, "check the network"), (&restarted, "node-3 has restarted since")] {
+            let found = findings(&View { nodes, events: &events[1..], now_ms: NOW });
+            assert!(found[0].summary.ends_with(reason), "{}", found[0].summary);
+        }
 
         events[0] = event("node-3", "hand_over", "handed leadership over to node-1", 5, 61_000);
         assert_eq!(kinds(&nodes, &events), [""; 0], "a planned transfer is not reported");

@@ -102,6 +102,8 @@ impl Node {
         let full_prefixes = status.prefixes.into_iter().filter(|prefix| prefix.percent() >= NEARLY_FULL);
         NodeReport {
             full_prefixes: full_prefixes.map(Into::into).collect(),
+            blocked_changes: self.membership().blocked_changes.borrow().clone(),
+            read_lease_ms: millis(self.options().raft.lease.length),
             offenders: self.account().offenders().list(),
             backup_health: backup.health,
             backup_problem: backup.problem,

@@ -437,3 +437,14 @@ fn the_leader_moves_to_its_zone_after_a_stable_minute() {
     world.behind.insert(3);
     assert_eq!(world.change(), None);
 }
+
+#[test]
+fn the_leadership_does_not_move_to_a_voter_that_would_send_it_back() {
+    let mut world = World::new(&[1, 2, 3]);
+    place(&mut world, "abc");
+    world.policy.leader_zone = Some("b".into());
+    world.tags(2).role.declines_to_lead = true;
+    world.pass(MINUTE);
+    let plan = world.plan();
+    assert_eq!((plan.change, plan.waiting), (None, BTreeSet::from([BlockedChange::LeaderZonesDiffer(vec![name(2)])])));
+}
