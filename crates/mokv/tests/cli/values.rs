@@ -95,6 +95,7 @@ fn any_value_is_refused_or_comes_back_unchanged() {
         Ok(())
     };
     check(br#"{"a":"b"}"#.into()).expect("JSON");
+    check(b"a\x08\x1b[D\x7f".into()).expect("characters that edit a line");
     let config = Config { cases: 24, max_shrink_iters: 50, failure_persistence: None, ..Config::default() };
     TestRunner::new(config).run(&values, check).expect("every value");
     server.stop();

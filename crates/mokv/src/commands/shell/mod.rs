@@ -4,6 +4,7 @@ mod completion;
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::io::{IsTerminal, stdin};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::ExitStatusExt;
@@ -58,10 +59,28 @@ impl ShellArgs {
         let client = self.cluster.client()?;
         let runtime = Handle::current();
         let completion = Completion { cli, client, runtime };
-        spawn_blocking(move || self.read_lines(completion)).await.map_err(Failure::error)?
+        let session = move || if stdin().is_terminal() { self.run_prompt(completion) } else { self.run_script() };
+        // Exit with the last command's exit code, so that scripts piped to the shell can detect failures.
+        match spawn_blocking(session).await.map_err(Failure::error)?? {
+            0 => Ok(()),
+            ended => Err(Failure::of_command(ended)),
+        }
     }
 
-    fn read_lines(&self, completion: Completion) -> Result<(), Failure> {
+    /// Runs piped lines, and returns the last exit code. The line editor is not used, because it would treat a backspace
+    /// in a value as an edit.
+    fn run_script(&self) -> Result<u8, Failure> {
+        let (mut line, mut ended) = (String::new(), 0);
+        while stdin().read_line(&mut line).map_err(Failure::error)? > 0
+            && self.run_text(&line, &mut ended)?.is_continue()
+        {
+            line.clear();
+        }
+        Ok(ended)
+    }
+
+    /// Runs the lines that the user types, and returns the last exit code.
+    fn run_prompt(&self, completion: Completion) -> Result<u8, Failure> {
         let config = Config::builder().completion_type(CompletionType::List).history_ignore_space(true).build();
         let mut editor = Editor::<Completion, FileHistory>::with_config(config).map_err(Failure::error)?;
         editor.set_helper(Some(completion));
@@ -87,8 +106,7 @@ impl ShellArgs {
         if let Some(file) = &history {
             save(&mut editor, file);
         }
-        // Exit with the last command's exit code, so that scripts piped to the shell can detect failures.
-        if ended == 0 { Ok(()) } else { Err(Failure::of_command(ended)) }
+        Ok(ended)
     }
 
     /// Runs each line of `text`, which has several if it was pasted. Sets `ended` to the last exit code. Returns `Break`
