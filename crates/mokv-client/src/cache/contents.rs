@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use crate::pair::{GetResult, Pair};
 use crate::watch::{Changes, WatchItem};
 
-/// Maximum number of keys whose newer state is kept apart. With more, the cache answers nothing until it has caught up.
+/// Maximum number of keys in [`Contents::ahead`]. Above it, all reads go to a server until the watch has caught up.
 const AHEAD_MAX: usize = 1024;
 
-/// Maximum number of proofs that wait for the watch. A newer one then replaces the newest.
+/// Maximum length of [`Contents::proofs`]. If the queue is full, a new entry replaces the last one.
 const PROOFS_MAX: usize = 16;
 
 /// The keys under a prefix as of one revision.
@@ -42,7 +42,7 @@ impl Contents {
         })
     }
 
-    /// Returns all pairs. Returns `None` unless the contents are usable, and no newer key has been returned.
+    /// Returns all pairs, or `None` if the contents are too old or a server has already returned a newer value.
     pub(super) fn list(&self, revision: u64, oldest: Option<Instant>) -> Option<Vec<Pair>> {
         (self.is_usable(revision, oldest) && self.ahead.is_empty()).then(|| self.pairs.values().cloned().collect())
     }

@@ -20,10 +20,10 @@ use crate::pair::Pair;
 use crate::range::KeyRange;
 use crate::watch::Watch;
 
-/// Number of proofs, and of progress notifications, that the cache asks for within its bound.
-const PROOFS_PER_BOUND: u32 = 4;
+/// Number of times that the cache checks its freshness during each `max_staleness` period.
+const CHECKS_PER_BOUND: u32 = 4;
 
-/// The shortest and the longest interval between proofs.
+/// The shortest and the longest interval between freshness checks.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
@@ -53,7 +53,7 @@ impl Client {
     /// Returns an [`Error`] if the keys cannot be listed.
     pub async fn cache(&self, prefix: impl Into<String>, max_staleness: Duration) -> Result<Cache, Error> {
         let prefix = prefix.into();
-        let interval = (max_staleness / PROOFS_PER_BOUND).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        let interval = (max_staleness / CHECKS_PER_BOUND).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let (written, began) = (self.shared.own_writes.under(&prefix), Instant::now());
         let mut watch = self.watch_range(KeyRange::prefix(&prefix)).list_first().progress_every(interval).await?;
         if !watch.is_of(self) {
@@ -148,7 +148,7 @@ impl Cache {
         Ok(pairs)
     }
 
-    /// Returns the revision that a read must include now, and the time before which it must include every write.
+    /// Returns the minimum revision for a read, and the earliest time at which the contents may have been current.
     fn needs(&self) -> (u64, Option<Instant>) {
         (self.written.load(Ordering::Acquire), Instant::now().checked_sub(self.max_staleness))
     }
@@ -171,7 +171,7 @@ impl Shared {
         }
     }
 
-    /// Applies the watch's events. Returns if another cluster has replaced the client's, whose keys must not be mixed in.
+    /// Applies the watch's events. Stops if the watch reaches a different cluster, so that no foreign keys are cached.
     async fn follow(&self, mut watch: Watch) {
         loop {
             match watch.delivered().await {
@@ -187,7 +187,7 @@ impl Shared {
 
     /// Asks for the cluster's revision at each `interval`. Never returns.
     async fn prove(&self, interval: Duration) {
-        // Any key tells the revision. This one is unlikely to exist, and is covered by a permission for the prefix.
+        // Only the response's revision matters, so read a key under the prefix that is unlikely to exist.
         let key = format!("{}\u{1}", self.prefix);
         let mut began = Instant::now();
         loop {
@@ -195,7 +195,9 @@ impl Shared {
             began = Instant::now();
             match self.client.get(&key).found().await {
                 Ok(found) => self.write().prove(began, found.revision),
-                Err(error) => tracing::debug!(prefix = self.prefix, %error, "the cache could not check its age"),
+                Err(error) => {
+                    tracing::debug!(prefix = self.prefix, %error, "the cache could not check whether it is up to date")
+                }
             }
         }
     }

@@ -98,7 +98,7 @@ pub enum BlockedChange {
     ReplicasVote(Vec<String>),
     /// No voter is in the zone in which the leader should be.
     NoVoterIn(String),
-    /// The voters in the leader's `leader-zone` are configured with another one.
+    /// The leadership cannot move to these voters, because their `leader-zone` setting differs from the leader's.
     LeaderZonesDiffer(Vec<String>),
     /// A node cannot join because a live member already has its name.
     NameTaken(String),
@@ -489,7 +489,7 @@ impl<'a> Cluster<'a> {
         };
         let mut going: BTreeSet<NodeId> = self.voters().filter(|of| goes(of)).map(Standing::id).collect();
         let mut voters = self.voters_without(&going);
-        // A voter that a read replica replaces leaves a gap, like a failed one.
+        // Treat a voter as failed if its replacement is a read replica, because the replica cannot take over its vote.
         let failed = |id: &NodeId| match self.standings.get(id).and_then(|of| of.going) {
             Some(Reason::Replaced(successor)) => is_replica(&successor),
             reason => reason == Some(Reason::Failed),

@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-/// Swaps voters with other members until no swap makes the zones more even.
+/// Swaps voters with learners until the voters are spread as evenly as possible over the zones.
 ///
-/// The members before `seats.end` vote, and those in `seats` may lose their vote, the last ones first. Of the other
-/// members, those that are `is_fit` may get one, the first ones first. A member without a zone keeps its place.
+/// `members` is sorted by preference, and `members[..seats.end]` are the voters. Only the voters in `seats` can be
+/// demoted, and only learners that pass `is_fit` can be promoted. A member without a zone is never swapped.
 pub(super) fn spread<T, Z: PartialEq>(
     members: &mut [T],
     seats: Range<usize>,
