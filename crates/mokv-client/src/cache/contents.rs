@@ -84,7 +84,7 @@ impl Contents {
         self.reach(self.revision);
     }
 
-    /// Remembers what a server has returned for `key`, until the watch gets as far.
+    /// Stores a server's response for `key` until the watch reaches that response's revision.
     pub(super) fn remember(&mut self, key: &str, found: &GetResult) {
         let known = self.ahead.get(key).map_or(self.revision, |known| known.revision);
         if found.revision <= known {

@@ -148,7 +148,8 @@ impl Cache {
         Ok(pairs)
     }
 
-    /// Returns the minimum revision for a read, and the earliest time at which the contents may have been current.
+    /// Returns the two freshness limits of a read: the revision of this client's last write, and now minus
+    /// `max_staleness`.
     fn needs(&self) -> (u64, Option<Instant>) {
         (self.written.load(Ordering::Acquire), Instant::now().checked_sub(self.max_staleness))
     }

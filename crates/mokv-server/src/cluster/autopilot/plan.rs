@@ -489,7 +489,7 @@ impl<'a> Cluster<'a> {
         };
         let mut going: BTreeSet<NodeId> = self.voters().filter(|of| goes(of)).map(Standing::id).collect();
         let mut voters = self.voters_without(&going);
-        // Treat a voter as failed if its replacement is a read replica, because the replica cannot take over its vote.
+        // If a voter comes back as a read replica with an empty disk, its vote is lost. So count it as failed.
         let failed = |id: &NodeId| match self.standings.get(id).and_then(|of| of.going) {
             Some(Reason::Replaced(successor)) => is_replica(&successor),
             reason => reason == Some(Reason::Failed),
