@@ -59,8 +59,9 @@ fn write_every_way(server: &Server, value: &[u8]) -> Vec<(&'static str, bool)> {
     ];
     assert!(quoted.iter().all(|(_, is_accepted)| *is_accepted), "{quoted:?}");
     ways.extend(quoted);
+    let ends_options = text.split_whitespace().skip(1).last() == Some("--");
     // Type the value as it is, unless it has line breaks, outer spaces, outer quotes or a final `--`, which are syntax.
-    if !text.contains(['\n', '\r']) && text == text.trim() && !text.starts_with(['"', '\'']) && !text.ends_with("--") {
+    if !text.contains(['\n', '\r']) && text == text.trim() && !text.starts_with(['"', '\'']) && !ends_options {
         ways.extend([
             ("bare-shell", piped(&["shell"], format!("set bare-shell --value {text}\n"))),
             ("bare-txn", piped(&["txn"], format!("\nput bare-txn --value {text}\n"))),
