@@ -363,7 +363,8 @@ impl Observer {
     pub(crate) fn compare_marks<'a>(&self, node: &Node, others: impl Iterator<Item = &'a Node>) {
         let Some(applied) = node.store().progress().borrow().applied else { return };
         let is_lower = |mark: &internal::LogId| Position { term: mark.term, index: mark.index } < applied;
-        // A later leader may commit entries of this term. No majority confirms the deposed leader's mark after that.
+        // Check only the latest leader's mark. An earlier leader's mark may be too low, but reads cannot use it, because
+        // no majority confirms the earlier term.
         let is_last_term = self.state().last_term == applied.term;
         for other in others {
             let state = other.raft().term_state();

@@ -46,7 +46,7 @@ pub struct NodeRole {
     pub zone: Option<String>,
     /// Whether the node is a read replica, which never becomes a voter.
     pub never_votes: bool,
-    /// Whether the node's `leader-zone` is not its own zone. As the leader, it would pass the leadership on.
+    /// Whether the node is configured to prefer a leader in another zone. If elected, it would transfer the leadership.
     pub declines_to_lead: bool,
 }
 

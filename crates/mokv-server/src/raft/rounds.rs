@@ -84,8 +84,8 @@ impl Raft {
         ConfirmResponse { applied: applied.map(|Position { term, index }| LogId { term, index }), ..answer }
     }
 
-    /// Collects answers until a majority has confirmed the term. Unless `promise` is zero, that majority must also make
-    /// a promise of that length.
+    /// Collects answers until a majority has confirmed the term. To renew the lease, pass a non-zero `promise`. The round
+    /// then waits until a majority has promised to respect the lease for that long.
     async fn round(&self, promise: Duration) -> Option<Tally> {
         if self.store.feature_level() < CONFIRMATION_ROUNDS {
             return None;
@@ -101,7 +101,7 @@ impl Raft {
         if leader == self.node_id && tally.leader.is_none() {
             return None;
         }
-        // The leader needs no promise from itself, because its lease ends before it enters another term.
+        // Count the leader as having promised, because it drops its lease whenever its term changes.
         tally.promised.extend((!promise.is_zero()).then_some(self.node_id));
         let (sender, mut answers) = mpsc::unbounded_channel();
         self.ask_voters(leader, request, sender)?;

@@ -59,7 +59,7 @@ impl Etcd {
         deadline: Instant,
     ) -> Result<QueuedKey, Status> {
         let key_of = |lease: i64| Bytes::from([&name[..], format!("/{lease:x}").as_bytes()].concat());
-        // Check the size before a lease is granted for it. `i64::MAX` gives the longest key that mökv can choose.
+        // Check the key's size before granting a lease. If the lease ID is not known yet, assume the longest one.
         check_sizes(&key_of(if lease == 0 { i64::MAX } else { lease }), &value, self.node.limits())?;
         let lease = if lease == 0 { self.grant(asker, 0, TTL, deadline).await? } else { lease };
         let key = key_of(lease);
