@@ -5,13 +5,25 @@ use mokv_proto::cluster::{
     RemoveMemberRequest, RemovePrefixRequest, SetPrefixRequest, StatusRequest, StatusResponse, TransferLeaderRequest,
 };
 use mokv_proto::inspect::{
-    DiagnoseRequest, DiagnoseResponse, GetUsageRequest, LimitedPrefix, ListPrefixesRequest, PrefixUsage,
+    DiagnoseRequest, DiagnoseResponse, GetUsageRequest, LimitedPrefix, ListPrefixesRequest, ListVersionsRequest,
+    PrefixUsage,
 };
-use tonic::Code;
+use tonic::{Code, Status};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::transport::retry::Effect;
+
+/// A change to the rule of a prefix. `None` keeps a setting as it is, and 0 removes it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PrefixRule {
+    /// Maximum number of keys.
+    pub max_keys: Option<u64>,
+    /// Maximum total size of the keys, the values and the kept versions.
+    pub max_bytes: Option<u64>,
+    /// Number of versions to keep of each key, including the current one. 0 drops the versions that are kept.
+    pub keep_versions: Option<u32>,
+}
 
 impl Client {
     /// Returns the node and cluster status, as reported by the first endpoint that responds.
@@ -56,7 +68,7 @@ impl Client {
         Ok(answer.await?.items)
     }
 
-    /// Returns the prefixes that have limits and that the caller may read, and how full they are.
+    /// Returns the prefixes that have a rule and that the caller may read, and how full they are.
     ///
     /// # Errors
     ///
@@ -75,14 +87,31 @@ impl Client {
     ///
     /// Returns [`Error::PermissionDenied`] unless the caller has the root role. See [`Error`] for other errors.
     pub async fn set_prefix(&self, prefix: &str, max_keys: Option<u64>, max_bytes: Option<u64>) -> Result<(), Error> {
-        let answer = self.ask(Effect::Write, |attempt| {
-            let request = attempt.request(SetPrefixRequest { prefix: prefix.to_owned().into(), max_keys, max_bytes });
-            async move { attempt.cluster().set_prefix(request).await }
+        self.set_prefix_rule(prefix, PrefixRule { max_keys, max_bytes, keep_versions: None }).await
+    }
+
+    /// Like [`Client::set_prefix`], but can also make the prefix keep versions. See [`Client::history`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Refused`] if a member's release cannot keep versions. See [`Client::set_prefix`] for others.
+    pub async fn set_prefix_rule(&self, prefix: &str, rule: PrefixRule) -> Result<(), Error> {
+        let PrefixRule { max_keys, max_bytes, keep_versions } = rule;
+        let answer = self.ask(Effect::Write, |attempt| async move {
+            // An older release would ignore `keep_versions`, so first check that this node knows about versions.
+            if keep_versions.is_some_and(|keep| keep > 0) {
+                let probe = attempt.inspect().list_versions(attempt.request(ListVersionsRequest::default())).await;
+                if probe.is_err_and(|status| status.code() == Code::Unimplemented) {
+                    return Err(Status::failed_precondition("this node cannot keep versions: upgrade all members"));
+                }
+            }
+            let asked = SetPrefixRequest { prefix: prefix.to_owned().into(), max_keys, max_bytes, keep_versions };
+            attempt.cluster().set_prefix(attempt.request(asked)).await
         });
         answer.await.map(drop)
     }
 
-    /// Removes all limits of `prefix`.
+    /// Removes the rule of `prefix`, and drops the versions that only this rule kept.
     ///
     /// # Errors
     ///

@@ -139,6 +139,7 @@ mod duration;
 mod election;
 mod error;
 mod exactly_once;
+mod history;
 mod keeper;
 mod lease;
 mod list;
@@ -159,11 +160,13 @@ mod txn;
 mod watch;
 mod write;
 
+pub use admin::PrefixRule;
 pub use bytes::Bytes;
 pub use cache::Cache;
 pub use client::{Client, DEFAULT_TIMEOUT};
 pub use election::{Campaign, Election, Leader, LeaderGuard, Observer};
 pub use error::Error;
+pub use history::{History, Version};
 pub use lease::{GrantLease, Lease, LeaseTime};
 pub use list::{List, ListBuilder};
 pub use lock::{Lock, LockGuard};
@@ -184,6 +187,7 @@ pub use write::{Delete, DeleteRange, Increment, Set};
 
 /// Protobuf message types used by the cluster administration methods.
 pub mod messages {
+    pub use mokv_proto::api::{BrowseRequest, BrowseResponse, Folder};
     pub use mokv_proto::auth::change_request::Change as AccessChange;
     pub use mokv_proto::auth::{
         AddUser, GetRulesResponse, Mode as AccessMode, Permission, Role as AccessRole, RolePermission, SetPassword,

@@ -3,7 +3,7 @@
 use std::future::IntoFuture;
 use std::time::Duration;
 
-use mokv_proto::api::{Consistency, GetResponse, ListRequest};
+use mokv_proto::api::{BrowseRequest, BrowseResponse, Consistency, GetResponse, ListRequest};
 use tokio::time::{sleep, timeout, timeout_at};
 use tonic::{Request, Streaming};
 
@@ -13,7 +13,7 @@ use crate::pair::Pair;
 use crate::range::KeyRange;
 use crate::read::read_options;
 use crate::transport::calls::{Opened, Source};
-use crate::transport::retry::Limit;
+use crate::transport::retry::{Effect, Limit};
 
 /// Name of the response header that carries the revision at which the range is read.
 const REVISION_HEADER: &str = "mokv-revision";
@@ -33,6 +33,20 @@ impl Client {
     /// Returns an [`Error`] if the request fails.
     pub fn list(&self, range: KeyRange) -> ListBuilder {
         ListBuilder { client: self.clone(), request: range.to_list() }
+    }
+
+    /// Returns one page of the keys and folders directly under a prefix, like a directory listing.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the request fails.
+    pub async fn browse(&self, request: &BrowseRequest) -> Result<BrowseResponse, Error> {
+        let answer =
+            self.ask(
+                Effect::Harmless,
+                |attempt| async move { attempt.kv().browse(attempt.request(request.clone())).await },
+            );
+        answer.await
     }
 }
 

@@ -38,7 +38,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
         ],
     ),
     ("mokv-server/src/rpc", &["web", "etcd", "inspect", "kv", "metrics", "call", "port"]),
-    ("mokv-server/src/store", &["read", "access", "history", "map", "record"]),
+    ("mokv-server/src/store", &["read", "versions", "access", "history", "map", "record"]),
 ];
 
 /// A module or an item, written like a file path without the extension, such as `mokv-server/src/store/txn`.

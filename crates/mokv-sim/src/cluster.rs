@@ -13,7 +13,8 @@ use std::time::Duration;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::cluster::{
-    AddMemberRequest, LeaveRequest, PromoteMemberRequest, RemoveMemberRequest, StatusRequest, TransferLeaderRequest,
+    AddMemberRequest, LeaveRequest, PromoteMemberRequest, RemoveMemberRequest, SetPrefixRequest, StatusRequest,
+    TransferLeaderRequest,
 };
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_server::backup::revive;
@@ -657,6 +658,15 @@ impl Cluster {
     pub async fn transfer(&self) -> Result<(), Status> {
         self.change(|mut operator| async move {
             operator.transfer_leader(with_timeout(TransferLeaderRequest { member: String::new() })).await.map(drop)
+        })
+        .await
+    }
+
+    /// Makes `prefix` keep `count` versions of each key.
+    pub async fn keep_versions(&self, prefix: &'static str, count: u32) -> Result<(), Status> {
+        self.change(|mut operator| async move {
+            let rule = SetPrefixRequest { prefix: prefix.into(), keep_versions: Some(count), ..Default::default() };
+            operator.set_prefix(with_timeout(rule)).await.map(drop)
         })
         .await
     }

@@ -4,6 +4,7 @@
 //! - Entries with the same term and index are identical (log matching).
 //! - All nodes apply the same entry at each index.
 //! - A node's state hash at each index matches a reference store, including after log replay or a snapshot install.
+//! - Each kept version is a change that was committed, and the newest ones are all there.
 //! - Granted votes and acknowledged entries would survive an immediate power failure.
 //! - A restarted node still has the entries that it acknowledged, unless a later leader may have truncated them.
 //! - No node applies an entry above the mark of its term's leader, or above the mark of a node that holds a read lease.
@@ -462,7 +463,11 @@ impl Observer {
         let Ok(entry) = entry_from_proto(encoded) else {
             return self.trace.violate(format_args!("entry {term}.{index} can't be decoded"));
         };
-        for write in state.reference.apply(&entry, hash) {
+        let writes = state.reference.apply(&entry, hash);
+        if let Err(wrong) = state.reference.check_versions(&writes) {
+            self.trace.violate(wrong);
+        }
+        for write in writes {
             match write.ended {
                 None => self.recorder.commit(write.revision, write.changes, write.request),
                 Some(leases) => self.recorder.expiry(write.revision, write.changes, leases),
@@ -512,6 +517,27 @@ impl Reference {
         }
     }
 
+    /// Checks the kept versions of the keys that `writes` changed against the full history.
+    fn check_versions(&self, writes: &[Write]) -> Result<(), String> {
+        let changes = writes.iter().flat_map(|write| &write.changes);
+        for key in changes.map(|(Change::Put { key, .. } | Change::Delete { key })| key) {
+            let kept = self.store.versions(key.as_bytes());
+            // A key without versions is fine, because the rule may have come later in the same entry.
+            let Some(oldest) = kept.versions.last() else { continue };
+            let range = KeyRange::key(key.clone());
+            let whole = ChunkLimit { entries_max: usize::MAX, bytes_max: usize::MAX };
+            let Ok(found) = self.store.changes(Cursor::after(oldest.revision - 1), &range, whole) else { continue };
+            let committed: BTreeMap<_, _> =
+                found.changes.into_iter().map(|one| (one.revision, one.new.map(|new| new.value))).collect();
+            let versions =
+                kept.versions.iter().rev().map(|one| (one.revision, (!one.is_deletion()).then(|| one.value.clone())));
+            if kept.versions.len() > kept.keep as usize || !versions.eq(committed) {
+                return Err(format!("the versions of {key} differ from its committed changes: {kept:?}"));
+            }
+        }
+        Ok(())
+    }
+
     fn next(&self) -> u64 {
         self.applied.last_key_value().map_or(0, |(index, _)| index + 1)
     }
@@ -532,7 +558,8 @@ impl Reference {
                 let (cluster_time, commands) = batch.decode().expect("an applied batch should decode");
                 let before = self.store.revision();
                 let leases: BTreeSet<u64> = self.store.leases().iter().map(|lease| lease.id).collect();
-                let outcomes = self.store.apply(at, cluster_time, &commands).expect("committed commands should apply");
+                let outcomes = self.store.apply_timed(at, cluster_time, batch.wall_time_ms(), &commands);
+                let outcomes = outcomes.expect("committed commands should apply");
                 // Installing a backup resets the history, and no client writes meanwhile.
                 let installs = commands.iter().any(|command| matches!(command.op, Some(Op::Install(_))));
                 let mut changes = if installs { BTreeMap::new() } else { self.changes_after(before) };
@@ -589,6 +616,7 @@ fn revision_of(outcome: &Outcome) -> Option<u64> {
         | OutcomeResult::Install(_)
         | OutcomeResult::RaiseLevel(_)
         | OutcomeResult::PrefixFull(_)
+        | OutcomeResult::PurgeVersions(_)
         | OutcomeResult::Rejected(_) => None,
     }
 }

@@ -174,6 +174,8 @@ pub struct Plan {
     pub auth: bool,
     /// Whether continuous backup is enabled.
     pub backup: bool,
+    /// Number of versions that the clients' keys begin to keep during the run, or 0 for none.
+    pub keep_versions: u32,
     /// The client workload.
     pub load: Load,
 }
@@ -252,6 +254,7 @@ impl Plan {
             history_bytes: one_of(rng, &[2 << 10, 16 << 10, 64 << 20, 64 << 20]),
             auth: false,
             backup: false,
+            keep_versions: 0,
         };
         if plan.memory_quota.is_some() || plan.faults.contains(&Fault::FullDisk) {
             // Use sessions and kill nodes frequently, so that clients retry their writes. This tests a tricky case: the
@@ -270,6 +273,7 @@ impl Plan {
             plan.faults.push(Fault::Refuse);
         }
         plan.backup = rng.random_bool(0.2) || BACKUP_SEEDS.contains(&seed);
+        plan.keep_versions = one_of(rng, &[0, 0, 1, 3, 20]);
         plan
     }
 
@@ -312,6 +316,7 @@ impl Plan {
             history_bytes: 64 << 20,
             auth: false,
             backup: false,
+            keep_versions: 0,
             load: Load {
                 clients: 5,
                 per_session: 1,

@@ -151,7 +151,17 @@ async fn safety(world: &World) {
         tokio::join!(end, nemesis.run(stopped.clone()));
         nemesis.relent().await;
     };
-    tokio::join!(forming, faults);
+    let keeping = async {
+        let count = world.cluster.plan().keep_versions;
+        while count > 0 && !*stopped.borrow() {
+            // Wait first, so that some keys are older than the rule.
+            sleep(10 * POLL).await;
+            if world.cluster.keep_versions("key-", count).await.is_ok() {
+                return world.trace.count("versions kept");
+            }
+        }
+    };
+    tokio::join!(forming, faults, keeping);
     // Wait for all clients to finish their last call.
     while clients.changed().await.is_ok() {}
 }

@@ -487,7 +487,9 @@ fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io
             break;
         }
         let at = Position { term: entry.log_id.leader_id.term, index };
-        store.apply(at, cluster_time, std::slice::from_ref(command)).map_err(io::Error::other)?;
+        store
+            .apply_timed(at, cluster_time, batch.wall_time_ms(), std::slice::from_ref(command))
+            .map_err(io::Error::other)?;
     }
     Ok(())
 }
@@ -521,7 +523,7 @@ impl Loading {
             match (block, &mut self.loader) {
                 (Block::Head(head), loader) => {
                     self.cluster_id.clone_from(&head.cluster_id);
-                    self.memory_bytes += head.keys.saturating_mul(KEY_OVERHEAD_BYTES);
+                    self.memory_bytes += head.keys.saturating_add(head.versions).saturating_mul(KEY_OVERHEAD_BYTES);
                     *loader = Some(Loader::new(*head).map_err(|error| error.to_string())?);
                 }
                 (block, Some(loader)) => push_block(loader, block).map_err(|error| error.to_string())?,

@@ -141,6 +141,13 @@ impl PartWriter {
                         self.pack(more.transpose()?.flatten())?;
                     }
                 }
+                Block::Versions(versions) => {
+                    for version in versions {
+                        let more =
+                            self.encoder.as_mut().map(|encoder| encoder.version(&version?).map_err(CopyError::from));
+                        self.pack(more.transpose()?.flatten())?;
+                    }
+                }
                 Block::Pairs(pairs) => {
                     for pair in pairs {
                         let more = self.encoder.as_mut().map(|encoder| encoder.pair(&pair?).map_err(CopyError::from));

@@ -27,7 +27,7 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Asker, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
-use crate::store::features::INSTALL;
+use crate::store::features::{INSTALL, KEPT_VERSIONS};
 use crate::store::{ChunkLimit, ClusterTime, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store};
 use crate::types::error::RequestError;
 
@@ -198,6 +198,9 @@ impl Installing<'_> {
         if rules.mode() == Mode::On {
             self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
         }
+        if rules.keeps_versions() && self.node.store().feature_level() < KEPT_VERSIONS {
+            return Err(ReviveError::Interrupted("the backup has kept versions: upgrade all members to this release"));
+        }
         self.node.explain_restore(RESTORING.into());
         advance(self.node, Restore::UnderWay).await?;
         let checkpoint = copy.checkpoint().ok_or(ReviveError::Interrupted("the backup is empty"))?;
@@ -207,6 +210,9 @@ impl Installing<'_> {
             self.step(Step::Items(InstallItems { leases: leases.to_vec(), ..InstallItems::default() })).await?;
         }
         let sessions: Vec<internal::Session> = checkpoint.sessions().collect();
+        while let Some(versions) = checkpoint.next_versions(GROUP) {
+            self.step(Step::Items(InstallItems { versions, ..InstallItems::default() })).await?;
+        }
         drop(checkpoint);
         self.install_sessions(sessions).await?;
         self.install_pairs(copy).await?;
@@ -242,6 +248,13 @@ impl Installing<'_> {
     /// Moves the key-value pairs from `copy` into the cluster. Each batch is deleted from `copy` afterwards, to save
     /// memory.
     async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
+        let apply = |command: Command| {
+            let at = copy.stats().applied.map(|applied| Position { index: applied.index + 1, ..applied });
+            let command = Command { access_version: copy.access().version(), ..command };
+            drop(at.map(|at| copy.apply(at, ClusterTime::default(), &[command]).expect("a command of this release")));
+        };
+        // Remove the copy's rules. That frees its versions, and the deletes below add none.
+        apply(command::set_access(copy.access().version(), internal::Access::default()));
         let now_ms = copy.cluster_time().as_millis();
         let with_time_left = |pair: internal::Pair| match pair.deadline_ms {
             0 => pair,
@@ -251,11 +264,8 @@ impl Installing<'_> {
             let chunk = copy.pin().scan(&KeyRange::all(), GROUP);
             let pairs = chunk.pairs.into_iter().map(|pair| with_time_left(pair.into())).collect();
             self.step(Step::Items(InstallItems { pairs, ..InstallItems::default() })).await?;
-            let (Some(end), Some(applied)) = (chunk.next, copy.stats().applied) else { return Ok(()) };
-            let delete = command::of(Op::DeleteRange(DeleteRange { end, ..DeleteRange::default() }));
-            let delete = Command { access_version: copy.access().version(), ..delete };
-            let at = Position { index: applied.index + 1, ..applied };
-            copy.apply(at, ClusterTime::default(), &[delete]).expect("this release knows its own commands");
+            let Some(end) = chunk.next else { return Ok(()) };
+            apply(command::of(Op::DeleteRange(DeleteRange { end, ..DeleteRange::default() })));
         }
     }
 

@@ -1,7 +1,9 @@
-//! Records the user and keys of each write in the audit log, if `audit-writes` is set.
+//! Records the user, address, keys and revision of each write in the audit log, if `audit-writes` is set.
+
+use std::net::SocketAddr;
 
 use bytes::Bytes;
-use mokv_proto::internal::Txn;
+use mokv_proto::internal::{Txn, TxnOutcome, txn_result};
 
 use super::Node;
 use crate::store::KeyRange;
@@ -16,6 +18,19 @@ pub(super) struct AuditedWrite<'a> {
     /// How many of `keys` belong to the first branch of a transaction. The others belong to the second.
     then_keys: usize,
     result: &'static str,
+    address: String,
+    /// The revision that the write created. `None` if it changed nothing or its outcome is unknown.
+    revision: Option<u64>,
+}
+
+impl Node {
+    /// Adds the client's address to `command` if writes are audited. The leader needs it for the audit record.
+    pub(crate) fn with_address(&self, command: Command, address: Option<SocketAddr>) -> Command {
+        match address.filter(|_| self.options().audits_writes) {
+            Some(address) => Command { address: address.to_string(), ..command },
+            None => command,
+        }
+    }
 }
 
 impl<'a> AuditedWrite<'a> {
@@ -31,10 +46,11 @@ impl<'a> AuditedWrite<'a> {
                 then_keys = Needs::of_command(&command::of(Op::Txn(then))).write.len();
             }
         }
-        Self { asker, keys, then_keys, result: "unknown" }
+        Self { asker, keys, then_keys, result: "unknown", address: command.address.clone(), revision: None }
     }
 
     pub(super) fn end(mut self, outcome: &Outcome) {
+        self.revision = created_revision(outcome);
         self.result = match &outcome.result {
             Some(OutcomeResult::Rejected(_) | OutcomeResult::PrefixFull(_)) => "refused",
             Some(OutcomeResult::Set(set)) if set.unmet => "refused",
@@ -58,11 +74,34 @@ impl<'a> AuditedWrite<'a> {
 
 impl Drop for AuditedWrite<'_> {
     fn drop(&mut self) {
-        let Self { asker, keys, result, .. } = self;
+        let Self { asker, keys, result, address, revision, .. } = self;
         if !keys.is_empty() {
-            tracing::info!(target: AUDIT, user = %asker, call = "write", result, detail = keys.join(", "));
+            tracing::info!(target: AUDIT, user = %asker, address, call = "write", result, revision, detail = keys.join(", "));
         }
     }
+}
+
+/// Returns the revision that a write created. A write that changes nothing reports the revision of another write.
+fn created_revision(outcome: &Outcome) -> Option<u64> {
+    match outcome.result.as_ref()? {
+        OutcomeResult::Set(set) => (!set.unmet).then_some(set.revision),
+        OutcomeResult::Delete(delete) => (delete.existed && !delete.unmet).then_some(delete.revision),
+        OutcomeResult::DeleteRange(range) => (range.deleted > 0).then_some(range.revision),
+        OutcomeResult::Increment(increment) => Some(increment.revision),
+        OutcomeResult::RevokeLease(revoke) => (revoke.deleted > 0).then_some(revoke.revision),
+        OutcomeResult::Txn(txn) => changes_keys(txn).then_some(txn.revision),
+        _ => None,
+    }
+}
+
+fn changes_keys(txn: &TxnOutcome) -> bool {
+    txn.results.iter().any(|result| match &result.result {
+        Some(txn_result::Result::Set(set)) => !set.unmet,
+        Some(txn_result::Result::Delete(delete)) => delete.existed && !delete.unmet,
+        Some(txn_result::Result::DeleteRange(range)) => range.deleted > 0,
+        Some(txn_result::Result::Txn(nested)) => changes_keys(nested),
+        Some(txn_result::Result::Get(_) | txn_result::Result::Scan(_)) | None => false,
+    })
 }
 
 /// Lists a lease and its keys for the audit log. A long list is cut off, and ends with the number of omitted keys.

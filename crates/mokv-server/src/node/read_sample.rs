@@ -38,6 +38,11 @@ impl ReadSample {
         noted.push_back((now, Bytes::copy_from_slice(key)));
     }
 
+    /// Returns the number of reads since the node started.
+    pub fn total(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
+    }
+
     /// Returns the sampled keys, and the number of reads per second that each sample represents.
     pub fn rates(&self) -> (Vec<Bytes>, f64) {
         let now = Instant::now();

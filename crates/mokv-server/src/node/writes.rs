@@ -45,33 +45,25 @@ impl Node {
     pub async fn write_all(
         &self,
         asker: &Asker,
-        mut commands: Vec<Command>,
+        commands: Vec<Command>,
         deadline: Instant,
     ) -> Vec<Result<Outcome, RequestError>> {
         // Batch the commands only if all of them are cheap and pass the leader's checks. Otherwise, submit them
         // separately so that one rejection does not fail the rest.
         let is_cheap = |command: &Command| self.store().cost(command).is_ok_and(|cost| cost.work() <= CHEAP_VISITS_MAX);
-        let is_taken = self.inner.raft.is_leader()
-            && self.refusal().is_none()
-            && commands.iter().all(is_cheap)
-            && commands.iter_mut().all(|command| match self.complete(asker, command) {
-                Ok(Some(complete)) => {
-                    *command = complete;
-                    true
-                }
-                Ok(None) => true,
-                Err(_) => false,
-            });
+        let is_taken = self.inner.raft.is_leader() && self.refusal().is_none() && commands.iter().all(is_cheap);
+        let complete = |command| self.complete(asker, command).ok();
+        let completed = is_taken.then(|| commands.iter().map(complete).collect::<Option<Vec<_>>>()).flatten();
         let one = |failed, command: &Command| self.write_after(failed, asker, command.clone(), deadline);
         let side_by_side =
             |failed: Option<ForwardFailure>| join_all(commands.iter().map(move |command| one(failed.clone(), command)));
-        if !is_taken {
-            return side_by_side(None).await;
-        }
+        let Some(completed) = completed else { return side_by_side(None).await };
+        let group =
+            Group::new(completed.iter().zip(&commands).map(|(complete, given)| complete.as_ref().unwrap_or(given)));
         let began = Instant::now();
         traces::event("proposed");
         let audited: Vec<_> = commands.iter().map(|command| AuditedWrite::begin(self, asker, command)).collect();
-        let proposed = timeout_at(deadline, self.propose(Group::new(&commands))).await;
+        let proposed = timeout_at(deadline, self.propose(group)).await;
         if matches!(proposed, Ok(Ok(_))) {
             traces::event("committed and applied");
         }
@@ -183,6 +175,7 @@ impl Node {
     /// Authorizes a command and returns a copy with these fields filled in:
     /// - The version of the access rules that authorized the command.
     /// - The ID and owner of a new session or lease.
+    /// - The user, if the command may change a key whose versions are kept.
     ///
     /// Returns `None` if there is nothing to fill in. IDs are large random numbers, so that they don't collide after a
     /// restore or across clusters.
@@ -192,6 +185,7 @@ impl Node {
         let has = |level| self.inner.store.feature_level() >= level;
         let draw = || self.inner.tasks.rng().random_range(1..=ID_MAX);
         let owner = || if has(PERMISSIONS) { asker.as_owner() } else { String::new() };
+        let user = if self.adds_versions(asker, command) { asker.to_string() } else { String::new() };
         let op = match &command.op {
             Some(Op::GrantLease(grant)) => {
                 let lease_id = if grant.lease_id == 0 { draw() } else { grant.lease_id };
@@ -201,10 +195,21 @@ impl Node {
                 let client_id = if open.client_id == 0 && has(CHOSEN_SESSION_IDS) { draw() } else { open.client_id };
                 Some(Op::OpenSession(OpenSession { client_id, owner: owner() }))
             }
-            _ if access_version == command.access_version => return Ok(None),
+            _ if access_version == command.access_version && user == command.user && command.address.is_empty() => {
+                return Ok(None);
+            }
             other => other.clone(),
         };
-        Ok(Some(Command { id: command.id, op, access_version }))
+        Ok(Some(Command { id: command.id, op, access_version, user, address: String::new() }))
+    }
+
+    /// Returns whether a command of an identified client may add kept versions.
+    fn adds_versions(&self, asker: &Asker, command: &Command) -> bool {
+        if !self.store().keeps_versions() || *asker == Asker::Plain {
+            return false;
+        }
+        let Needs { write, ended_leases, .. } = Needs::of_command(command);
+        !ended_leases.is_empty() || write.iter().any(|keys| self.store().keeps_versions_in(keys))
     }
 
     /// Returns an error if the leader must currently reject writes that would grow the store.
@@ -285,7 +290,7 @@ fn accepted(outcome: Outcome) -> Result<Outcome, RequestError> {
             };
             Err(RequestError::PrefixFull(format!(
                 "the prefix {:?} is full: the write would exceed its limit of {limit}. Delete keys under it, or raise \
-                 the limit with `mokv prefix set`",
+                 the limit with `mokv prefix set`. Kept versions count too: `mokv prefix list` shows their size",
                 String::from_utf8_lossy(&prefix)
             )))
         }

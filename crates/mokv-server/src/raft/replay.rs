@@ -26,8 +26,8 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// A log entry that is ready to be applied.
 enum Decoded {
-    /// An entry with decoded commands.
-    Commands(Position, ClusterTime, Vec<Command>),
+    /// An entry's position, cluster time, wall-clock time and decoded commands.
+    Commands(Position, ClusterTime, u64, Vec<Command>),
     /// A blank entry or a membership change.
     Other(Entry),
 }
@@ -37,12 +37,14 @@ impl Decoded {
         let EntryPayload::Normal(batch) = entry.payload else { return Ok(Self::Other(entry)) };
         let damaged = |error| io::Error::other(format!("cannot decode log entry {}: {error}", entry.log_id.index));
         let (cluster_time, commands) = batch.decode().map_err(damaged)?;
-        Ok(Self::Commands(position(&entry.log_id), cluster_time, commands))
+        Ok(Self::Commands(position(&entry.log_id), cluster_time, batch.wall_time_ms(), commands))
     }
 
     fn apply_to(self, store: &Store) -> io::Result<()> {
         match self {
-            Self::Commands(at, time, commands) => store.apply(at, time, &commands).map(drop).map_err(io::Error::other),
+            Self::Commands(at, time, wall_time_ms, commands) => {
+                store.apply_timed(at, time, wall_time_ms, &commands).map(drop).map_err(io::Error::other)
+            }
             Self::Other(entry) => apply_entry(store, &entry, true).map(drop),
         }
     }

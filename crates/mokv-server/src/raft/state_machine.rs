@@ -133,7 +133,7 @@ pub(crate) fn apply_entry(store: &Store, entry: &Entry, is_follower: bool) -> io
             if mutant!(FollowersReorder) && is_follower {
                 commands.rotate_right(1);
             }
-            return store.apply(at, cluster_time, &commands).map_err(io::Error::other);
+            return store.apply_timed(at, cluster_time, batch.wall_time_ms(), &commands).map_err(io::Error::other);
         }
     }
     Ok(Vec::new())

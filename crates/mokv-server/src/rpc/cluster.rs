@@ -11,9 +11,10 @@ use futures_util::stream::{self, BoxStream};
 use mokv_proto::cluster::cluster_server::Cluster;
 use mokv_proto::cluster::{
     self as proto, AddMemberRequest, AddMemberResponse, LeaveRequest, LeaveResponse, ListMembersRequest,
-    ListMembersResponse, PromoteMemberRequest, PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse,
-    RemovePrefixRequest, RemovePrefixResponse, SaveSnapshotRequest, SaveSnapshotResponse, SetPrefixRequest,
-    SetPrefixResponse, StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
+    ListMembersResponse, PromoteMemberRequest, PromoteMemberResponse, PurgeVersionsRequest, PurgeVersionsResponse,
+    RemoveMemberRequest, RemoveMemberResponse, RemovePrefixRequest, RemovePrefixResponse, SaveSnapshotRequest,
+    SaveSnapshotResponse, SetPrefixRequest, SetPrefixResponse, StatusRequest, StatusResponse, TransferLeaderRequest,
+    TransferLeaderResponse,
 };
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -31,6 +32,8 @@ use crate::node::status::NodeStatus;
 use crate::node::{Node, Readiness};
 use crate::raft::snapshot::{SnapshotError, SnapshotStream};
 use crate::store::access::{Rules, RulesError};
+use crate::store::command::{self, OutcomeResult};
+use crate::store::features::{KEPT_VERSIONS, TENANT_LIMITS};
 use crate::types::error::RequestError;
 
 /// Maximum timeout that a client can set for a membership change. The limit is high because a new member must first
@@ -46,6 +49,10 @@ const NAME_BYTES_MAX: usize = 260;
 
 /// A member is considered unreachable if it has not responded for this many milliseconds.
 const HEARD_WITHIN_MS: u64 = 5_000;
+
+/// The feature levels that the rules of prefixes need, each with its name for error messages.
+const LIMITS: (u32, &str) = (TENANT_LIMITS, "prefix limits");
+const VERSIONS: (u32, &str) = (KEPT_VERSIONS, "kept versions");
 
 /// Implementation of the `Cluster` gRPC service.
 pub(super) struct ClusterService {
@@ -69,10 +76,12 @@ impl ClusterService {
     async fn change_prefixes<T>(
         &self,
         request: &Request<T>,
+        (level, feature): (u32, &str),
         edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
     ) -> Result<(), Status> {
         let deadline = deadline::of_call(request.metadata(), self.node.limits().request_timeout);
-        self.node.change_prefixes(&asker_of(request.extensions()), edit, deadline).await.map_err(failed)
+        self.node.require_level(level, feature, deadline).await.map_err(failed)?;
+        self.node.change_rules(&asker_of(request.extensions()), edit, deadline).await.map_err(failed)
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Instant {
@@ -159,8 +168,10 @@ impl Cluster for ClusterService {
     }
 
     async fn set_prefix(&self, request: Request<SetPrefixRequest>) -> Result<Response<SetPrefixResponse>, Status> {
-        let SetPrefixRequest { prefix, max_keys, max_bytes } = request.get_ref();
-        self.change_prefixes(&request, |rules| rules.set_prefix(prefix, *max_keys, *max_bytes)).await?;
+        let SetPrefixRequest { prefix, max_keys, max_bytes, keep_versions } = request.get_ref();
+        let feature = if keep_versions.is_some_and(|keep| keep > 0) { VERSIONS } else { LIMITS };
+        let edit = |rules: &mut Rules| rules.set_prefix(prefix, *max_keys, *max_bytes, *keep_versions);
+        self.change_prefixes(&request, feature, edit).await?;
         Ok(Response::new(SetPrefixResponse {}))
     }
 
@@ -168,8 +179,27 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RemovePrefixRequest>,
     ) -> Result<Response<RemovePrefixResponse>, Status> {
-        self.change_prefixes(&request, |rules| rules.remove_prefix(&request.get_ref().prefix)).await?;
+        self.change_prefixes(&request, LIMITS, |rules| rules.remove_prefix(&request.get_ref().prefix)).await?;
         Ok(Response::new(RemovePrefixResponse {}))
+    }
+
+    async fn purge_versions(
+        &self,
+        request: Request<PurgeVersionsRequest>,
+    ) -> Result<Response<PurgeVersionsResponse>, Status> {
+        let deadline = deadline::of_call(request.metadata(), self.node.limits().request_timeout);
+        let (asker, key) = (asker_of(request.extensions()), request.into_inner().key);
+        let key_bytes_max = self.node.limits().key_bytes_max;
+        if key.is_empty() || key.len() > key_bytes_max {
+            return Err(status::invalid("key", format!("a key must have 1 to {key_bytes_max} bytes")));
+        }
+        self.node.require_level(VERSIONS.0, VERSIONS.1, deadline).await.map_err(failed)?;
+        match self.node.write(&asker, command::purge_versions(key), deadline).await.map_err(failed)?.result {
+            Some(OutcomeResult::PurgeVersions(done)) => {
+                Ok(Response::new(PurgeVersionsResponse { purged: done.purged }))
+            }
+            _ => Err(status::internal("the result type does not match the operation")),
+        }
     }
 
     type SaveSnapshotStream = BoxStream<'static, Result<SaveSnapshotResponse, Status>>;

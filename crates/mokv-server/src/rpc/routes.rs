@@ -224,10 +224,12 @@ routes! {
     "/mokv.cluster.v1.Cluster/SaveSnapshot": Backup, only => Cluster::save_snapshot(cluster) => stream;
     "/mokv.cluster.v1.Cluster/SetPrefix": Rules, only => Cluster::set_prefix(cluster) => one;
     "/mokv.cluster.v1.Cluster/RemovePrefix": Rules, only => Cluster::remove_prefix(cluster) => one;
+    "/mokv.cluster.v1.Cluster/PurgeVersions": Small, only => Cluster::purge_versions(cluster) => one;
     "/mokv.inspect.v1.Inspect/ListLocks": Report(6), only => Inspect::list_locks(inspect) => one;
     "/mokv.inspect.v1.Inspect/Diagnose": Report(1), only => Inspect::diagnose(inspect) => one;
     "/mokv.inspect.v1.Inspect/GetUsage": Report(6), only => Inspect::get_usage(inspect) => one;
     "/mokv.inspect.v1.Inspect/ListPrefixes": Report(1), only => Inspect::list_prefixes(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ListVersions": Small, only => Inspect::list_versions(inspect) => one;
     "/mokv.inspect.v1.Inspect/GetBackup": Report(1), only => Inspect::get_backup(inspect) => one;
     "/mokv.inspect.v1.Inspect/TryBackup": Backup, only => Inspect::try_backup(inspect) => one;
     "/mokv.inspect.v1.Inspect/ReadPast": Backup, only => Inspect::read_past(inspect) => stream;

@@ -169,7 +169,7 @@ pub fn of(op: Op) -> Command {
 
 /// Creates a command with an optional request ID. A command that has an ID is safe to retry.
 pub fn with_id(id: Option<RequestId>, op: Op) -> Command {
-    Command { id, op: Some(op), access_version: 0 }
+    Command { id, op: Some(op), ..Command::default() }
 }
 
 /// Creates a command that sets `key` to `value`.
@@ -228,6 +228,11 @@ pub fn raise_level(level: u32) -> Command {
 /// Creates a command that compacts the history before `revision`.
 pub fn compact(revision: u64) -> Command {
     of(Op::Compact(internal::Compact { revision }))
+}
+
+/// Creates a command that makes the earlier values of `key` unreadable.
+pub fn purge_versions(key: impl Into<Bytes>) -> Command {
+    of(Op::PurgeVersions(internal::PurgeVersions { key: key.into() }))
 }
 
 /// Creates a command that advances a new, empty store to revision 1.

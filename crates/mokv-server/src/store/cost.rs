@@ -11,6 +11,7 @@ use super::pairs::Pairs;
 use super::record::memory::outcome_pair_bytes;
 use super::scan::KeyRange;
 use super::txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
+use super::versions::{DELETED_BYTES_MAX, DELETED_KEYS_MAX};
 
 /// Maximum number of keys that one command may visit. Visiting them takes about 5 ms.
 pub const VISITS_MAX: u64 = 100_000;
@@ -23,6 +24,9 @@ const BYTES_PER_VISIT: u64 = 512;
 
 /// Writing a key costs as much as visiting this many.
 const VISITS_PER_WRITE: u64 = 8;
+
+/// Keeping a version costs as much as visiting this many keys.
+const VISITS_PER_VERSION: u64 = 40;
 
 /// Copying a pair into a result and sending it to another node costs as much as visiting this many keys.
 const VISITS_PER_RESULT: u64 = 4;
@@ -40,6 +44,8 @@ pub struct Cost {
     pub visits: u64,
     /// The pairs in the command's result.
     pub result: Size,
+    /// The further work of keeping versions. It does not count towards [`VISITS_MAX`], because deletes must succeed.
+    pub version_visits: u64,
 }
 
 impl Cost {
@@ -50,7 +56,7 @@ impl Cost {
 
     /// Returns the work of applying the command and delivering its result. The unit is the work of visiting one key.
     pub fn work(&self) -> u64 {
-        self.visits + VISITS_PER_RESULT * self.result.keys
+        self.visits + self.version_visits + VISITS_PER_RESULT * self.result.keys
     }
 
     fn add(&mut self, other: Self) {
@@ -59,11 +65,12 @@ impl Cost {
     }
 
     fn of_visits(visits: u64) -> Self {
-        Self { visits, result: Size::default() }
+        Self { visits, ..Self::default() }
     }
 }
 
-/// Returns whether the cost of `op` depends on the stored data. If not, the cost is negligible.
+/// Returns whether the cost of `op` depends on the stored data. If not, the cost is negligible unless
+/// versions are kept.
 pub(super) fn varies(op: &Op) -> bool {
     match op {
         Op::Set(set) => set.return_previous || set.keep_value,
@@ -77,6 +84,58 @@ pub(super) fn varies(op: &Op) -> bool {
 impl Pairs {
     /// Estimates the cost of `op`. Fails if the command must not be proposed.
     pub(super) fn cost(&self, op: &Op) -> Result<Cost, Rejection> {
+        let mut changed = Size::default();
+        match op {
+            _ if !self.prefixes.keeps_versions() => {}
+            Op::Set(set) => changed = self.kept_key(&set.key),
+            Op::Delete(delete) => changed = self.kept_key(&delete.key),
+            Op::Increment(increment) => changed = self.kept_key(&increment.key),
+            Op::DeleteRange(range) => changed = self.kept_range(range),
+            Op::Txn(txn) => changed = self.kept_in_txn(txn),
+            Op::RevokeLease(revoke) => {
+                changed.keys = self.leases.get(revoke.lease_id).map_or(0, |lease| lease.keys as u64)
+            }
+            _ => {}
+        }
+        let version_visits = changed.keys.min(DELETED_KEYS_MAX as u64) * VISITS_PER_VERSION
+            + changed.bytes().min(DELETED_BYTES_MAX) / BYTES_PER_VISIT;
+        Ok(Cost { version_visits, ..self.cost_without_versions(op)? })
+    }
+
+    /// Returns the size of `key` and its current value if its versions are kept, and zero otherwise.
+    fn kept_key(&self, key: &[u8]) -> Size {
+        match self.prefixes.versions_to_keep(key) {
+            0 => Size::default(),
+            _ => Size::of_pair(key, self.get(key).map_or(0, |current| current.value().len())),
+        }
+    }
+
+    /// Returns the size of the pairs in `range` whose deletions would be recorded as versions.
+    fn kept_range(&self, range: &internal::DeleteRange) -> Size {
+        let mut size = Size::default();
+        for kept in self.prefixes.kept_within(&KeyRange::of_bounds(&range.start, &range.end)) {
+            if size.keys < DELETED_KEYS_MAX as u64 {
+                size += self.measure(&kept, DELETED_KEYS_MAX as u64);
+            }
+        }
+        size
+    }
+
+    fn kept_in_txn(&self, txn: &Txn) -> Size {
+        let mut size = Size::default();
+        for op in txn.then.iter().chain(&txn.otherwise) {
+            size += match &op.op {
+                Some(txn_op::Op::Set(set)) => self.kept_key(&set.key),
+                Some(txn_op::Op::Delete(delete)) => self.kept_key(&delete.key),
+                Some(txn_op::Op::DeleteRange(range)) => self.kept_range(range),
+                Some(txn_op::Op::Txn(nested)) => self.kept_in_txn(nested),
+                Some(txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => Size::default(),
+            };
+        }
+        size
+    }
+
+    fn cost_without_versions(&self, op: &Op) -> Result<Cost, Rejection> {
         let mut estimate = Estimate { pairs: self, is_planned: true, measured: 0 };
         let cost = match op {
             Op::Txn(txn) => return self.cost_of_txn(txn),
@@ -86,7 +145,7 @@ impl Pairs {
             _ => Cost::default(),
         };
         match cost {
-            Cost { visits: ..=VISITS_MAX, result } if result.bytes() <= PLANNED_RESULT_BYTES_MAX as u64 => Ok(cost),
+            Cost { visits: ..=VISITS_MAX, result, .. } if result.bytes() <= PLANNED_RESULT_BYTES_MAX as u64 => Ok(cost),
             Cost { visits: ..=VISITS_MAX, .. } => Err(Rejection::AnswerTooLarge),
             _ => Err(Rejection::TooManyKeys),
         }
@@ -141,7 +200,7 @@ impl Estimate<'_> {
         }
         let (then, otherwise) = (self.branch(&txn.then), self.branch(&txn.otherwise));
         let larger = std::cmp::max_by_key(then, otherwise, Cost::result_bytes);
-        cost.add(Cost { visits: then.visits.max(otherwise.visits), result: larger.result });
+        cost.add(Cost { visits: then.visits.max(otherwise.visits), ..larger });
         cost
     }
 
@@ -178,7 +237,7 @@ impl Estimate<'_> {
 
     fn read(&self, key: &[u8], is_returned: bool) -> Cost {
         let record = if is_returned { self.pairs.get(key) } else { None };
-        Cost { visits: 1, result: record.map(Size::of_record).unwrap_or_default() }
+        Cost { result: record.map(Size::of_record).unwrap_or_default(), ..Cost::of_visits(1) }
     }
 
     fn set(&self, set: &internal::Set) -> Cost {
@@ -191,7 +250,7 @@ impl Estimate<'_> {
             return Cost::of_visits(VISITS_PER_WRITE);
         }
         let result = self.measure(&KeyRange::of_bounds(&range.start, &range.end), VISITS_MAX + 1);
-        Cost { visits: result.keys.max(1), result }
+        Cost { result, ..Cost::of_visits(result.keys.max(1)) }
     }
 
     /// `listed` is the number of pairs that earlier scans of the same branch return.
@@ -209,7 +268,7 @@ impl Estimate<'_> {
         }
         let is_counted = scan.count && result.keys == limit;
         let counted = if is_counted { self.measure(&range, u64::MAX).keys } else { 0 };
-        Cost { visits: result.keys.max(1) + counted / COUNTED_PER_VISIT, result }
+        Cost { result, ..Cost::of_visits(result.keys.max(1) + counted / COUNTED_PER_VISIT) }
     }
 }
 

@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -48,3 +48,6 @@ pub const TENANT_LIMITS: u32 = 9;
 
 /// Minimum feature level for confirmation rounds, read leases and early commit.
 pub const CONFIRMATION_ROUNDS: u32 = 10;
+
+/// Minimum feature level at which a prefix can keep versions, and at which they can be purged.
+pub const KEPT_VERSIONS: u32 = 11;

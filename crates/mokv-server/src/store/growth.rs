@@ -20,6 +20,8 @@ struct Changes<'a> {
     written: BTreeMap<&'a Bytes, usize>,
     /// The keys that it is certain to delete.
     deleted: KeySet,
+    /// The keys that it may write without changing their values. Each such write still adds a kept version.
+    touched: Vec<&'a Bytes>,
 }
 
 impl Pairs {
@@ -37,12 +39,23 @@ impl Pairs {
             Op::Txn(txn) => self.add_branch(txn, txn.planned, &mut changes),
             _ => {}
         }
+        for key in changes.touched.iter().filter(|key| self.prefixes.versions_to_keep(key) > 0) {
+            if let Some(current) = self.get(key) {
+                changes.written.entry(key).or_insert(current.value().len());
+            }
+        }
         let mut grown = BTreeMap::<&Bytes, (&Prefix, Size, Size)>::new();
         for (key, value_bytes) in &changes.written {
+            let (version_bytes, pushed_out_bytes) = match self.prefixes.versions_to_keep(key) {
+                0 => (0, 0),
+                keep => self.versions.growth(key, *value_bytes, self.get(key), keep),
+            };
             for prefix in self.prefixes.of_key(key) {
                 let (_, added, replaced) =
                     grown.entry(&prefix.rule.prefix).or_insert((prefix, Size::default(), Size::default()));
                 *added += Size::of_pair(key, *value_bytes);
+                added.value_bytes += version_bytes;
+                replaced.value_bytes += pushed_out_bytes;
                 *replaced +=
                     self.get(key).filter(|_| !changes.deleted.contains(key)).map(Size::of_record).unwrap_or_default();
             }
@@ -82,7 +95,9 @@ impl Pairs {
 
 impl<'a> Changes<'a> {
     fn set(&mut self, set: &'a internal::Set) {
-        if !set.keep_value {
+        if set.keep_value {
+            self.touched.push(&set.key);
+        } else {
             let longest = self.written.entry(&set.key).or_default();
             *longest = set.value.len().max(*longest);
         }

@@ -18,6 +18,7 @@
 //! - `H(13, compacted revision)`, unless the revision is 0.
 //! - `H(10, version, enforced, X(rules))` for the access rules, if any.
 //! - `H(11, lease_id, X(owner))` and `H(12, client_id, X(owner))` for each lease and session with an owner.
+//! - `H(14, sum)` if versions are kept, where `sum` adds up the pair term `H(1, ...)` of each version's record.
 //!
 //! For a cached outcome, `kind, a, b, c` are:
 //!
@@ -96,6 +97,12 @@ pub(super) fn pair(key: &[u8], value: &[u8], meta: &Meta) -> u128 {
         return pair;
     }
     pair.wrapping_add(digest([6, key_low, key_high, ends.lease_id, ends.deadline_ms]))
+}
+
+/// Returns the contribution of the kept versions, given the sum of the hashes of their records.
+pub(super) fn versions(sum: u128) -> u128 {
+    let [low, high] = halves(sum);
+    if sum == 0 { 0 } else { digest([14, low, high]) }
 }
 
 /// Returns a lease's contribution to the state hash.

@@ -44,6 +44,7 @@ impl State {
         items.leases.iter().all(|one| self.pairs.leases.add(&lease(one)).is_ok())
             && items.sessions.iter().all(|session| self.sessions.load(session.clone()).is_ok())
             && items.pairs.iter().all(|pair| self.pairs.append(record(pair)))
+            && items.versions.iter().all(|version| self.pairs.versions.load(version))
     }
 
     fn end_install(&mut self, end: &InstallEnd) -> bool {
@@ -52,6 +53,7 @@ impl State {
         {
             return false;
         }
+        self.pairs.versions.finish_loading();
         let ids: Vec<u64> = self.pairs.leases.iter().map(|lease| lease.id).collect();
         for id in ids {
             self.pairs.leases.renew(id, self.cluster_time);

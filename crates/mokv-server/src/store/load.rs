@@ -20,6 +20,7 @@ use super::record::pair_ref::PairRef;
 use super::sessions::Sessions;
 use super::settled::Settled;
 use super::starts::MemberStarts;
+use super::versions::Versions;
 
 /// Error returned when a snapshot is corrupt or incompatible. The store is left unchanged, so the caller can try
 /// another snapshot.
@@ -44,6 +45,10 @@ pub enum LoadError {
         /// The reason the session is invalid.
         problem: &'static str,
     },
+
+    /// The snapshot contains a kept version that cannot be decoded.
+    #[error("corrupt snapshot: a kept version is malformed")]
+    Version,
 
     /// A key is attached to a lease that is missing from the snapshot.
     #[error("corrupt snapshot: a key is attached to lease {lease_id}, which does not exist")]
@@ -78,8 +83,8 @@ pub enum LoadError {
     },
 }
 
-/// Loads a snapshot incrementally. Create the loader from the header, push all sessions and pairs, then call `finish`
-/// to verify the result.
+/// Loads a snapshot incrementally. Create the loader from the header, push all sessions, pairs and versions, then call
+/// `finish` to verify the result.
 pub struct Loader {
     applied: Position,
     membership: Bytes,
@@ -96,6 +101,7 @@ pub struct Loader {
     compacted: u64,
     last_changes: Option<internal::LastChanges>,
     pairs: RecordMapBuilder,
+    versions: Versions,
 }
 
 /// Consecutive pairs of a snapshot, converted to the store's format. Batches can be built in parallel.
@@ -160,6 +166,7 @@ impl Loader {
             compacted: head.compacted_revision,
             last_changes: head.last_changes,
             pairs: RecordMapBuilder::default(),
+            versions: Versions::default(),
         })
     }
 
@@ -201,6 +208,15 @@ impl Loader {
         Err(LoadError::KeyOrder { number: self.pairs.len() })
     }
 
+    /// Adds a kept version from the snapshot, copying its bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LoadError::Version`] if the version is malformed.
+    pub fn push_version(&mut self, version: &internal::Pair) -> Result<(), LoadError> {
+        self.versions.load(version).then_some(()).ok_or(LoadError::Version)
+    }
+
     /// Verifies the loaded data against the snapshot header and returns the complete state.
     ///
     /// # Errors
@@ -213,6 +229,8 @@ impl Loader {
         }
         let mut pairs = Pairs::from_records(self.pairs.finish(), self.revision, self.leases, self.deletions)
             .map_err(|lease_id| LoadError::UnknownLease { lease_id })?;
+        pairs.versions = self.versions;
+        pairs.versions.finish_loading();
         pairs.load_past(self.compacted, self.last_changes.as_ref());
         let Self { applied, membership, sessions, starts, access, cluster_time, feature_level, .. } = self;
         let found = Settled::new(Some(applied), &pairs, &sessions, &starts, &access, cluster_time, feature_level).hash;

@@ -44,6 +44,7 @@ mod starts;
 mod state;
 mod superseded;
 mod txn;
+mod versions;
 mod writes;
 
 #[cfg(test)]
@@ -76,6 +77,7 @@ pub use scan::{Chunk, ChunkLimit, KeyRange, Pair};
 pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, CACHED_BYTES_MAX, SESSIONS_MAX};
 pub use share::is_within_share;
 pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
+pub use versions::{KeptVersions, Version};
 pub use writes::EXPIRED_MAX;
 
 use crate::environment::runtime::Tasks;
@@ -83,7 +85,6 @@ use crate::store::command::{Command, Op, Outcome, Rejection};
 use crate::types::NodeId;
 use crate::types::Start;
 use access::{Access, KeySet};
-use attached_keys::AttachedKeys;
 use state::{State, garbage_bytes};
 use superseded::Collected;
 
@@ -211,6 +212,8 @@ struct Shared {
     access: watch::Sender<Arc<Access>>,
     /// Whether requests must be checked against the access rules.
     has_permissions: AtomicBool,
+    /// Whether any prefix keeps versions.
+    keeps_versions: AtomicBool,
     /// Progress of the restore, copied from the access rules because every request checks it.
     restore: AtomicI32,
     progress: watch::Sender<Progress>,
@@ -227,6 +230,7 @@ impl Store {
                 state: RwLock::new(State::new()),
                 access: watch::Sender::default(),
                 has_permissions: AtomicBool::new(false),
+                keeps_versions: AtomicBool::new(false),
                 restore: AtomicI32::default(),
                 progress: watch::Sender::default(),
                 tasks: OnceLock::new(),
@@ -246,18 +250,33 @@ impl Store {
         self.shared.tasks.get_or_init(|| tasks);
     }
 
+    /// Like [`Store::apply_timed`], for a log entry that has no wall-clock time.
+    ///
+    /// # Errors
+    ///
+    /// See [`Store::apply_timed`].
+    pub fn apply(
+        &self,
+        at: Position,
+        cluster_time: ClusterTime,
+        commands: &[Command],
+    ) -> Result<Vec<Outcome>, ApplyError> {
+        self.apply_timed(at, cluster_time, 0, commands)
+    }
+
     /// Applies the commands of one log entry in order. Entries must be applied exactly once, in log order. The store's
-    /// clock advances to `cluster_time`, but never moves backwards.
+    /// clock advances to `cluster_time`, but never moves backwards. Kept versions record the entry's `wall_time_ms`.
     ///
     /// Each command is atomic, but the entry as a whole is not. Readers may see a partially applied entry.
     ///
     /// # Errors
     ///
     /// Returns [`ApplyError::UnknownCommand`] if any command is unsupported. In that case, no command is applied.
-    pub fn apply(
+    pub fn apply_timed(
         &self,
         at: Position,
         cluster_time: ClusterTime,
+        wall_time_ms: u64,
         commands: &[Command],
     ) -> Result<Vec<Outcome>, ApplyError> {
         let known = known_commands(at, commands)?;
@@ -273,12 +292,12 @@ impl Store {
                 Op::Delete(delete) => Some(&delete.key[..]),
                 _ => None,
             }));
-            outcomes.extend(now.iter().map(|(command, op)| state.execute(command, op, at.term)));
+            outcomes.extend(now.iter().map(|(command, op)| state.execute(command, op, at.term, wall_time_ms)));
             if later.is_empty() {
                 state.settle(at);
-                let garbage = state.pairs.leases.take_discarded();
+                let (bytes, garbage) = state.take_discarded();
                 drop(state);
-                self.shared.free(garbage.iter().map(AttachedKeys::memory_bytes).sum(), garbage);
+                self.shared.free(bytes, garbage);
                 break;
             }
             rest = later;
@@ -338,6 +357,31 @@ impl Store {
         let stored = state.pairs.get(key).cloned();
         drop(state);
         Lookup { revision, record: stored.map(Record::from) }
+    }
+
+    /// Returns the kept versions of `key`.
+    pub fn versions(&self, key: &[u8]) -> KeptVersions {
+        let pairs = &self.shared.read().pairs;
+        let keep = pairs.prefixes.versions_to_keep(key);
+        KeptVersions { revision: pairs.revision(), keep, versions: pairs.versions.of_key(key) }
+    }
+
+    /// Returns whether any prefix keeps versions.
+    pub fn keeps_versions(&self) -> bool {
+        self.shared.keeps_versions.load(Ordering::Acquire)
+    }
+
+    /// Returns whether versions are kept of any key in `range`.
+    pub fn keeps_versions_in(&self, range: &KeyRange) -> bool {
+        let prefixes = &self.shared.read().pairs.prefixes;
+        range
+            .only_key()
+            .map_or_else(|| !prefixes.kept_within(range).is_empty(), |key| prefixes.versions_to_keep(key) > 0)
+    }
+
+    /// Returns the memory that the kept versions take. It is part of [`Store::data_bytes`].
+    pub fn version_bytes(&self) -> u64 {
+        self.shared.read().pairs.versions.totals().bytes as u64
     }
 
     /// Returns the highest cluster time that the store has applied.
@@ -418,13 +462,13 @@ impl Store {
     ///
     /// Fails if it would visit more than [`VISITS_MAX`] keys, or if its result would be too large.
     pub fn cost(&self, command: &Command) -> Result<Cost, Rejection> {
-        match command.op.as_ref().filter(|op| cost::varies(op)) {
+        match command.op.as_ref().filter(|op| cost::varies(op) || self.keeps_versions()) {
             Some(op) => self.shared.read().pairs.cost(op),
             None => Ok(Cost::default()),
         }
     }
 
-    /// Returns the prefixes that have limits, in ascending order.
+    /// Returns the prefixes that have a rule, in ascending order.
     pub fn prefixes(&self) -> Vec<Prefix> {
         self.shared.read().pairs.prefixes.iter().cloned().collect()
     }
@@ -528,9 +572,12 @@ impl Store {
         let _between_entries = self.shared.applying();
         let applied = self.shared.read().settled.progress.applied?;
         let pin = self.pin();
+        let version_cursor = Mutex::new(self.shared.write().pairs.versions.open(pin.revision()));
         let state = self.shared.read();
         Some(Checkpoint {
             pin,
+            version_cursor,
+            versions: state.pairs.versions.len(),
             applied,
             membership: state.membership.clone(),
             keys: state.settled.keys,
@@ -634,6 +681,7 @@ impl Shared {
         if state.access.version() != self.access.borrow().version() {
             let access = Access::new(&state.access);
             self.has_permissions.store(access.rules().mode() != Mode::Off, Ordering::Release);
+            self.keeps_versions.store(access.rules().keeps_versions(), Ordering::Release);
             let restore = access.rules().restore();
             self.access.send_replace(Arc::new(access));
             // Mark the restore as done last, so that no client request is checked against the old access rules.
@@ -666,6 +714,7 @@ fn locked_together(commands: &[Known<'_>]) -> usize {
             | Op::RevokeLease(_)
             | Op::ExpireKeys(_)
             | Op::ExpireLeases(_)
+            | Op::PurgeVersions(_)
             | Op::Install(_) => LOCKED_BYTES_MAX,
             Op::Delete(_)
             | Op::Increment(_)

@@ -25,6 +25,7 @@ use super::record::key::Key;
 use super::record::meta::{Ends, Meta};
 use super::scan::{ChunkLimit, Found, KeyRange, Order};
 use super::superseded::{Collected, Superseded, Version};
+use super::versions::Versions;
 use crate::environment::mutants::mutant;
 
 /// Maximum number of keys from one range delete that are added to the deletion index individually. Larger deletes are
@@ -43,7 +44,7 @@ const ADJACENT_KEYS_MIN: usize = if cfg!(test) { 16 } else { 8192 };
 /// A key and the record that it had at some revision.
 type KeyAtRevision<'a> = (&'a [u8], Option<&'a Stored>);
 
-/// The key-value data, together with its leases, history and current revision.
+/// The key-value data, together with its leases, kept versions, history and current revision.
 ///
 /// Invariants:
 ///
@@ -54,6 +55,7 @@ pub(super) struct Pairs {
     live: RecordMap,
     pub(super) leases: Leases,
     pub(super) prefixes: Prefixes,
+    pub(super) versions: Versions,
     superseded: Superseded,
     history: History,
     revision: u64,
@@ -250,12 +252,22 @@ impl Pairs {
 
     fn remove_pages(&mut self, range: &KeyRange) -> Vec<SharedPage> {
         self.prefixes.remove_range(range, &self.live);
+        self.versions.record_range(&mut self.prefixes, self.revision + 1, range, &self.live);
         self.live.remove_range(range)
     }
 
     /// Replaces the prefix rules, and measures the prefixes that are new.
     pub(super) fn set_prefixes(&mut self, rules: Vec<internal::PrefixRule>) {
-        self.prefixes.replace(rules, &self.live);
+        let measure = |keys: &KeyRange| (self.live.measure(keys, u64::MAX), self.versions.measure(keys));
+        let changed = self.prefixes.replace(rules, measure);
+        self.versions.follow_rules(&mut self.prefixes, &changed);
+    }
+
+    /// Makes the earlier values of `key` unreadable, and returns the number of kept versions that were dropped.
+    pub(super) fn purge(&mut self, key: &[u8]) -> u64 {
+        let last_deletion = || self.deletions().last_in(&KeyRange::key(Bytes::copy_from_slice(key)));
+        self.history.forget_until(self.get(key).map_or_else(last_deletion, Stored::mod_revision));
+        self.versions.purge(&mut self.prefixes, key)
     }
 
     /// Returns the size of the first `keys_max` live pairs in `range`.
@@ -292,10 +304,13 @@ impl Pairs {
         self.revision
     }
 
-    /// Updates the prefixes, leases, read views and history after a key was written or deleted.
+    /// Updates the prefixes, versions, leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
         let entry = Entry { revision: self.revision + 1, new, old };
         self.prefixes.note_change(entry.new.as_ref(), entry.old.as_ref());
+        if self.prefixes.keeps_versions() {
+            self.versions.record(&mut self.prefixes, entry.revision, entry.new.as_ref(), entry.old.as_ref());
+        }
         let [lease_id, old_lease_id] =
             [&entry.new, &entry.old].map(|record| record.as_ref().map_or(0, |record| record.ends().lease_id));
         if lease_id != old_lease_id {
@@ -491,13 +506,13 @@ impl Pairs {
         self.data_bytes() + self.superseded.memory_bytes()
     }
 
-    /// Returns the memory used by live pairs and leases, excluding old records kept for read views.
+    /// Returns the memory used by live pairs, leases and kept versions, excluding old records kept for read views.
     pub(super) fn data_bytes(&self) -> usize {
-        self.live.totals().bytes + self.leases.memory_bytes()
+        self.live.totals().bytes + self.leases.memory_bytes() + self.versions.totals().bytes
     }
 
     pub(super) fn content_bytes(&self) -> usize {
-        self.live.totals().content_bytes()
+        self.live.totals().content_bytes() + self.versions.totals().content_bytes()
     }
 
     /// Recomputes [`Pairs::hash`] and [`Pairs::memory_bytes`] from scratch and checks the invariants.
@@ -519,6 +534,7 @@ impl Pairs {
             assert_eq!(prefix.used, size, "{:?}", prefix.rule);
         }
         assert_eq!(self.history.recount(), self.history.stats());
-        (anew.hash(), anew.memory_bytes() + self.superseded.recount())
+        self.versions.check(&self.prefixes);
+        (anew.hash(), anew.memory_bytes() + self.superseded.recount() + self.versions.totals().bytes)
     }
 }

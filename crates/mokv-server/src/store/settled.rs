@@ -2,7 +2,7 @@
 
 use super::access::AccessState;
 use super::cluster_time::ClusterTime;
-use super::hash::{Counters, StateHash};
+use super::hash::{self, Counters, StateHash};
 use super::pairs::Pairs;
 use super::sessions::Sessions;
 use super::starts::MemberStarts;
@@ -29,7 +29,8 @@ impl Settled {
         cluster_time: ClusterTime,
         feature_level: u32,
     ) -> Self {
-        let parts = [pairs.hash(), pairs.leases.hash(), sessions.hash(), starts.hash(), access.hash()];
+        let versions = hash::versions(pairs.versions.totals().hash);
+        let parts = [pairs.hash(), pairs.leases.hash(), versions, sessions.hash(), starts.hash(), access.hash()];
         let counters = Counters {
             revision: pairs.revision(),
             next_client_id: sessions.next_client_id(),

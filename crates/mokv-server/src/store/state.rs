@@ -6,11 +6,13 @@ use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    BeginRevisionsOutcome, InstallOutcome, OpenSessionOutcome, RaiseLevelOutcome, RecordStartOutcome, SetAccessOutcome,
+    BeginRevisionsOutcome, InstallOutcome, OpenSessionOutcome, PurgeVersionsOutcome, RaiseLevelOutcome,
+    RecordStartOutcome, SetAccessOutcome,
 };
 
 use super::Position;
 use super::access::AccessState;
+use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::features::{LOGGED_RENEWALS, OMITTED_VALUES_MARKED, TENANT_LIMITS};
 use super::load::Loaded;
@@ -19,6 +21,7 @@ use super::sessions::{Admission, Sessions};
 use super::settled::Settled;
 use super::starts::MemberStarts;
 use super::superseded::Superseded;
+use super::versions::Author;
 use crate::environment::mutants::mutant;
 use crate::store::command::{Command, Op, Outcome, OutcomeResult, Rejection};
 
@@ -71,13 +74,17 @@ impl State {
         }
     }
 
-    /// Executes one command from a log entry with the given `term`. Every command, even an invalid one, has the same
-    /// outcome on all nodes.
-    pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64) -> Outcome {
+    /// Executes one command from a log entry with the given `term`, proposed at the Unix time `time_ms`. Every command,
+    /// even an invalid one, has the same outcome on all nodes.
+    pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64, time_ms: u64) -> Outcome {
         let refused = |reason: Rejection| Outcome { result: Some(OutcomeResult::Rejected(reason.into())) };
         // Check access before touching the session, so that the rejection is not cached and a retry can still succeed.
         if !self.access.admits(op, command.access_version) {
             return refused(Rejection::AccessChanged);
+        }
+        if self.pairs.prefixes.keeps_versions() {
+            let is_expiry = matches!(op, Op::ExpireKeys(_) | Op::ExpireLeases(_));
+            self.pairs.versions.begin(Author { user: command.user.clone(), time_ms, is_expiry }, self.cluster_time);
         }
         let Some(id) = &command.id else { return self.perform(op, term) };
         match self.sessions.admit(id) {
@@ -127,6 +134,9 @@ impl State {
                 Ok(OutcomeResult::RecordStart(RecordStartOutcome {}))
             }
             Op::Compact(compact) => Ok(OutcomeResult::Compact(pairs.compact(compact.revision))),
+            Op::PurgeVersions(purge) => {
+                Ok(OutcomeResult::PurgeVersions(PurgeVersionsOutcome { purged: pairs.purge(&purge.key) }))
+            }
             Op::BeginRevisions(begin) => {
                 pairs.begin_revisions(begin.revision);
                 Ok(OutcomeResult::BeginRevisions(BeginRevisionsOutcome {}))
@@ -218,6 +228,13 @@ impl State {
     /// kept only while a read view uses it. Panics if the generation no longer exists.
     pub(super) fn pairs_of(&self, generation: u64) -> &Pairs {
         if generation == self.generation { &self.pairs } else { &self.retired[&generation] }
+    }
+
+    /// Returns the records that the last log entry has discarded, and their size. Freeing them can be slow.
+    pub(super) fn take_discarded(&mut self) -> (usize, impl Send + use<>) {
+        let (keys, versions) = (self.pairs.leases.take_discarded(), self.pairs.versions.take_discarded());
+        let bytes = keys.iter().map(AttachedKeys::memory_bytes).chain(versions.iter().map(|page| page.totals().bytes));
+        (bytes.sum(), (keys, versions))
     }
 
     /// Unregisters a read view that is being closed. Returns any data that can now be freed.

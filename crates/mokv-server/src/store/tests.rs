@@ -8,6 +8,7 @@ mod range_deletes;
 mod rules;
 mod tenants;
 mod threads;
+mod versions;
 
 use super::*;
 use crate::store::command::{self, OutcomeResult, Rejection, RequestId};
@@ -75,6 +76,9 @@ fn reload(checkpoint: &Checkpoint) -> Result<Loaded, LoadError> {
     checkpoint.sessions().try_for_each(|session| loader.push_session(session))?;
     let pairs = scan_all(|range| checkpoint.scan(range, ChunkLimit::default()), KeyRange::all());
     pairs.into_iter().try_for_each(|pair| loader.push_pair(pair))?;
+    while let Some(versions) = checkpoint.next_versions(ChunkLimit::default()) {
+        versions.iter().try_for_each(|version| loader.push_version(version))?;
+    }
     loader.finish()
 }
 

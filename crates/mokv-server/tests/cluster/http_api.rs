@@ -104,6 +104,30 @@ async fn keys_are_read_and_written_with_etags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_folders_apart_from_keys_and_searches_names() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    for key in ["a", "b:1/x", "b:2", "c", "d/Config:1", "d/e/my-config"] {
+        node.set(key, "v").await.expect("a write");
+    }
+    let names = async |query: &str| {
+        let (mut names, mut next) = (Vec::new(), Some(format!("?limit=1&{query}")));
+        while let Some(query) = next {
+            let page = get(node, &format!("kv{query}")).await.json();
+            let entries = [("prefixes", "prefix"), ("items", "key")].map(|(list, name)| page[list][0][name].clone());
+            names.extend(entries.iter().filter_map(|name| name.as_str().map(str::to_owned)));
+            next = page["next"].as_str().map(str::to_owned);
+        }
+        names
+    };
+    assert_eq!(names("delimiters=/:&only=folders").await, ["b:", "d/"]);
+    assert_eq!(names("delimiters=/:&only=keys").await, ["a", "c"]);
+    assert_eq!(names("search=cONFIG").await, ["d/Config:1", "d/e/my-config"]);
+    assert_eq!(names("prefix=b:&search=b").await, [""; 0]);
+    assert_eq!(get(node, "kv?search=a&delimiter=/").await.status, 400);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pagination_is_consistent_and_counts_prefixes() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];

@@ -19,13 +19,14 @@ const KEYS: usize = 60;
 /// Time to wait for the last write to reach the backup.
 const STORED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Returns the values of all `kept-` keys in the store on `host`.
+/// Returns the value and the kept versions of each `kept-` key in the store on `host`.
 fn kept(world: &World, host: usize) -> Vec<String> {
     let Some(running) = world.cluster.running(host) else { return Vec::new() };
     let limit = ChunkLimit { entries_max: usize::MAX, bytes_max: usize::MAX };
     let view = running.node.store().view(0).expect("the present");
     let pairs = view.scan(&KeyRange::prefix("kept-"), limit).pairs;
-    pairs.iter().map(|pair| String::from_utf8_lossy(&pair.record.value).into_owned()).collect()
+    let versions = |key| running.node.store().versions(key).versions;
+    pairs.iter().map(|pair| format!("{:?} {:?}", pair.record.value, versions(&pair.key))).collect()
 }
 
 /// Runs a cluster that writes [`KEYS`] keys and is then `idle` for a while. Returns its backup and the values.
@@ -36,6 +37,8 @@ fn lost_cluster(seed: u64, idle: Duration) -> (SimDisk, Vec<String>) {
         let backup = backup.clone();
         async move {
             let mut client = client_at(&world, 0, 900);
+            set(&mut client, "kept-00").await?;
+            world.cluster.keep_versions("kept-0", 3).await.map_err(|status| status.to_string())?;
             for number in 0..KEYS {
                 set(&mut client, &format!("kept-{number:02}")).await?;
                 // Spread the keys over several log objects.
@@ -47,7 +50,7 @@ fn lost_cluster(seed: u64, idle: Duration) -> (SimDisk, Vec<String>) {
         }
     });
     let (disk, values) = backup.lock().expect("alive").take().expect("the first cluster has ended");
-    assert_eq!(values.len(), KEYS);
+    assert_eq!((values.len(), values[0].matches("Version").count()), (KEYS, 2));
     (disk, values)
 }
 

@@ -20,7 +20,7 @@ use super::{Freshness, Node};
 use crate::environment::mutants::mutant;
 use crate::store::access::{AUDIT, Access, Asker, BACKUP, Denied, Needs, Rights, Rules, RulesError, is_of_client};
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection};
-use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS, TENANT_LIMITS};
+use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS};
 use crate::store::{KeyRange, Store};
 use crate::types::error::RequestError;
 
@@ -299,28 +299,22 @@ impl Node {
         }
     }
 
-    /// Like [`Node::change_rules`], for the rules of prefixes.
+    /// Waits briefly for the cluster to reach the feature `level`. `feature` names what needs that level.
     ///
     /// # Errors
     ///
-    /// Also fails while a member runs a release that would not enforce them.
-    pub async fn change_prefixes(
-        &self,
-        asker: &Asker,
-        edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
+    /// Fails while a member runs a release without the feature.
+    pub async fn require_level(&self, level: u32, feature: &str, deadline: Instant) -> Result<(), RequestError> {
         // A cluster that has just formed or been upgraded needs a moment to raise its level.
         let (mut progress, until) = (self.store().progress(), deadline.min(Instant::now() + LEVEL_PATIENCE));
         self.read_barrier(Freshness::LINEARIZABLE, deadline).await?;
-        drop(timeout_at(until, progress.wait_for(|_| self.store().feature_level() >= TENANT_LIMITS)).await);
-        if self.store().feature_level() < TENANT_LIMITS {
-            return Err(RequestError::Refused(
-                "a member is down or its release does not support prefix limits: upgrade all members, then retry"
-                    .into(),
-            ));
+        drop(timeout_at(until, progress.wait_for(|_| self.store().feature_level() >= level)).await);
+        if self.store().feature_level() < level {
+            return Err(RequestError::Refused(format!(
+                "a member is down or its release does not support {feature}: upgrade all members, then retry"
+            )));
         }
-        self.change_rules(asker, edit, deadline).await
+        Ok(())
     }
 
     /// Returns the latest access rules, using a linearizable read.

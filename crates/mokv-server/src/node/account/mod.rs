@@ -243,6 +243,11 @@ impl Payer {
         &self.0.account
     }
 
+    /// Returns the client's address, if it is known.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.address
+    }
+
     /// Returns the bytes of `part` that this connection holds.
     pub fn held(&self, part: Part) -> usize {
         self.0.held[part as usize].load(Ordering::Relaxed)

@@ -1,15 +1,20 @@
-//! Computes write rates and latencies over the last minute from cumulative counters.
+//! Computes rates and latencies from cumulative counters, for the last minute and for the charts of the console.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mokv_proto::inspect::LoadSample;
 use tokio::time::Instant;
 
 use crate::environment::histogram::HistogramSnapshot;
+use crate::types::units::millis;
 
 /// Length of the sliding window over which statistics are computed.
 const SPAN: Duration = Duration::from_secs(60);
+
+/// How long the load of each interval is kept.
+const LOAD_SPAN: Duration = Duration::from_secs(15 * 60);
 
 /// A point-in-time sample of the node's cumulative counters.
 #[derive(Debug, Clone, Default)]
@@ -17,11 +22,18 @@ pub(super) struct Sample {
     pub(super) syncs: HistogramSnapshot,
     pub(super) commits: HistogramSnapshot,
     pub(super) writes: u64,
+    pub(super) reads: u64,
+    pub(super) memory_bytes: u64,
+    /// Whether the node is ready. Until then, its revision rises because it catches up.
+    pub(super) is_ready: bool,
 }
 
-/// Metric samples from the last minute. Cheap to clone.
+/// Metric samples from the last minute, and the load of the last 15 minutes. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Recent(Arc<Mutex<VecDeque<(Instant, Sample)>>>);
+pub struct Recent {
+    samples: Arc<Mutex<VecDeque<(Instant, Sample)>>>,
+    load: Arc<Mutex<VecDeque<(Instant, LoadSample)>>>,
+}
 
 /// Latency and throughput between two samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,22 +45,42 @@ pub(super) struct Figures {
 
 impl Recent {
     pub(super) fn add(&self, now: Instant, sample: Sample) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, before)) = samples.back().filter(|(_, before)| before.is_ready) {
+            let rate =
+                |before: u64, after: u64| after.saturating_sub(before) as f64 / (now - *at).as_secs_f64().max(1.0);
+            let interval = LoadSample {
+                ago_ms: 0,
+                reads_per_second: rate(before.reads, sample.reads),
+                writes_per_second: rate(before.writes, sample.writes),
+                write_p99_us: p99(&before.commits, &sample.commits).as_micros() as u64,
+                memory_bytes: sample.memory_bytes,
+            };
+            let mut load = self.load.lock().unwrap_or_else(PoisonError::into_inner);
+            load.retain(|(at, _)| now - *at <= LOAD_SPAN);
+            load.push_back((now, interval));
+        }
         while samples.front().is_some_and(|(at, _)| now - *at > SPAN) {
             samples.pop_front();
         }
         samples.push_back((now, sample));
     }
 
+    /// Returns the load of each interval in the last 15 minutes, oldest first.
+    pub(super) fn load(&self, now: Instant) -> Vec<LoadSample> {
+        let load = self.load.lock().unwrap_or_else(PoisonError::into_inner);
+        load.iter().map(|(at, interval)| LoadSample { ago_ms: millis(now - *at), ..*interval }).collect()
+    }
+
     /// Returns the age of the oldest sample and the store revision at that time.
     pub fn since(&self) -> Option<(Duration, u64)> {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         samples.front().map(|(at, oldest)| (at.elapsed(), oldest.writes))
     }
 
     /// Computes latency and throughput between the oldest stored sample and `sample`.
     pub(super) fn figures(&self, now: Instant, sample: &Sample) -> Figures {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((at, oldest)) = samples.front() else { return Figures::default() };
         let seconds = (now - *at).as_secs_f64().max(1.0);
         Figures {

@@ -52,7 +52,14 @@ pub struct Diagnosis {
 impl Sample {
     pub(super) fn of(node: &Node) -> Self {
         let consensus = node.raft().counters().stats();
-        Self { syncs: node.log().metrics().syncs(), commits: consensus.commits, writes: node.store().revision() }
+        Self {
+            syncs: node.log().metrics().syncs(),
+            commits: consensus.commits,
+            writes: node.store().revision(),
+            reads: node.read_sample().total(),
+            memory_bytes: node.store().stats().memory_bytes,
+            is_ready: *node.readiness().borrow() == Readiness::Ready,
+        }
     }
 }
 
@@ -63,8 +70,13 @@ impl Node {
             return Some("the disk of this node is full: free up space, and writes resume automatically".into());
         }
         let (used, quota) = self.over_quota()?;
+        let versions = match self.store().version_bytes() {
+            0 => String::new(),
+            bytes => format!(". Kept versions take {bytes} bytes: see `mokv prefix list`"),
+        };
         Some(format!(
-            "the store uses {used} bytes and its quota is {quota}: delete keys, or raise memory-quota or the memory limit"
+            "the store uses {used} bytes and its quota is {quota}: delete keys, or raise memory-quota or the memory \
+             limit{versions}"
         ))
     }
 
@@ -104,6 +116,7 @@ impl Node {
             full_prefixes: full_prefixes.map(Into::into).collect(),
             blocked_changes: self.membership().blocked_changes.borrow().clone(),
             read_lease_ms: millis(self.options().raft.lease.length),
+            load: self.recent().load(now),
             offenders: self.account().offenders().list(),
             backup_health: backup.health,
             backup_problem: backup.problem,

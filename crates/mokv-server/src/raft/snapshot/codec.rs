@@ -12,14 +12,16 @@
 //!          8   4  format version
 //!         12   4  checksum
 //!
-//! block    0   1  kind: 1 head, 2 sessions, 3 pairs, 4 end
+//! block    0   1  kind: 1 head, 2 sessions, 3 pairs, 4 end, 5 versions
 //!          1   4  length n of the payload, at most 16 MiB
 //!          5   n  payload: items, each a protobuf message preceded by its length as a varint
 //!        5+n   4  checksum
 //! ```
 //!
 //! - The head block comes first and holds one `SnapshotHead` (see `internal/command.proto`). It is followed by
-//!   `Session` blocks sorted by client ID, `Pair` blocks sorted by key, and an empty end block.
+//!   `Session` blocks sorted by client ID, `Pair` blocks sorted by key, blocks of kept versions, and an empty end block.
+//! - A kept version is a `Pair` too (see `store/versions/encoding.rs`). Versions are unsorted and may be repeated. They
+//!   need feature level 11, so an older release refuses the file at its head.
 //! - Writers close a block at about 256 KiB to keep readers' memory usage low. Readers accept any size up to the limit.
 //! - Each checksum is the CRC-32 (IEEE, as in zlib) of **all** preceding bytes except earlier checksums. This detects
 //!   missing, duplicated and reordered blocks. The final checksum covers the whole file, so no item counts are needed.
@@ -56,25 +58,30 @@ const PAYLOAD_BYTES_MAX: usize = 16 << 20;
 pub const ITEM_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - BLOCK_BYTES - MAX_VARINT_BYTES;
 const MAX_VARINT_BYTES: usize = 10;
 
-/// Block types, in the order in which they appear in a snapshot file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// Block types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Head = 1,
     Sessions = 2,
     Pairs = 3,
+    Versions = 5,
     End = 4,
 }
 
 impl Kind {
+    /// All kinds, in the order in which they appear in a snapshot file.
+    const ORDER: [Self; 5] = [Self::Head, Self::Sessions, Self::Pairs, Self::Versions, Self::End];
+
     fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Head, Self::Sessions, Self::Pairs, Self::End].into_iter().find(|kind| *kind as u8 == byte)
+        Self::ORDER.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     /// Returns `true` if a block of this kind may follow a block of kind `last`.
     fn may_follow(self, last: Option<Self>) -> bool {
+        let position = |kind| Self::ORDER.iter().position(|other| *other == kind);
         match last {
             None => self == Self::Head,
-            Some(last) => self >= last && self != Self::Head && last != Self::End,
+            Some(last) => position(self) >= position(last) && self != Self::Head && last != Self::End,
         }
     }
 }
@@ -88,7 +95,7 @@ pub struct ItemTooLarge {
     pub len: usize,
 }
 
-/// Incremental snapshot encoder. Writes the head first, then the sessions, then the key-value pairs.
+/// Incremental snapshot encoder. Writes the head, the sessions, the key-value pairs and the versions, in that order.
 #[derive(Debug)]
 pub struct Encoder {
     /// Output buffer, holding completed blocks followed by the block being filled.
@@ -142,8 +149,20 @@ impl Encoder {
     ///
     /// Fails if the pair exceeds the item size limit.
     pub fn pair<'a>(&mut self, pair: impl Into<PairRef<'a>>) -> Result<Option<Vec<u8>>, ItemTooLarge> {
-        let pair = pair.into();
-        self.begin_item(Kind::Pairs, pair.encoded_len())?;
+        self.put_pair(Kind::Pairs, pair.into())
+    }
+
+    /// Adds a kept version. Returns the next chunk of the file if a block was completed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the version exceeds the item size limit.
+    pub fn version(&mut self, version: &Pair) -> Result<Option<Vec<u8>>, ItemTooLarge> {
+        self.put_pair(Kind::Versions, version.into())
+    }
+
+    fn put_pair(&mut self, kind: Kind, pair: PairRef<'_>) -> Result<Option<Vec<u8>>, ItemTooLarge> {
+        self.begin_item(kind, pair.encoded_len())?;
         pair.encode(&mut self.out);
         Ok(self.take_full_block())
     }
@@ -175,7 +194,7 @@ impl Encoder {
         match self.open {
             Some((open, _)) if open == kind => {}
             open => {
-                assert!(open.is_none_or(|(open, _)| open < kind), "{kind:?} after {open:?}");
+                assert!(open.is_none_or(|(open, _)| kind.may_follow(Some(open))), "{kind:?} after {open:?}");
                 self.close_block();
                 self.open_block(kind);
             }
@@ -260,6 +279,8 @@ pub enum Block {
     Sessions(Items<Session>),
     /// A batch of key-value pairs.
     Pairs(Items<Pair>),
+    /// A batch of kept versions.
+    Versions(Items<Pair>),
 }
 
 /// An iterator over the items in a block. Keys and values share the block's buffer, so copy any that you keep.
@@ -375,6 +396,7 @@ impl Decoder {
             },
             Kind::Sessions => Ok(Some(Block::Sessions(Items::new(payload, offset)))),
             Kind::Pairs => Ok(Some(Block::Pairs(Items::new(payload, offset)))),
+            Kind::Versions => Ok(Some(Block::Versions(Items::new(payload, offset)))),
             // Try to read past the end block, so that trailing data is reported as an error.
             Kind::End => self.next_block(),
         }
@@ -506,6 +528,7 @@ mod tests {
                     Block::Head(head) => state.head = *head,
                     Block::Sessions(sessions) => state.sessions.extend(sessions.collect::<Result<Vec<_>, _>>()?),
                     Block::Pairs(pairs) => state.pairs.extend(pairs.collect::<Result<Vec<_>, _>>()?),
+                    Block::Versions(_) => panic!("these tests write no versions"),
                 }
             }
         }

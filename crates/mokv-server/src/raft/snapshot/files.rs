@@ -343,6 +343,16 @@ pub(super) async fn encode(
         }
         range = chunk.next_key().map(|key| rest.starting_at(key));
     }
+    while let Some(versions) = checkpoint.next_versions(ChunkLimit::default()) {
+        if cancelled.is_cancelled() {
+            return Err(SnapshotError::Cancelled);
+        }
+        for version in &versions {
+            if let Some(bytes) = encoder.version(version)? {
+                sink.write(bytes.into()).await?;
+            }
+        }
+    }
     // The checkpoint forces the store to keep overwritten values in memory, so release it before waiting for the final
     // write.
     drop(checkpoint);

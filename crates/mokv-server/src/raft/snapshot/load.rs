@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use futures_util::FutureExt;
-use mokv_proto::internal::{Session, SnapshotHead};
+use mokv_proto::internal::{Pair, Session, SnapshotHead};
 use tokio::sync::mpsc;
 
 use super::codec::{Block, DecodeError};
@@ -26,6 +26,7 @@ enum Decoded {
     Head(Box<SnapshotHead>),
     Sessions(Vec<Session>),
     Pairs(PairBatch),
+    Versions(Vec<Pair>),
 }
 
 /// The output queue of a decoder thread.
@@ -37,6 +38,7 @@ impl Decoded {
             Block::Head(head) => Self::Head(head),
             Block::Sessions(sessions) => Self::Sessions(sessions.collect::<Result<_, _>>()?),
             Block::Pairs(pairs) => Self::Pairs(pairs.borrowed().collect::<Result<_, _>>()?),
+            Block::Versions(versions) => Self::Versions(versions.collect::<Result<_, _>>()?),
         })
     }
 
@@ -45,6 +47,7 @@ impl Decoded {
             Self::Head(_) => unreachable!("the decoder rejects a second head block"),
             Self::Sessions(sessions) => sessions.into_iter().try_for_each(|session| loader.push_session(session)),
             Self::Pairs(batch) => loader.push_batch(batch),
+            Self::Versions(versions) => versions.iter().try_for_each(|version| loader.push_version(version)),
         }
     }
 }
@@ -100,7 +103,7 @@ pub(crate) enum BlockError {
     WrongState(LoadError),
 }
 
-/// Decodes the sessions or key-value pairs in `block` and adds them to `loader`.
+/// Decodes the items in `block` and adds them to `loader`.
 pub(crate) fn push_block(loader: &mut Loader, block: Block) -> Result<(), BlockError> {
     Decoded::new(block).map_err(BlockError::Damaged)?.push_to(loader).map_err(BlockError::WrongState)
 }

@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
-use tonic::codegen::http::Uri;
+use tonic::codegen::http::{Extensions, Uri};
 use tonic::{Code, Status};
 
 use crate::environment::runtime::Tasks;
@@ -24,6 +24,11 @@ pub(in crate::rpc) struct Client {
 impl Client {
     pub(in crate::rpc) fn new(asker: Asker, connection: Option<&ConnectionInfo>) -> Self {
         Self { asker, address: connection.and_then(ConnectionInfo::address) }
+    }
+
+    /// Identifies the client of a call, given the extensions of its request.
+    pub(in crate::rpc) fn of_call(extensions: &Extensions) -> Self {
+        Self::new(extensions.get().cloned().unwrap_or_default(), extensions.get())
     }
 
     /// Identifies a client by the user name that it is trying to log in with.

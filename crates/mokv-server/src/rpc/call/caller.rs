@@ -3,6 +3,8 @@
 //!
 //! Without TLS, callers cannot be identified. All methods are then open to all clients, unless permissions are enabled.
 
+use std::net::SocketAddr;
+
 use mokv_tls::Identity;
 use tonic::Status;
 use tonic::body::Body;
@@ -63,6 +65,7 @@ impl For {
             )
             | ("mokv.cluster.v1.Cluster", "Status" | "ListMembers")
             | ("mokv.inspect.v1.Inspect", "ListLocks" | "Diagnose" | "GetUsage" | "ListPrefixes" | "GetBackup" | "ReadPast")
+            | ("mokv.inspect.v1.Inspect", "ListVersions")
             | ("mokv.auth.v1.Auth", "WhoAmI")
             | ("etcdserverpb.KV" | "etcdserverpb.Watch", _)
             | ("etcdserverpb.Lease", "LeaseGrant" | "LeaseRevoke" | "LeaseKeepAlive" | "LeaseTimeToLive" | "LeaseLeases")
@@ -180,6 +183,11 @@ fn who(node: &Node, identity: &Identity, headers: &HeaderMap, call: For) -> (Ask
         (Identity::Node { .. }, None) => Asker::Node,
     };
     (asker, false)
+}
+
+/// Returns the caller's address, if it is known.
+pub(in crate::rpc) fn address_of(extensions: &Extensions) -> Option<SocketAddr> {
+    extensions.get().and_then(ConnectionInfo::address)
 }
 
 /// Returns the caller's identity, which the middleware stored in the request extensions.

@@ -13,7 +13,7 @@ use super::range::{PAIR_WORK, reserve};
 use super::txn::Past;
 use super::{Etcd, error, pair_of_outcome, range_stream, txn, unexpected};
 use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::caller::{address_of, asker_of};
 use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::Needs;
 use crate::store::command::{self, Op, OutcomeResult};
@@ -105,7 +105,7 @@ impl Etcd {
                 self.let_in(&asker, || needs)?;
                 outcome.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?
             }
-            _ => match self.write(&asker, command, deadline).await? {
+            _ => match self.write(&asker, self.node.with_address(command, bill.payer().address()), deadline).await? {
                 OutcomeResult::Txn(outcome) => outcome,
                 _ => return Err(unexpected()),
             },
@@ -120,9 +120,9 @@ impl Etcd {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let (deadline, asker) = self.begin(&request).await?;
+        let ((deadline, asker), address) = (self.begin(&request).await?, address_of(request.extensions()));
         let revision = u64::try_from(request.into_inner().revision).unwrap_or(0);
-        match self.write(&asker, command::compact(revision), deadline).await? {
+        match self.write(&asker, self.node.with_address(command::compact(revision), address), deadline).await? {
             OutcomeResult::Compact(done) if !done.unmet => {
                 Ok(Response::new(CompactionResponse { header: Some(self.header(done.revision)) }))
             }

@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status};
 use super::{Etcd, error, unexpected};
 use crate::node::Freshness;
 use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::caller::{address_of, asker_of};
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
 use crate::rpc::kv::lease::KEEP_ALIVE_BYTES;
@@ -99,8 +99,8 @@ impl Etcd {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let (deadline, asker) = self.begin(&request).await?;
-        let revoke = command::revoke_lease(request.into_inner().id.cast_unsigned());
-        match self.write(&asker, revoke, deadline).await? {
+        let revoke = command::revoke_lease(request.get_ref().id.cast_unsigned());
+        match self.write(&asker, self.node.with_address(revoke, address_of(request.extensions())), deadline).await? {
             OutcomeResult::RevokeLease(revoked) => {
                 Ok(Response::new(LeaseRevokeResponse { header: Some(self.header(revoked.revision)) }))
             }

@@ -19,26 +19,28 @@ use super::commands::check_sizes;
 use super::queue::{failed, members, while_held};
 use super::{Etcd, deadline, error, pair, unexpected};
 use crate::node::Freshness;
+use crate::rpc::call::audit::Client;
 use crate::rpc::call::caller::asker_of;
-use crate::store::access::{Asker, Needs};
+use crate::store::access::Needs;
 use crate::store::command::{self, OutcomeResult};
 
 #[tonic::async_trait]
 impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let (until, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        let (until, client) = (self.deadline(request.metadata()), Client::of_call(request.extensions()));
         let given_up = deadline::of_caller(request.metadata());
         self.ready(until).await?;
         let LockRequest { name, lease } = request.into_inner();
-        let entry = self.join(&asker, &name, lease, Bytes::new(), until).await.map_err(failed)?;
-        self.await_turn(&asker, &name, &entry, given_up).await?;
+        let entry = self.join(&client, &name, lease, Bytes::new(), until).await.map_err(failed)?;
+        self.await_turn(&client.asker, &name, &entry, given_up).await?;
         Ok(Response::new(LockResponse { header: self.present_header(), key: entry.key }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let (until, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        let (until, client) = (self.deadline(request.metadata()), Client::of_call(request.extensions()));
         self.ready(until).await?;
-        match self.write(&asker, command::delete(request.into_inner().key), until).await? {
+        let delete = self.node.with_address(command::delete(request.into_inner().key), client.address);
+        match self.write(&client.asker, delete, until).await? {
             OutcomeResult::Delete(done) => {
                 Ok(Response::new(UnlockResponse { header: Some(self.header(done.revision)) }))
             }
@@ -60,14 +62,14 @@ impl Etcd {
     /// longer the leader.
     async fn as_leader(
         &self,
-        asker: &Asker,
+        Client { asker, address }: &Client,
         leader: Option<LeaderKey>,
         op: impl FnOnce(LeaderKey) -> txn_op::Op,
         until: Instant,
     ) -> Result<u64, Status> {
         let leader = leader.ok_or_else(|| Status::new(Code::Unknown, "\"leader\" field must be provided"))?;
         let command = while_held(leader.key.clone(), leader.rev.cast_unsigned(), op(leader));
-        match self.write(asker, command, until).await.map_err(failed)? {
+        match self.write(asker, self.node.with_address(command, *address), until).await.map_err(failed)? {
             OutcomeResult::Txn(done) if done.succeeded => Ok(done.revision),
             OutcomeResult::Txn(_) => Err(not_leader()),
             _ => Err(unexpected()),
@@ -86,11 +88,11 @@ impl Election for Etcd {
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
 
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
-        let (until, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        let (until, client) = (self.deadline(request.metadata()), Client::of_call(request.extensions()));
         let given_up = deadline::of_caller(request.metadata());
         self.ready(until).await?;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let entry = self.join(&asker, &name, lease, value.clone(), until).await.map_err(failed)?;
+        let entry = self.join(&client, &name, lease, value.clone(), until).await.map_err(failed)?;
         let leader = LeaderKey {
             name: name.clone(),
             key: entry.key.clone(),
@@ -99,18 +101,18 @@ impl Election for Etcd {
         };
         if entry.value.as_ref().is_some_and(|before| *before != value) {
             let leader = Some(leader.clone());
-            self.as_leader(&asker, leader, |leader| proclamation(leader, value), until).await?;
+            self.as_leader(&client, leader, |leader| proclamation(leader, value), until).await?;
         }
-        self.await_turn(&asker, &name, &entry, given_up).await?;
+        self.await_turn(&client.asker, &name, &entry, given_up).await?;
         Ok(Response::new(CampaignResponse { header: self.present_header(), leader: Some(leader) }))
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
-        let (until, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        let (until, client) = (self.deadline(request.metadata()), Client::of_call(request.extensions()));
         self.ready(until).await?;
         let ProclaimRequest { leader, value } = request.into_inner();
         check_sizes(leader.as_ref().map_or(&[][..], |leader| &leader.key), &value, self.node.limits())?;
-        let revision = self.as_leader(&asker, leader, |leader| proclamation(leader, value), until).await?;
+        let revision = self.as_leader(&client, leader, |leader| proclamation(leader, value), until).await?;
         Ok(Response::new(ProclaimResponse { header: Some(self.header(revision)) }))
     }
 
@@ -155,10 +157,10 @@ impl Election for Etcd {
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let (until, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        let (until, client) = (self.deadline(request.metadata()), Client::of_call(request.extensions()));
         self.ready(until).await?;
         let delete = |leader: LeaderKey| txn_op::Op::Delete(internal::Delete { key: leader.key, ..Default::default() });
-        let resigned = self.as_leader(&asker, request.into_inner().leader, delete, until).await;
+        let resigned = self.as_leader(&client, request.into_inner().leader, delete, until).await;
         // Treat resigning as successful if the caller has already lost leadership.
         let revision = match resigned {
             Err(status) if status.message() == not_leader().message() => self.node.store().revision(),

@@ -155,7 +155,7 @@ impl Etcd {
         if let Some(bytes) = self.result_bytes(asker, bill, &command)? {
             timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| error::timed_out())?;
         }
-        self.write(asker, command, deadline).await
+        self.write(asker, self.node.with_address(command, bill.payer().address()), deadline).await
     }
 
     fn result_bytes(&self, asker: &Asker, bill: &Bill, command: &Command) -> Result<Option<usize>, Status> {

@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use super::commands::check_sizes;
 use super::{Etcd, error, unexpected};
 use crate::node::{Consistency, Freshness};
+use crate::rpc::call::audit::Client;
 use crate::rpc::kv::watch::{Reading, at};
 use crate::store::access::{Asker, Needs};
 use crate::store::command::{self, Command, Op, OutcomeResult};
@@ -52,7 +53,7 @@ impl Etcd {
     /// Adds the caller to the queue `name`. If the lease is already in the queue, returns its existing entry.
     pub(super) async fn join(
         &self,
-        asker: &Asker,
+        Client { asker, address }: &Client,
         name: &Bytes,
         lease: i64,
         value: Bytes,
@@ -73,7 +74,7 @@ impl Etcd {
             otherwise: op(txn_op::Op::Get(internal::Get { key: key.clone() })),
             planned: true,
         };
-        let done = self.write(asker, command::of(Op::Txn(txn)), deadline).await?;
+        let done = self.write(asker, self.node.with_address(command::of(Op::Txn(txn)), *address), deadline).await?;
         let OutcomeResult::Txn(mut done) = done else { return Err(unexpected()) };
         let (create_revision, value) = match done.results.pop().and_then(|result| result.result) {
             Some(txn_result::Result::Set(set)) => (set.create_revision, None),

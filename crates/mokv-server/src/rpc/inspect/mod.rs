@@ -1,9 +1,10 @@
-//! The `mokv.inspect.v1.Inspect` service, which gives operators information about locks, space usage, backups and
-//! cluster health.
+//! The `mokv.inspect.v1.Inspect` service, which gives operators information about locks, space usage, kept
+//! versions, backups and cluster health.
 
 mod backup;
 mod locks;
 mod usage;
+mod versions;
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,8 +12,8 @@ use futures_util::stream::BoxStream;
 use mokv_proto::inspect::inspect_server::Inspect;
 use mokv_proto::inspect::{
     DiagnoseRequest, DiagnoseResponse, GetBackupRequest, GetBackupResponse, GetUsageRequest, GetUsageResponse,
-    ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse, ReadPastRequest, ReadPastResponse,
-    TryBackupRequest, TryBackupResponse,
+    ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse, ListVersionsRequest,
+    ListVersionsResponse, ReadPastRequest, ReadPastResponse, TryBackupRequest, TryBackupResponse,
 };
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
@@ -74,6 +75,14 @@ impl Inspect for InspectService {
         barrier.map_err(|error| status::from_error(&error))?;
         let prefixes = usage::limits(&self.node, &asker_of(request.extensions()), &KeyRange::all());
         Ok(Response::new(ListPrefixesResponse { prefixes }))
+    }
+
+    async fn list_versions(
+        &self,
+        request: Request<ListVersionsRequest>,
+    ) -> Result<Response<ListVersionsResponse>, Status> {
+        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
+        versions::list(&self.node, &asker, request.into_inner(), deadline).await.map(Response::new)
     }
 
     async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {

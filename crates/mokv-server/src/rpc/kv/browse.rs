@@ -1,7 +1,11 @@
 //! The `Browse` call, which lists the keys and folders directly under a prefix, like a directory listing. Each folder
-//! costs one lookup and a bounded count, no matter how many keys it contains.
+//! costs one lookup and a bounded count, no matter how many keys it contains. It also searches key names.
+
+use std::time::Duration;
 
 use bytes::Bytes;
+use memchr::memmem::{self, Finder};
+use mokv_proto::api::browse_request::Only;
 use mokv_proto::api::{BrowseRequest, BrowseResponse, Folder};
 use tokio::time::Instant;
 use tonic::Status;
@@ -25,9 +29,15 @@ const COUNTED_MAX: u64 = 10_000;
 /// Maximum number of keys to count across all folders on one page.
 const COUNTED_BY_PAGE_MAX: u64 = 1_000_000;
 
-/// Number of keys to read at a time. It is small because the listing jumps past each folder that it finds, discarding
-/// any keys that it has read ahead.
+/// Number of keys to read at first, and after each folder. It is small because the listing jumps past each folder that
+/// it finds, discarding any keys that it has read ahead. It doubles while no folder is found.
 const CHUNK_KEYS: usize = 16;
+
+/// Maximum number of delimiters, apart from the first.
+const OTHER_DELIMITERS_MAX: usize = 8;
+
+/// Time after which a filtered page ends, even if it is not full. The client then sees its first results early.
+const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 
 impl Operations {
     pub(super) async fn browse(
@@ -37,34 +47,34 @@ impl Operations {
         request: BrowseRequest,
         deadline: Instant,
     ) -> Result<BrowseResponse, Status> {
-        let BrowseRequest { prefix, delimiter, after, limit, keys_only, revision, consistency, min_revision } = request;
-        let range = convert::range(prefix.clone(), String::new(), String::new(), self.limits())?;
+        let mut page = Page::new(&request)?;
+        let BrowseRequest { prefix, after, keys_only, revision, consistency, min_revision, .. } = request;
+        let range = convert::range(prefix, String::new(), String::new(), self.limits())?;
         let freshness = convert::freshness_at(revision, convert::freshness(consistency, min_revision, 0)?);
         self.read_barrier(freshness, deadline).await?;
         let view = self.view(asker, bill, &range, revision).await?;
-        let mut page = Page {
-            prefix_bytes: prefix.len(),
-            delimiter: delimiter.into_bytes(),
-            room: if limit == 0 { LIMIT } else { limit.min(LIMIT_MAX) } as usize,
-            countable: COUNTED_BY_PAGE_MAX,
-            answer: BrowseResponse { revision: view.revision(), ..BrowseResponse::default() },
-        };
+        page.answer.revision = view.revision();
         let mut left = page.behind(range, after);
-        let mut bytes_left = self.limits().answer_bytes_max();
+        let (mut bytes_left, mut chunk_keys, began) = (self.limits().answer_bytes_max(), CHUNK_KEYS, Instant::now());
         while let Some(range) = left {
-            let limit = ChunkLimit { entries_max: CHUNK_KEYS.min(page.room + 1), ..ChunkLimit::default() };
-            let chunk = view.scan(&range, limit);
+            let chunk = view.scan(&range, ChunkLimit { entries_max: chunk_keys, ..ChunkLimit::default() });
+            chunk_keys = ChunkLimit::default().entries_max.min(2 * chunk_keys);
             left = chunk.next.map(|next| range.clone().starting_at(next));
             for mut pair in chunk.pairs {
+                let folder = page.folder_of(&pair.key);
+                if folder.is_none() && !page.wants_key(&pair.key) {
+                    page.answer.next = pair.key;
+                    continue;
+                }
                 if page.room == 0 {
                     return Ok(page.answer);
                 }
-                if let Some(folder) = page.folder_of(&pair.key) {
+                if let Some(folder) = folder {
                     if folder.len() > bytes_left {
                         return Ok(page.answer);
                     }
                     bytes_left -= folder.len();
-                    left = page.add_folder(&view, range, folder);
+                    (left, chunk_keys) = (page.add_folder(&view, range, folder), CHUNK_KEYS);
                     break;
                 }
                 if keys_only {
@@ -79,6 +89,10 @@ impl Operations {
                 page.answer.pairs.push(convert::stored_pair(pair, view.revision(), &self.remaining()));
                 page.room -= 1;
             }
+            let is_filtered = page.only != Only::Unspecified || page.search.is_some();
+            if is_filtered && left.is_some() && !page.answer.next.is_empty() && began.elapsed() >= FILTER_TIME_MAX {
+                return Ok(page.answer);
+            }
             if Instant::now() >= deadline {
                 return Err(status::deadline_exceeded());
             }
@@ -89,10 +103,15 @@ impl Operations {
     }
 }
 
-/// A page of results being built. `answer.next` holds the last key or folder that was added.
+/// A page of results being built. `answer.next` holds the last key or folder that was looked at.
 struct Page {
     prefix_bytes: usize,
-    delimiter: Vec<u8>,
+    delimiters: Vec<String>,
+    only: Only,
+    /// Finds the text to search for, in lower case.
+    search: Option<Finder<'static>>,
+    /// A buffer for the lower-case name of the key that is being searched.
+    name: Vec<u8>,
     /// Number of entries that can still be added to the page.
     room: usize,
     /// Number of keys that may still be counted when computing the folder sizes for this page.
@@ -101,14 +120,45 @@ struct Page {
 }
 
 impl Page {
+    fn new(request: &BrowseRequest) -> Result<Self, Status> {
+        let BrowseRequest { prefix, delimiter, other_delimiters, limit, search, .. } = request;
+        let only = Only::try_from(request.only).map_err(|_| status::invalid("only", "unknown value"))?;
+        if other_delimiters.len() > OTHER_DELIMITERS_MAX {
+            return Err(status::invalid("other_delimiters", format!("at most {OTHER_DELIMITERS_MAX} are allowed")));
+        }
+        let delimiters = other_delimiters.iter().chain([delimiter]).filter(|delimiter| !delimiter.is_empty());
+        let delimiters: Vec<String> = delimiters.cloned().collect();
+        if !search.is_empty() && !delimiters.is_empty() {
+            return Err(status::invalid("search", "a search covers all folders, so it cannot have a delimiter"));
+        }
+        Ok(Self {
+            prefix_bytes: prefix.len(),
+            delimiters,
+            only,
+            search: (!search.is_empty()).then(|| Finder::new(&search.to_ascii_lowercase()).into_owned()),
+            name: Vec::new(),
+            room: if *limit == 0 { LIMIT } else { LIMIT_MAX.min(*limit) } as usize,
+            countable: COUNTED_BY_PAGE_MAX,
+            answer: BrowseResponse::default(),
+        })
+    }
+
     /// Returns the prefix of the subfolder that contains `key`, or `None` if the key is not in a subfolder.
     fn folder_of(&self, key: &Bytes) -> Option<Bytes> {
         let name = key.get(self.prefix_bytes..)?;
-        if self.delimiter.is_empty() {
-            return None;
-        }
-        let at = name.windows(self.delimiter.len()).position(|part| part == self.delimiter)?;
-        Some(key.slice(..self.prefix_bytes + at + self.delimiter.len()))
+        let end_of = |delimiter: &String| Some(memmem::find(name, delimiter.as_bytes())? + delimiter.len());
+        Some(key.slice(..self.prefix_bytes + self.delimiters.iter().filter_map(end_of).min()?))
+    }
+
+    /// Returns whether the page lists `key`, which is not in a subfolder.
+    fn wants_key(&mut self, key: &[u8]) -> bool {
+        let Self { search, name, .. } = self;
+        self.only != Only::Folders
+            && search.as_ref().is_none_or(|search| {
+                name.clear();
+                name.extend(key[self.prefix_bytes..].iter().map(u8::to_ascii_lowercase));
+                search.find(name).is_some()
+            })
     }
 
     /// Returns the part of `range` that comes after the key or folder `last`.
@@ -125,13 +175,15 @@ impl Page {
         Some(range.starting_at(end))
     }
 
-    /// Adds a folder to the page and returns the part of `range` that comes after the folder.
+    /// Adds a folder to the page, unless it lists only keys. Returns the part of `range` that comes after the folder.
     fn add_folder(&mut self, view: &View, range: KeyRange, folder: Bytes) -> Option<KeyRange> {
-        let (keys, more) = count(view, KeyRange::prefix(folder.clone()), COUNTED_MAX.min(self.countable));
-        self.countable -= keys;
-        self.answer.folders.push(Folder { prefix: folder.clone(), keys, more });
+        if self.only != Only::Keys {
+            let (keys, more) = count(view, KeyRange::prefix(folder.clone()), COUNTED_MAX.min(self.countable));
+            self.countable -= keys;
+            self.answer.folders.push(Folder { prefix: folder.clone(), keys, more });
+            self.room -= 1;
+        }
         self.answer.next = folder.clone();
-        self.room -= 1;
         self.behind(range, folder)
     }
 }

@@ -201,7 +201,7 @@ pub(in crate::rpc) fn range(prefix: String, start: String, end: String, limits: 
     Ok(if end.is_empty() { range } else { range.ending_before(end) })
 }
 
-pub(super) fn check_key(key: &str, limits: &Limits) -> Result<(), Invalid> {
+pub(in crate::rpc) fn check_key(key: &str, limits: &Limits) -> Result<(), Invalid> {
     if key.is_empty() {
         return Err(Invalid::new("key", "the key must not be empty"));
     }

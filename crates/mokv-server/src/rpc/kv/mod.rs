@@ -207,7 +207,7 @@ impl KvService {
         request: Request<Requests<api::PipelineRequest>>,
     ) -> Result<Response<Responses<api::PipelineResponse>>, Status> {
         let given_up = deadline::of_caller(request.metadata());
-        let client = Client::new(asker_of(request.extensions()), request.extensions().get());
+        let client = Client::of_call(request.extensions());
         let (operations, stopping) = (self.operations.clone(), self.stopping.clone());
         let bill = Bill::of(request.extensions());
         Ok(Response::new(pipeline::answers(operations, client, bill, request.into_inner(), given_up, stopping)))

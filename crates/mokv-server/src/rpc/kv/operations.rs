@@ -9,7 +9,7 @@ use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::{api, internal};
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{convert, txn};
 use crate::node::{Consistency, Freshness, Limits, Node};
@@ -104,6 +104,7 @@ impl Operations {
         match request {
             Request::Get(get) => self.get(asker, bill, get, deadline).await.map(OperationResult::Get),
             Request::Write(kind, command) => {
+                let command = self.node.with_address(command, bill.payer().address());
                 let written = self.node.write(asker, command, deadline).await;
                 self.to_response(kind, written)
             }
@@ -179,8 +180,17 @@ impl Operations {
         if request.revision == 0 {
             return self.look_up(asker, request.key, served);
         }
-        let view = Box::pin(self.view(asker, bill, &KeyRange::key(request.key.clone()), request.revision)).await?;
-        let record = view.get(request.key.as_bytes());
+        let record = match Box::pin(self.view(asker, bill, &KeyRange::key(request.key.clone()), request.revision)).await
+        {
+            Ok(view) => view.get(request.key.as_bytes()),
+            // The revision has been compacted, but a kept version may still say what the key held then.
+            Err(compacted) if compacted.code() == Code::OutOfRange => {
+                let kept = self.node.store().versions(request.key.as_bytes());
+                self.let_in(asker, || Needs::read(KeyRange::key(request.key.clone())))?;
+                kept.at(request.revision, self.node.store().cluster_time()).ok_or(compacted)?
+            }
+            Err(status) => return Err(status),
+        };
         self.found(request.key, Lookup { revision: request.revision, record }, served)
     }
 

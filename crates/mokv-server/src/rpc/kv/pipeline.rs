@@ -330,6 +330,8 @@ impl Pipeline {
         let WriteGroup { timeout_ms, tickets, commands, .. } = group;
         let deadline = deadline::of_operation(timeout_ms, self.operations.limits().request_timeout);
         let (operations, asker) = (self.operations.clone(), self.client.asker.clone());
+        let commands =
+            commands.into_iter().map(|write| operations.node().with_address(write, self.client.address)).collect();
         self.run(
             "api.KV/Pipeline writes",
             tickets.len(),

@@ -184,10 +184,10 @@ fn write_prefixes(page: &mut Page, status: &NodeStatus) {
     }
     let help = "How full a prefix is, from 0 to 1. The limit label is keys or bytes. Only limits that are set appear.";
     let mut family = page.family(Kind::Gauge, "mokv_prefix_usage_ratio", help);
-    for Prefix { rule, used } in &status.prefixes {
+    for prefix @ Prefix { rule, used, .. } in &status.prefixes {
         // Escape bytes that are not UTF-8, so that two prefixes never get the same label.
         let name = String::from_utf8(rule.prefix.to_vec()).unwrap_or_else(|_| rule.prefix.escape_ascii().to_string());
-        for (limit, used, max) in [("keys", used.keys, rule.max_keys), ("bytes", used.bytes(), rule.max_bytes)] {
+        for (limit, used, max) in [("keys", used.keys, rule.max_keys), ("bytes", prefix.bytes(), rule.max_bytes)] {
             if max > 0 {
                 family.sample(&[("prefix", &name), ("limit", limit)], used as f64 / max as f64);
             }

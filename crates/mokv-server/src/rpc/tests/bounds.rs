@@ -307,7 +307,7 @@ async fn revision_that_cannot_fit_into_one_watch_response_cancels_only_that_watc
 #[tokio::test]
 async fn full_prefix_is_named_on_every_api() {
     let server = filled(2, 1).await;
-    let limit = SetPrefixRequest { prefix: "k/".into(), max_keys: Some(2), max_bytes: None };
+    let limit = SetPrefixRequest { prefix: "k/".into(), max_keys: Some(2), ..SetPrefixRequest::default() };
     ClusterClient::new(server.channel().await).set_prefix(limit).await.expect("a limit");
     let refused = server.kv().await.set(set("k/new", "v")).await;
     let message = refused.as_ref().expect_err("full").message().to_owned();

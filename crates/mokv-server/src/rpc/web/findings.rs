@@ -1,6 +1,6 @@
 //! Handles `GET /v1/findings`, which returns detected problems, the status of each node, and recent events.
 
-use mokv_proto::inspect::{DiagnoseRequest, Event, Finding, NodeReport};
+use mokv_proto::inspect::{BackupHealth, DiagnoseRequest, Event, Finding, LoadSample, NodeReport};
 use serde_json::{Value, json};
 
 use super::HttpService;
@@ -59,6 +59,31 @@ fn node(node: &NodeReport) -> Value {
         "certificate_expires_ms": node.certificate_expires_ms,
         "clock_ahead_ms": node.clock_ahead_ms,
         "uptime_ms": node.uptime_ms,
+        "backup": backup(node),
+        "load": node.load.iter().map(load).collect::<Vec<_>>(),
+    })
+}
+
+/// Returns the node's view of the continuous backup, or null if it has none.
+fn backup(node: &NodeReport) -> Value {
+    let health = match node.backup_health() {
+        BackupHealth::Unspecified => return Value::Null,
+        BackupHealth::Healthy => "healthy",
+        BackupHealth::Unknown => "unknown",
+        BackupHealth::Failing => "failing",
+    };
+    json!({ "health": health, "problem": node.backup_problem, "warning": node.backup_warning })
+}
+
+fn load(sample: &LoadSample) -> Value {
+    let LoadSample { ago_ms, reads_per_second, writes_per_second, write_p99_us, memory_bytes } = sample;
+    let rounded = |rate: &f64| (rate * 10.0).round() / 10.0;
+    json!({
+        "ago_ms": ago_ms,
+        "reads_per_second": rounded(reads_per_second),
+        "writes_per_second": rounded(writes_per_second),
+        "write_p99_us": write_p99_us,
+        "memory_bytes": memory_bytes,
     })
 }
 

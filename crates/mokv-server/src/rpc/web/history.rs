@@ -1,8 +1,12 @@
-//! Handles `GET /v1/history/KEY`, which returns a key's retained changes, newest first.
+//! Handles `GET /v1/history/KEY`, which returns a key's versions, newest first.
+//!
+//! If the key has kept versions, these are the answer. Otherwise a watch replays the history that all keys share.
 
 use std::collections::VecDeque;
 
-use mokv_proto::api::{GetRequest, WatchEvent, WatchRequest, WatchResponse};
+use mokv_proto::api::watch_event::Kind;
+use mokv_proto::api::{GetRequest, GetResponse, WatchRequest, WatchResponse};
+use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::task::yield_now;
@@ -12,9 +16,9 @@ use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, Status};
 
 use super::caller::Caller;
-use super::parameters::{Parameters, key_of_path};
+use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{HttpService, Web, json};
+use super::{HttpService, Web, json, kv};
 
 /// Interval between progress notifications while a key's history is read through a watch. A notification may be the
 /// only sign that the history is complete, so a long interval would delay the response.
@@ -26,75 +30,166 @@ const EVENT_BYTES: usize = 512;
 /// Default limit on the number of changes in a response.
 const LIMIT: u64 = 100;
 
+/// The newest versions of one key that fit into a response.
+struct Versions {
+    key: String,
+    with_values: bool,
+    limit: usize,
+    bytes_max: usize,
+    newest_first: VecDeque<KeyVersion>,
+    value_bytes: usize,
+    /// Whether older versions were left out.
+    more: bool,
+}
+
+/// `path` is `None` if the key is in the query.
 pub(super) async fn of_key<S: HttpService>(
     caller: &Caller<S>,
     web: &Web,
-    path: &str,
+    path: Option<&str>,
     head: &Parts,
 ) -> Result<Response<Body>, Problem> {
-    let parameters = Parameters::parse(head.uri.query(), &["values", "limit"])?;
+    let parameters = Parameters::parse(head.uri.query(), &["key", "values", "limit"])?;
     let with_values = parameters.flag("values")?;
     let limit = match parameters.number("limit")? {
         0 => LIMIT,
         limit => limit.min(10 * LIMIT),
+    } as usize;
+    let key = match path {
+        Some(path) => kv::only_key_of(path, head)?,
+        None => parameters.text("key")?.unwrap_or_default().to_owned(),
     };
-    let key = key_of_path(path)?;
-    let last = last_change(caller, &key).await?;
-    // The most recent changes, each paired with the size of its value.
-    let mut changes = VecDeque::<(usize, WatchEvent)>::new();
-    let (mut bytes, bytes_max) = (0, web.node.limits().answer_bytes_max());
-    let (mut from, mut more) = (1, false);
-    let mut watch = loop {
-        let keys_only = !with_values;
-        let asked = WatchRequest {
-            key: key.clone(),
-            start_revision: from,
-            keys_only,
-            progress_interval_ms: SILENCE_MS,
-            ..WatchRequest::default()
-        };
-        match caller.stream("/api.KV/Watch", &asked).await {
-            Ok(watch) => break watch,
-            // If the start revision has been compacted, retry from the oldest available one. This can happen
-            // repeatedly, because compaction continues between attempts.
-            Err(problem) => from = oldest(&problem).filter(|oldest| *oldest > from).ok_or(problem)?,
-        }
+    let (bytes_max, newest_first) = (web.node.limits().answer_bytes_max(), VecDeque::new());
+    let mut found = Versions { key, with_values, limit, bytes_max, newest_first, value_bytes: 0, more: false };
+    let keep_versions = found.read_kept(caller).await?;
+    let oldest_revision = match found.newest_first.back() {
+        Some(oldest) => oldest.revision,
+        None => found.replay(caller).await?,
     };
-    let kept_bytes = if with_values { 2 * bytes_max } else { 0 };
-    caller.bill().reserve_result(kept_bytes + limit as usize * (key.len() + EVENT_BYTES)).await;
-    while let Some(fields) = watch.next().await? {
-        // Decode from a slice, so that each event owns its value and the rest of the response is freed.
-        let answer = WatchResponse::decode(&*fields.data).map_err(|error| Status::internal(error.to_string()))?;
-        for event in answer.events {
-            let value_bytes = event.pair.as_ref().map_or(0, |pair| pair.value.len());
-            changes.push_front((value_bytes, event));
-            bytes += value_bytes;
-            while changes.len() > 1 && (changes.len() as u64 > limit || bytes > bytes_max) {
-                bytes -= changes.pop_back().map_or(0, |(bytes, _)| bytes);
-                more = true;
-            }
-        }
-        if answer.revision >= last && !answer.more {
-            break;
-        }
-        yield_now().await;
-    }
-    caller.bill().reserve_response(bytes + changes.len() * (key.len() + EVENT_BYTES / 8)).await;
+    caller
+        .bill()
+        .reserve_response(found.value_bytes + found.newest_first.len() * (found.key.len() + EVENT_BYTES / 4))
+        .await;
     let to_json = move || {
-        let changes = changes.iter().map(|(_, event)| json::change(event, with_values)).collect::<Vec<Value>>();
-        json!({ "changes": changes, "more": more, "oldest_revision": from })
+        let changes: Vec<Value> = found.newest_first.iter().map(|version| found.to_json(version)).collect();
+        json!({ "changes": changes, "more": found.more, "oldest_revision": oldest_revision, "keep_versions": keep_versions })
     };
     caller.respond(to_json).await
 }
 
-/// Returns the key's last modification revision, or the current store revision if the key does not exist.
-async fn last_change<S: HttpService>(caller: &Caller<S>, key: &str) -> Result<u64, Problem> {
-    match caller.kv().get(GetRequest { key: key.to_owned(), ..GetRequest::default() }).await {
-        Ok(found) => Ok(found.into_inner().mod_revision),
-        Err(status) if status.code() == Code::NotFound => {
-            Ok(Problem::from(status).figure("revision").unwrap_or_default())
+impl Versions {
+    /// Reads the kept versions, and returns how many the key's prefix keeps.
+    async fn read_kept<S: HttpService>(&mut self, caller: &Caller<S>) -> Result<u32, Problem> {
+        loop {
+            let before_revision = self.newest_first.back().map_or(0, |oldest| oldest.revision);
+            let asked = ListVersionsRequest { key: self.key.clone(), before_revision, keys_only: !self.with_values };
+            let page = caller.inspect().list_versions(asked).await?.into_inner();
+            self.value_bytes += page.versions.iter().map(|version| version.value.len()).sum::<usize>();
+            self.newest_first.extend(page.versions);
+            self.drop_surplus();
+            if self.more || !page.more {
+                return Ok(page.keep_versions);
+            }
+            self.reserve(caller).await;
         }
-        Err(status) => Err(status.into()),
+    }
+
+    /// Reads all values of the key that the shared history still has. Returns the revision at which it begins.
+    async fn replay<S: HttpService>(&mut self, caller: &Caller<S>) -> Result<u64, Problem> {
+        let (last, current) = self.current(caller).await?;
+        let mut from = 1;
+        let mut watch = loop {
+            let asked = WatchRequest {
+                key: self.key.clone(),
+                start_revision: from,
+                keys_only: !self.with_values,
+                previous: true,
+                progress_interval_ms: SILENCE_MS,
+                ..WatchRequest::default()
+            };
+            match caller.stream("/api.KV/Watch", &asked).await {
+                Ok(watch) => break watch,
+                // If the start revision has been compacted, retry from the oldest available one. This can happen
+                // repeatedly, because compaction continues between attempts.
+                Err(problem) => from = oldest(&problem).filter(|oldest| *oldest > from).ok_or(problem)?,
+            }
+        };
+        self.reserve(caller).await;
+        while let Some(fields) = watch.next().await? {
+            // Decode from a slice, so that each event owns its value and the rest of the response is freed.
+            let answer = WatchResponse::decode(&*fields.data).map_err(|error| Status::internal(error.to_string()))?;
+            for event in answer.events {
+                let deleted = event.kind() == Kind::Delete;
+                if let Some(replaced) = event.previous.filter(|_| self.newest_first.is_empty()) {
+                    self.add_newer(replaced, false);
+                }
+                self.add_newer(event.pair.unwrap_or_default(), deleted);
+            }
+            if answer.revision >= last && !answer.more {
+                break;
+            }
+            yield_now().await;
+        }
+        if let Some(unchanged) = current.filter(|_| self.newest_first.is_empty()) {
+            self.add_newer(unchanged, false);
+        }
+        Ok(from)
+    }
+
+    /// Returns the key's pair and the revision of its last write. For a missing key, returns the store's revision.
+    async fn current<S: HttpService>(&self, caller: &Caller<S>) -> Result<(u64, Option<GetResponse>), Problem> {
+        match caller.kv().get(GetRequest { key: self.key.clone(), ..GetRequest::default() }).await {
+            Ok(found) => {
+                let GetResponse { value, mod_revision, .. } = found.get_ref();
+                let value = if self.with_values { value.clone() } else { Default::default() };
+                Ok((*mod_revision, Some(GetResponse { value, ..found.into_inner() })))
+            }
+            Err(status) if status.code() == Code::NotFound => {
+                Ok((Problem::from(status).figure("revision").unwrap_or_default(), None))
+            }
+            Err(status) => Err(status.into()),
+        }
+    }
+
+    async fn reserve<S: HttpService>(&self, caller: &Caller<S>) {
+        let value_bytes = if self.with_values { 3 * self.bytes_max } else { 0 };
+        caller.bill().reserve_result(value_bytes + self.limit * (self.key.len() + EVENT_BYTES)).await;
+    }
+
+    fn add_newer(&mut self, pair: GetResponse, deleted: bool) {
+        let GetResponse { value, create_revision, mod_revision: revision, version, lease_id, ttl_ms, .. } = pair;
+        self.value_bytes += value.len();
+        let kept =
+            KeyVersion { revision, deleted, value, create_revision, version, lease_id, ttl_ms, ..Default::default() };
+        self.newest_first.push_front(kept);
+        self.drop_surplus();
+    }
+
+    fn drop_surplus(&mut self) {
+        while self.newest_first.len() > 1 && (self.newest_first.len() > self.limit || self.value_bytes > self.bytes_max)
+        {
+            self.value_bytes -= self.newest_first.pop_back().map_or(0, |oldest| oldest.value.len());
+            self.more = true;
+        }
+    }
+
+    fn to_json(&self, change: &KeyVersion) -> Value {
+        let KeyVersion { revision: mod_revision, deleted, create_revision, version, lease_id, ttl_ms, .. } = *change;
+        let (key, value) = (self.key.clone(), change.value.clone());
+        let pair =
+            GetResponse { key, value, create_revision, mod_revision, version, lease_id, ttl_ms, ..Default::default() };
+        let mut fields = json::pair(&pair, self.with_values && !deleted);
+        fields["type"] = if deleted { "delete" } else { "put" }.into();
+        if change.time_ms > 0 {
+            fields["time_ms"] = change.time_ms.into();
+        }
+        if !change.user.is_empty() {
+            fields["user"] = change.user.clone().into();
+        }
+        if change.expired {
+            fields["expired"] = true.into();
+        }
+        fields
     }
 }
 

@@ -99,7 +99,7 @@ pub(super) fn pair(pair: &GetResponse, with_value: bool) -> Value {
     Value::Object(fields)
 }
 
-/// Converts a watch or history event to JSON. The `type` field is either `put` or `delete`.
+/// Converts a watch event to JSON. The `type` field is either `put` or `delete`.
 pub(super) fn change(event: &WatchEvent, with_values: bool) -> Value {
     let is_deletion = event.kind() == Kind::Delete;
     let mut fields = pair(event.pair.as_ref().unwrap_or(&GetResponse::default()), with_values && !is_deletion);

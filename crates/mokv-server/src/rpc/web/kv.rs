@@ -36,7 +36,7 @@ pub(super) async fn answer<S: HttpService>(
 }
 
 /// Returns the key in the path. Refuses a second key in the query.
-fn only_key_of(path: &str, head: &Parts) -> Result<String, Problem> {
+pub(super) fn only_key_of(path: &str, head: &Parts) -> Result<String, Problem> {
     match parameters::names_key(head.uri.query()) {
         true => Err(Problem::invalid("the key is given twice: put it either in the path or in the parameter key")),
         false => key_of_path(path),

@@ -84,7 +84,7 @@ mökv
 /v1/kv?prefix=PREFIX  list keys
 /v1/txn               run a transaction: POST
 /v1/watch?prefix=P    follow changes, as server-sent events
-/v1/history/KEY       remembered changes of a key
+/v1/history/KEY       earlier versions of a key
 /v1/increment/KEY     add to a number: POST
 /v1/leases            grant a lease: POST; then /v1/leases/ID
 /v1/locks/NAME        take and release a lock: POST, DELETE
@@ -105,7 +105,7 @@ pub(super) const OPENAPI: &str = include_str!("openapi.yaml");
 /// and memory as they are, because it only converts their messages. A route that is missing here is not served.
 pub(super) const ROUTES: &[(&str, &[&str])] = &[
     ("kv", &["api.KV/Get", "api.KV/Set", "api.KV/Delete", "api.KV/Browse", "api.KV/Count", "api.KV/DeleteRange"]),
-    ("history", &["api.KV/Get", "api.KV/Watch"]),
+    ("history", &["mokv.inspect.v1.Inspect/ListVersions", "api.KV/Get", "api.KV/Watch"]),
     ("watch", &["api.KV/Watch"]),
     ("txn", &["api.KV/Txn"]),
     ("sessions", &["api.KV/OpenSession"]),
@@ -349,8 +349,8 @@ async fn answer_caller<S: HttpService>(
     if let Some(key) = path.strip_prefix("kv/") {
         return kv::answer(caller, web, key, head, body).await;
     }
-    if let Some(key) = path.strip_prefix("history/").filter(|_| is_get) {
-        return history::of_key(caller, web, key, head).await;
+    if name == "history" && is_get {
+        return history::of_key(caller, web, rest, head).await;
     }
     if let Some(lease) = path.strip_prefix("leases/") {
         return leases::answer(caller, lease, head).await;

@@ -85,6 +85,9 @@ paths:
       parameters:
         - $ref: "#/components/parameters/Prefix"
         - $ref: "#/components/parameters/Delimiter"
+        - { name: delimiters, in: query, schema: { type: string, maxLength: 8 }, description: Group the keys by each of these characters. }
+        - { name: only, in: query, schema: { enum: [folders, keys] }, description: A page may then be short or empty. }
+        - { name: search, in: query, schema: { type: string }, description: "List the keys that contain this text, in any case. A page may then be short or empty." }
         - { name: after, in: query, schema: { type: string } }
         - $ref: "#/components/parameters/Limit"
         - $ref: "#/components/parameters/Values"
@@ -299,7 +302,7 @@ paths:
   /history/{key}:
     get:
       operationId: history
-      summary: List the retained changes of a key, newest first
+      summary: List the versions of a key, newest first
       parameters:
         - $ref: "#/components/parameters/Key"
         - $ref: "#/components/parameters/Values"
@@ -315,9 +318,17 @@ paths:
                 properties:
                   changes:
                     type: array
-                    items: { $ref: "#/components/schemas/Pair", required: [type], properties: { type: { enum: [put, delete] } } }
+                    items:
+                      $ref: "#/components/schemas/Pair"
+                      required: [type]
+                      properties:
+                        type: { enum: [put, delete] }
+                        time_ms: { type: integer, description: Unix time of the change. Only kept versions have one. }
+                        user: { type: string }
+                        expired: { type: boolean }
                   more: { type: boolean }
                   oldest_revision: { type: integer }
+                  keep_versions: { type: integer, description: The number of versions that the key's prefix keeps. }
         default: { $ref: "#/components/responses/Problem" }
 
   /login:

@@ -1,5 +1,6 @@
 //! Lists and deletes key ranges via `/v1/kv?prefix=P`. All pages of a listing are read at the same revision.
 
+use mokv_proto::api::browse_request::Only;
 use mokv_proto::api::{BrowseRequest, BrowseResponse, CountRequest, DeleteRangeRequest};
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -13,7 +14,19 @@ use super::problem::Problem;
 use super::{HttpService, Web, json, kv, not_allowed, respond};
 
 /// The query parameters accepted when listing keys.
-const LIST: [&str; 8] = ["prefix", "delimiter", "after", "limit", "values", "revision", "consistency", "min_revision"];
+const LIST: [&str; 11] = [
+    "prefix",
+    "delimiter",
+    "delimiters",
+    "only",
+    "search",
+    "after",
+    "limit",
+    "values",
+    "revision",
+    "consistency",
+    "min_revision",
+];
 
 pub(super) async fn answer<S: HttpService>(
     caller: &Caller<S>,
@@ -42,7 +55,17 @@ async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response
     let with_values = parameters.flag("values")?;
     let (prefix, delimiter) = (parameters.text("prefix")?.unwrap_or_default(), parameters.text("delimiter")?);
     let limit = parameters.number("limit")?;
+    let delimiters = parameters.text("delimiters")?;
+    let only = match parameters.text("only")? {
+        None => Only::Unspecified,
+        Some("folders") => Only::Folders,
+        Some("keys") => Only::Keys,
+        Some(other) => return Err(Problem::invalid(format!("only must be folders or keys, not {other}"))),
+    };
     let browse = BrowseRequest {
+        other_delimiters: delimiters.unwrap_or_default().chars().map(String::from).collect(),
+        only: only.into(),
+        search: parameters.text("search")?.unwrap_or_default().to_owned(),
         prefix: prefix.to_owned(),
         delimiter: delimiter.unwrap_or_default().to_owned(),
         after: parameters.bytes("after").unwrap_or_default().to_vec().into(),
@@ -53,7 +76,7 @@ async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response
         min_revision: parameters.number("min_revision")?,
     };
     let page = caller.kv().browse(browse).await?.into_inner();
-    let (has_folders, text) = (delimiter.is_some(), text.to_owned());
+    let (has_folders, text) = (delimiter.or(delimiters).is_some(), text.to_owned());
     caller.respond(move || page_to_json(&page, with_values, has_folders, &text)).await
 }
 

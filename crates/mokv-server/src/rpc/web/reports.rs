@@ -113,9 +113,19 @@ async fn usage<S: HttpService>(caller: &Caller<S>, parameters: &Parameters) -> R
         shown["writes_per_second"] = item.writes_per_second.into();
         shown
     });
-    let limits = answer.limits.iter().map(|LimitedPrefix { prefix, keys, bytes, max_keys, max_bytes }| {
+    let limits = answer.limits.iter().map(|limited| {
+        let LimitedPrefix { prefix, keys, bytes, max_keys, max_bytes, keep_versions, versions, version_bytes } =
+            limited;
         let (name, prefix) = json::bytes("prefix", prefix);
-        let mut shown = json!({ "keys": keys, "bytes": bytes, "max_keys": max_keys, "max_bytes": max_bytes });
+        let mut shown = json!({
+            "keys": keys,
+            "bytes": bytes,
+            "max_keys": max_keys,
+            "max_bytes": max_bytes,
+            "keep_versions": keep_versions,
+            "versions": versions,
+            "version_bytes": version_bytes,
+        });
         shown[name] = prefix;
         shown
     });

@@ -79,6 +79,7 @@ impl Needs {
             // Internal and administrative commands require the root role.
             Some(
                 Op::SetAccess(_)
+                | Op::PurgeVersions(_)
                 | Op::ExpireKeys(_)
                 | Op::ExpireLeases(_)
                 | Op::RaiseLevel(_)
@@ -144,6 +145,7 @@ pub fn is_of_client(op: &Op) -> bool {
         | Op::OpenSession(_)
         | Op::Compact(_)
         | Op::BeginRevisions(_)
+        | Op::PurgeVersions(_)
         | Op::SetAccess(_) => true,
         // Clients trigger lease renewals, but the leader issues the command. The client's permissions were already
         // checked when its keep-alive request arrived, so the renewal counts as internal.

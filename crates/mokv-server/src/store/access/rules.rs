@@ -23,6 +23,9 @@ const BYTES_MAX: usize = 1 << 20;
 /// Maximum number of prefix rules. Each range delete checks all of them.
 const PREFIXES_MAX: usize = 1000;
 
+/// Maximum number of versions that a prefix can keep of each key. It bounds the work of dropping a key's versions.
+const KEEP_VERSIONS_MAX: u32 = 100;
+
 /// Maximum length of a prefix in a rule, in bytes.
 const PREFIX_BYTES_MAX: usize = 512;
 
@@ -251,33 +254,43 @@ impl Rules {
         self.backup = Some(record);
     }
 
-    /// Changes the limits of a prefix. `None` keeps a limit as it is, and 0 removes it.
+    /// Changes the rule of a prefix. `None` keeps a setting as it is, and 0 removes it.
     ///
     /// # Errors
     ///
-    /// Fails if the prefix is too long, if it would have no limit, or if there are too many rules.
+    /// Fails if the prefix is too long, if its rule would be empty, or if there are too many rules or versions.
     pub fn set_prefix(
         &mut self,
         prefix: &Bytes,
         max_keys: Option<u64>,
         max_bytes: Option<u64>,
+        keep_versions: Option<u32>,
     ) -> Result<(), RulesError> {
         let old = self.prefixes.get(prefix).cloned().unwrap_or_default();
         let (max_keys, max_bytes) = (max_keys.unwrap_or(old.max_keys), max_bytes.unwrap_or(old.max_bytes));
+        let keep_versions = keep_versions.unwrap_or(old.keep_versions);
         let problem = if prefix.is_empty() || prefix.len() > PREFIX_BYTES_MAX {
             format!("a prefix must have 1 to {PREFIX_BYTES_MAX} bytes")
-        } else if max_keys == 0 && max_bytes == 0 {
-            "the prefix would have no limit: give one, or remove the rule with `mokv prefix remove`".into()
+        } else if keep_versions > KEEP_VERSIONS_MAX {
+            format!("a prefix can keep at most {KEEP_VERSIONS_MAX} versions of each key")
+        } else if max_keys == 0 && max_bytes == 0 && keep_versions == 0 {
+            "the prefix would have no limit and keep no versions: remove its rule with `mokv prefix remove`".into()
         } else if self.prefixes.len() >= PREFIXES_MAX && !self.prefixes.contains_key(prefix) {
-            format!("at most {PREFIXES_MAX} prefixes can have limits: remove one first")
+            format!("at most {PREFIXES_MAX} prefixes can have a rule: remove one first")
         } else {
-            self.prefixes.insert(prefix.clone(), PrefixRule { prefix: prefix.clone(), max_keys, max_bytes });
+            let rule = PrefixRule { prefix: prefix.clone(), max_keys, max_bytes, keep_versions };
+            self.prefixes.insert(prefix.clone(), rule);
             return Ok(());
         };
         Err(RulesError::Invalid(problem))
     }
 
-    /// Removes all limits of a prefix.
+    /// Returns whether any prefix keeps versions.
+    pub fn keeps_versions(&self) -> bool {
+        self.prefixes.values().any(|rule| rule.keep_versions > 0)
+    }
+
+    /// Removes the rule of a prefix.
     ///
     /// # Errors
     ///

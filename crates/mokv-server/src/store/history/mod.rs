@@ -344,6 +344,13 @@ impl History {
         }
     }
 
+    /// Evicts all changes up to and including `revision`, so that the records they replaced can no longer be read.
+    pub(super) fn forget_until(&mut self, revision: u64) {
+        while self.oldest < revision && self.bytes > 0 {
+            self.forget();
+        }
+    }
+
     fn forget_surplus(&mut self) -> Forgotten {
         let mut forgotten = Vec::new();
         while self.bytes - self.large_bytes > self.bytes_max {

@@ -242,7 +242,7 @@ impl RecordMapBuilder {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(in crate::store) mod tests {
     use std::collections::BTreeMap;
 
     use proptest::collection::vec;

@@ -1,7 +1,7 @@
 //! Consistent views of the store that are unaffected by concurrent writes.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use mokv_proto::internal;
@@ -13,7 +13,7 @@ use crate::store::record::Record;
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
 use crate::store::sessions::ByClient;
 use crate::store::state::{State, garbage_bytes};
-use crate::store::{Position, Shared};
+use crate::store::{Position, Shared, versions};
 
 /// Maximum number of old records to clean up per lock acquisition when a read view is dropped. One batch takes tens of
 /// microseconds.
@@ -101,6 +101,8 @@ impl Drop for ReadView {
 /// A consistent view of the entire state between two log entries, used to write a snapshot.
 pub struct Checkpoint {
     pub(in crate::store) pin: ReadView,
+    pub(in crate::store) version_cursor: Mutex<versions::Cursor>,
+    pub(in crate::store) versions: u64,
     pub(in crate::store) applied: Position,
     pub(in crate::store) membership: Bytes,
     pub(in crate::store) keys: usize,
@@ -167,7 +169,16 @@ impl Checkpoint {
             access: self.access.clone(),
             compacted_revision: self.compacted,
             last_changes: self.last_changes.clone(),
+            versions: self.versions,
         }
+    }
+
+    /// Returns the next chunk of kept versions as snapshot items, or `None` after the last chunk. They can be read only
+    /// once. They come in no particular order, and some may come twice.
+    pub fn next_versions(&self, limit: ChunkLimit) -> Option<Vec<internal::Pair>> {
+        let mut cursor = self.version_cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        let records = self.pin.shared.read().pairs_of(self.pin.generation).versions.read(&mut cursor, limit)?;
+        Some(records.iter().map(|record| record.export(true)).collect())
     }
 
     /// Iterates over the sessions in ascending client ID order.

@@ -348,7 +348,7 @@ impl Model {
                 }
                 Ok(OutcomeResult::SetAccess(internal::SetAccessOutcome { unmet }))
             }
-            Op::RecordStart(_) | Op::Compact(_) | Op::BeginRevisions(_) | Op::Install(_) => {
+            Op::RecordStart(_) | Op::Compact(_) | Op::BeginRevisions(_) | Op::Install(_) | Op::PurgeVersions(_) => {
                 unreachable!("these commands are never generated")
             }
         };
@@ -404,6 +404,7 @@ fn set_revision(result: &mut OutcomeResult, revision: u64) {
         | OutcomeResult::Install(_)
         | OutcomeResult::RaiseLevel(_)
         | OutcomeResult::PrefixFull(_)
+        | OutcomeResult::PurgeVersions(_)
         | OutcomeResult::Rejected(_) => {}
     }
 }

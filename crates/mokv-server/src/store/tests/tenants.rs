@@ -16,7 +16,7 @@ impl Log {
         log
     }
 
-    fn set_rules(&mut self, enforced: bool, edit: impl FnOnce(&mut Rules)) {
+    pub(super) fn set_rules(&mut self, enforced: bool, edit: impl FnOnce(&mut Rules)) {
         let access = self.store.access();
         let mut rules = access.rules().clone();
         edit(&mut rules);
@@ -25,10 +25,10 @@ impl Log {
     }
 
     fn limit(&mut self, prefix: &'static str, keys: u64, bytes: u64) {
-        self.set_rules(false, |rules| rules.set_prefix(&prefix.into(), Some(keys), Some(bytes)).expect("valid"));
+        self.set_rules(false, |rules| rules.set_prefix(&prefix.into(), Some(keys), Some(bytes), None).expect("valid"));
     }
 
-    fn refusal(&mut self, command: Command) -> Option<(Bytes, Limit)> {
+    pub(super) fn refusal(&mut self, command: Command) -> Option<(Bytes, Limit)> {
         let OutcomeResult::PrefixFull(full) = self.one(command) else { return None };
         Some((full.prefix, full.limit?))
     }
@@ -108,7 +108,7 @@ proptest! {
         for (steps, planned) in txns {
             log.one(command::of(Op::Txn(body(Vec::new(), steps, planned))));
             check_counters(&log.store);
-            for Prefix { rule, used } in log.store.prefixes() {
+            for Prefix { rule, used, .. } in log.store.prefixes() {
                 let is_within = |used, max| max == 0 || used <= max;
                 prop_assert!(is_within(used.keys, rule.max_keys) && is_within(used.bytes(), rule.max_bytes), "{rule:?}");
             }

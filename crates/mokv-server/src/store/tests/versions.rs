@@ -1,0 +1,271 @@
+//! Tests kept versions against a plain model, and their limits.
+
+use std::collections::BTreeMap;
+
+use mokv_proto::internal::txn_op::Op as TxnStep;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::store::features::KEPT_VERSIONS;
+use crate::store::versions::DELETED_KEYS_MAX;
+
+const PREFIXES: [&str; 3] = ["a", "a\0", "b"];
+const KEYS: [&str; 6] = ["a", "a\0", "a\0\0", "ab", "b1", "c"];
+
+impl Log {
+    fn keeping(prefix: &'static str, keep: u32) -> Self {
+        let mut log = Self::new();
+        log.one(command::raise_level(KEPT_VERSIONS));
+        log.keep(prefix, keep, 0);
+        log
+    }
+
+    fn keep(&mut self, prefix: &'static str, keep: u32, max_bytes: u64) {
+        self.set_rules(false, |rules| match (keep, max_bytes) {
+            (0, 0) => drop(rules.remove_prefix(prefix.as_bytes())),
+            _ => rules.set_prefix(&prefix.into(), None, Some(max_bytes), Some(keep)).expect("valid"),
+        });
+    }
+
+    /// Returns the values of a key's versions, oldest first. A deletion is `None`.
+    fn values(&self, key: &str) -> Vec<Option<Bytes>> {
+        let versions = self.store.versions(key.as_bytes()).versions.into_iter().rev();
+        versions.map(|kept| (!kept.is_deletion()).then_some(kept.value)).collect()
+    }
+}
+
+fn delete_range(start: &'static str, end: &'static str) -> Command {
+    command::of(Op::DeleteRange(internal::DeleteRange { start: start.into(), end: end.into(), return_previous: false }))
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// A transaction that sets keys, or deletes those that have no value.
+    Write(Vec<(&'static str, Option<u8>)>),
+    DeleteRange(&'static str, &'static str),
+    Keep(&'static str, u32),
+    Purge(&'static str),
+    BeginSnapshot,
+    ContinueSnapshot,
+    Restart,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let key = || proptest::sample::select(&KEYS[..]);
+    prop_oneof![
+        8 => vec((key(), proptest::option::weighted(0.7, any::<u8>())), 1..4).prop_map(Step::Write),
+        1 => (key(), key()).prop_map(|(start, end)| Step::DeleteRange(start, end)),
+        2 => (proptest::sample::select(&PREFIXES[..]), 0..4u32).prop_map(|(prefix, keep)| Step::Keep(prefix, keep)),
+        1 => key().prop_map(Step::Purge),
+        1 => Just(Step::BeginSnapshot),
+        3 => Just(Step::ContinueSnapshot),
+        1 => Just(Step::Restart),
+    ]
+}
+
+#[derive(Default)]
+struct Model {
+    keep: BTreeMap<&'static str, u32>,
+    live: BTreeMap<&'static str, Bytes>,
+    versions: BTreeMap<&'static str, Vec<Option<Bytes>>>,
+}
+
+impl Model {
+    fn keep_of(&self, key: &str) -> usize {
+        let longest = self.keep.iter().rfind(|(prefix, keep)| **keep > 0 && key.starts_with(**prefix));
+        longest.map_or(0, |(_, keep)| *keep as usize)
+    }
+
+    /// Applies the writes of one revision.
+    fn write(&mut self, writes: impl IntoIterator<Item = (&'static str, Option<Bytes>)>) {
+        let mut changed = BTreeMap::new();
+        for (key, value) in writes {
+            let old = match value.clone() {
+                Some(value) => self.live.insert(key, value),
+                None => self.live.remove(key),
+            };
+            if old.is_some() || value.is_some() {
+                changed.entry(key).or_insert((old, None)).1 = value;
+            }
+        }
+        for (key, (old, new)) in changed {
+            let (keep, versions) = (self.keep_of(key), self.versions.entry(key).or_default());
+            versions.extend(old.filter(|_| versions.is_empty()).map(Some));
+            versions.push(new);
+            versions.drain(..versions.len().saturating_sub(keep));
+        }
+    }
+}
+
+/// A snapshot whose versions are being read while the store changes.
+struct Saving(Checkpoint, Loader);
+
+impl Saving {
+    fn begin(log: &Log) -> Self {
+        let checkpoint = log.checkpoint();
+        let mut loader = Loader::new(checkpoint.head("cluster")).expect("a head");
+        let pairs = scan_all(|range| checkpoint.scan(range, ChunkLimit::default()), KeyRange::all());
+        pairs.into_iter().for_each(|pair| loader.push_pair(pair).expect("sorted"));
+        Self(checkpoint, loader)
+    }
+
+    /// Reads two more versions. After the last one, checks the state hash and returns `None`.
+    fn go_on(mut self) -> Option<Self> {
+        let Some(versions) = self.0.next_versions(ChunkLimit { entries_max: 2, ..ChunkLimit::default() }) else {
+            self.1.finish().expect("the state at the checkpoint");
+            return None;
+        };
+        versions.iter().for_each(|version| self.1.push_version(version).expect("well-formed"));
+        Some(self)
+    }
+}
+
+proptest! {
+    #[test]
+    fn versions_match_the_model_and_survive_snapshots(steps in vec(step(), 1..80)) {
+        let (mut log, mut saving) = (Log::keeping("a", 3), None);
+        let mut model = Model { keep: BTreeMap::from([("a", 3)]), ..Model::default() };
+        for step in steps {
+            match step {
+                Step::Write(writes) => {
+                    let writes: Vec<_> = writes.into_iter().map(|(key, value)| (key, value.map(|byte| Bytes::from(vec![byte])))).collect();
+                    let then = writes.iter().cloned().map(|(key, value)| match value {
+                        Some(value) => TxnStep::Set(internal::Set { key: key.into(), value, ..Default::default() }),
+                        None => TxnStep::Delete(internal::Delete { key: key.into(), ..Default::default() }),
+                    });
+                    let then = then.map(|op| internal::TxnOp { op: Some(op) }).collect();
+                    log.one(command::of(Op::Txn(Txn { then, ..Txn::default() })));
+                    model.write(writes);
+                }
+                Step::DeleteRange(start, end) => {
+                    log.one(delete_range(start, end));
+                    model.write(KEYS.into_iter().filter(|key| (start..end).contains(key)).map(|key| (key, None)));
+                }
+                Step::Keep(prefix, keep) => {
+                    log.keep(prefix, keep, 0);
+                    model.keep.insert(prefix, keep);
+                    let dropped: Vec<_> = KEYS.into_iter().filter(|key| model.keep_of(key) == 0).collect();
+                    model.versions.retain(|key, _| !dropped.contains(key));
+                }
+                Step::Purge(key) => {
+                    log.one(command::purge_versions(key));
+                    let versions = model.versions.entry(key).or_default();
+                    versions.drain(..versions.len().saturating_sub(1));
+                }
+                Step::BeginSnapshot => saving = saving.or_else(|| Some(Saving::begin(&log))),
+                Step::ContinueSnapshot => saving = saving.and_then(Saving::go_on),
+                Step::Restart => log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot")),
+            }
+            check_counters(&log.store);
+            for key in KEYS {
+                prop_assert_eq!(log.values(key), model.versions.get(key).cloned().unwrap_or_default(), "{:?}", key);
+            }
+        }
+        while let Some(unfinished) = saving {
+            saving = unfinished.go_on();
+        }
+    }
+
+    #[test]
+    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60)) {
+        let mut log = Log::keeping("a", 3);
+        log.keep("a", 3, 700);
+        for (key, bytes, keep_value) in writes {
+            let set = internal::Set { key: KEYS[key].into(), value: vec![1; bytes].into(), keep_value, ..Default::default() };
+            let write = if bytes < 20 { command::delete(KEYS[key]) } else { command::of(Op::Set(set)) };
+            let before = log.store.prefixes()[0].bytes();
+            let is_refused = log.refusal(Command { user: "ada".into(), ..write }).is_some();
+            let after = log.store.prefixes()[0].bytes();
+            prop_assert!(if bytes < 20 { !is_refused } else { after <= before.max(700) }, "{before} to {after}");
+            check_counters(&log.store);
+        }
+    }
+}
+
+#[test]
+fn a_version_has_its_time_user_and_ttl_and_is_part_of_the_hash() {
+    let written_by = |user: &str, time_ms| {
+        let mut log = Log::keeping("a", 5);
+        let set = internal::Set { key: "a".into(), value: "1".into(), ttl_ms: 50, ..Default::default() };
+        let at = log.next();
+        let write = Command { user: user.into(), ..command::of(Op::Set(set)) };
+        log.store.apply_timed(at, log.cluster_time, time_ms, &[write]).expect("known");
+        log
+    };
+    let hash = |log: &Log| log.store.stats().state_hash;
+    let mut log = written_by("ada", 7);
+    assert_eq!(hash(&log), hash(&written_by("ada", 7)));
+    assert!(hash(&log) != hash(&written_by("bob", 7)) && hash(&log) != hash(&written_by("ada", 8)));
+
+    log.cluster_time = ClusterTime::from_millis(50);
+    log.one(command::expire_keys());
+    let created = Version { revision: 1, time_ms: 7, user: "ada".into(), ttl_ms: 50, ..Version::default() };
+    let created = Version { value: "1".into(), create_revision: 1, version: 1, ..created };
+    assert_eq!(
+        log.store.versions(b"a").versions,
+        [Version { revision: 2, is_expiry: true, ..Version::default() }, created]
+    );
+}
+
+#[test]
+fn a_huge_delete_records_a_bounded_number_of_versions() {
+    let mut log = Log::keeping("a", 5);
+    log.keep("b", 5, 0);
+    log.apply(&[command::set("b", "other prefix"), command::delete("b")]);
+    let key = |number: usize| format!("a{number:03}");
+    log.apply(&(0..10 * DELETED_KEYS_MAX).map(|number| command::set(key(number), "v")).collect::<Vec<_>>());
+    let delete = delete_range("a", "b");
+    assert!(log.store.cost(&delete).expect("a delete is never too expensive").version_visits > 0);
+    log.one(delete);
+    check_counters(&log.store);
+    let kept = [Some("v".into()), None];
+    assert_eq!((log.values(&key(0)), log.values(&key(DELETED_KEYS_MAX))), (kept.to_vec(), Vec::new()));
+    assert_eq!(log.store.prefixes()[0].versions.keys, 2 * DELETED_KEYS_MAX as u64);
+
+    // One more deleted key pushes out the one that was deleted first, but only under its own prefix.
+    log.apply(&[command::set("ax", "v"), command::delete("ax")]);
+    assert_eq!(
+        (log.values(&key(0)), log.values(&key(1)), log.values("ax")),
+        (Vec::new(), kept.to_vec(), kept.to_vec())
+    );
+    assert_eq!(log.values("b").len(), 2);
+}
+
+#[test]
+fn deleted_keys_cannot_fill_a_prefix() {
+    let mut log = Log::keeping("a", 5);
+    log.keep("a", 5, 2000);
+    for number in 0..100 {
+        assert_eq!(log.refusal(command::set(format!("a{number}"), vec![0; 400])), None, "write {number}");
+        log.one(command::delete(format!("a{number}")));
+    }
+    assert_eq!(log.values("a99").len(), 2);
+    check_counters(&log.store);
+}
+
+#[test]
+fn versions_count_as_memory_and_other_keys_pay_nothing() {
+    let (mut keeping, mut plain) = (Log::keeping("a", 5), Log::new());
+    let mut difference = |key: &'static str| {
+        let [with, without] = [&mut keeping, &mut plain].map(|log| {
+            log.apply(&vec![command::set(key, vec![0; 1000]); 9]);
+            log.store.data_bytes()
+        });
+        with - without
+    };
+    assert_eq!(difference("b"), 0);
+    assert!((5000..6000).contains(&difference("a")));
+}
+
+#[test]
+fn a_purged_value_cannot_be_read_from_the_history_or_a_snapshot() {
+    for key in ["a", "not kept"] {
+        let mut log = Log::keeping("a", 5);
+        log.apply(&[command::set(key, "secret"), command::set(key, "new")]);
+        assert!(log.store.view(1).is_ok());
+        log.one(command::purge_versions(key));
+        assert!(log.store.view(1).is_err() && log.checkpoint().head("cluster").last_changes.is_none());
+        assert_eq!(log.store.versions(key.as_bytes()).at(1, log.cluster_time), None);
+    }
+}

@@ -1,0 +1,167 @@
+//! How a kept version is stored as a record. Snapshots hold these records, so the encoding must never change.
+//!
+//! ```text
+//! key     the key, with 0xff after each zero byte; two zero bytes; the revision of the change
+//! value   1 byte: 1 if the key expired; time; TTL; lease ID; 2 bytes: length of the user name; the name; the value
+//! ```
+//!
+//! Numbers are big-endian and have 8 bytes unless noted. The records therefore sort by key and then by revision. A
+//! deletion has `version` 0. `mod_revision` is the revision at which the record was added.
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::store::record::Stored;
+use crate::store::record::meta::Meta;
+use crate::store::scan::KeyRange;
+
+const KEY_END: [u8; 2] = [0, 0];
+const REVISION_BYTES: usize = 8;
+
+/// Size of the fields before the user name.
+const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
+
+/// One write or deletion of a key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Version {
+    /// The revision of the change.
+    pub revision: u64,
+    /// Unix time of the change in milliseconds, or 0 if it is unknown.
+    pub time_ms: u64,
+    /// The user who made the change. Empty if the user is unknown.
+    pub user: String,
+    /// Whether the key was deleted because its TTL or lease expired.
+    pub is_expiry: bool,
+    /// The value. Empty for a deletion.
+    pub value: Bytes,
+    /// The revision at which the key was created, or 0 for a deletion.
+    pub create_revision: u64,
+    /// Number of writes to the key since it was created, or 0 for a deletion.
+    pub version: u64,
+    /// ID of the key's lease, or 0 if it had none.
+    pub lease_id: u64,
+    /// The time that the key had left when the version was recorded, or 0 if it had no TTL.
+    pub ttl_ms: u64,
+}
+
+impl Version {
+    /// Returns whether the change deleted the key.
+    pub fn is_deletion(&self) -> bool {
+        self.version == 0
+    }
+
+    /// Builds the record of this version of `key`, which is added at the revision `added`.
+    pub(super) fn encode(&self, key: &[u8], added: u64) -> Stored {
+        let user = &self.user.as_bytes()[..self.user.len().min(u16::MAX.into())];
+        let mut value = Vec::with_capacity(HEAD_BYTES + user.len() + self.value.len());
+        value.put_u8(self.is_expiry.into());
+        [self.time_ms, self.ttl_ms, self.lease_id].into_iter().for_each(|number| value.put_u64(number));
+        value.put_u16(user.len() as u16);
+        value.put_slice(user);
+        value.put_slice(&self.value);
+        let (create_revision, version) = (self.create_revision, self.version);
+        let meta = Meta { create_revision, mod_revision: added, version, ..Meta::default() };
+        Stored::new(&record_key(key, self.revision), &value, meta)
+    }
+
+    /// Decodes a record without copying the value. Returns `None` if the record is malformed.
+    pub(super) fn decode(record: &Stored) -> Option<Self> {
+        let Meta { create_revision, version, .. } = record.meta();
+        record.key().get(..record.key().len().checked_sub(REVISION_BYTES)?)?.strip_suffix(&KEY_END)?;
+        let mut rest = Some(Bytes::from_owner(record.clone())).filter(|value| value.len() >= HEAD_BYTES)?;
+        let (is_expiry, time_ms, ttl_ms, lease_id) =
+            (rest.get_u8() == 1, rest.get_u64(), rest.get_u64(), rest.get_u64());
+        let user_bytes = Some(usize::from(rest.get_u16())).filter(|bytes| *bytes <= rest.len())?;
+        let user = String::from_utf8_lossy(&rest.split_to(user_bytes)).into_owned();
+        let revision = revision_of(record);
+        Some(Self { revision, time_ms, user, is_expiry, value: rest, create_revision, version, lease_id, ttl_ms })
+    }
+}
+
+/// Returns the size of a version's record, as it counts towards the limit of a prefix.
+pub(super) fn record_bytes(key: &[u8], user: &str, value_bytes: usize) -> u64 {
+    (escaped(key).len() + KEY_END.len() + REVISION_BYTES + HEAD_BYTES + user.len() + value_bytes) as u64
+}
+
+/// Returns the revision of the change that `record` describes.
+pub(super) fn revision_of(record: &Stored) -> u64 {
+    record.key().last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+pub(super) fn is_deletion(record: &Stored) -> bool {
+    record.meta().version == 0
+}
+
+/// Returns the key that `record` is a version of.
+pub(super) fn key_of(record: &Stored) -> Bytes {
+    let mut bytes = record.key()[..record.key().len() - KEY_END.len() - REVISION_BYTES].iter().copied();
+    let unescaped = std::iter::from_fn(|| {
+        let byte = bytes.next()?;
+        if byte == 0 {
+            bytes.next();
+        }
+        Some(byte)
+    });
+    unescaped.collect()
+}
+
+/// Returns the range of the records of `key`.
+pub(super) fn records_of_key(key: &[u8]) -> KeyRange {
+    KeyRange::prefix([&escaped(key)[..], &KEY_END].concat())
+}
+
+/// Returns the range of the records of `key` that are older than `revision`.
+pub(super) fn records_before(key: &[u8], revision: u64) -> KeyRange {
+    records_of_key(key).ending_before(record_key(key, revision))
+}
+
+/// Returns the range of the records of all keys in `keys`.
+pub(super) fn records_of_range(keys: &KeyRange) -> KeyRange {
+    let from = KeyRange::all().starting_at(escaped(keys.start()));
+    keys.end().into_iter().fold(from, |range, end| range.ending_before(escaped(end)))
+}
+
+fn record_key(key: &[u8], revision: u64) -> Vec<u8> {
+    [&escaped(key)[..], &KEY_END, &revision.to_be_bytes()].concat()
+}
+
+fn escaped(key: &[u8]) -> Vec<u8> {
+    let mut escaped = Vec::with_capacity(key.len());
+    for byte in key {
+        escaped.push(*byte);
+        if *byte == 0 {
+            escaped.push(0xff);
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::store::map::record_map::tests::key;
+
+    proptest! {
+        #[test]
+        fn records_decode_and_sort_like_their_keys(key in key(), start in key(), end in key(), revision: u64) {
+            let version = Version { revision, user: "ada".into(), value: "v".into(), version: 1, ..Version::default() };
+            let record = version.encode(&key, 7);
+            prop_assert_eq!(Version::decode(&record), Some(version));
+            prop_assert_eq!(key_of(&record), &key);
+            prop_assert_eq!(record_bytes(&key, "ada", 1), (record.key().len() + record.value().len()) as u64);
+            prop_assert_eq!(records_of_key(&start).contains(record.key()), start == key);
+            let keys = KeyRange::of_bounds(&start.into(), &end.into());
+            prop_assert_eq!(records_of_range(&keys).contains(record.key()), keys.contains(&key));
+        }
+    }
+
+    #[test]
+    fn the_encoding_stays_the_same() {
+        let (user, value) = ("u".into(), "v".into());
+        let version = Version { revision: 2, time_ms: 3, ttl_ms: 4, lease_id: 5, user, value, ..Version::default() };
+        let record = version.encode(b"a\0", 2);
+        assert_eq!(record.key(), b"a\0\xff\0\0\0\0\0\0\0\0\0\x02");
+        assert_eq!(record.value(), b"\0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05\0\x01uv");
+    }
+}

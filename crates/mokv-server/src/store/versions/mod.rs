@@ -1,0 +1,355 @@
+//! Kept versions: the last changes of each key under the prefixes that ask for them.
+//!
+//! Unlike the [`history`](super::history), kept versions are part of the replicated state, and writes to other keys
+//! never push them out. Every limit in this module therefore must be the same on all nodes and in all releases.
+//!
+//! Invariants:
+//!
+//! - A key's versions have no gaps, and the newest one describes its current state.
+//! - A key is listed as deleted, under its longest prefix rule, if and only if its newest version is a deletion.
+
+mod deleted;
+mod encoding;
+mod table;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mokv_proto::internal;
+
+use self::deleted::DeletedKeys;
+pub use self::encoding::Version;
+use self::encoding::{
+    is_deletion, key_of, record_bytes, records_before, records_of_key, records_of_range, revision_of,
+};
+pub(super) use self::table::Cursor;
+use self::table::Table;
+use super::cluster_time::ClusterTime;
+use super::map::page::{SharedPage, Totals};
+use super::map::record_map::RecordMap;
+use super::map::size::Size;
+use super::prefixes::Prefixes;
+use super::record::{Record, Stored};
+use super::scan::{ChunkLimit, KeyRange};
+
+/// Maximum number of deleted keys that keep their versions under one prefix rule. One command also records at most
+/// this many deletions. The other keys that it deletes lose their versions.
+pub(super) const DELETED_KEYS_MAX: usize = if cfg!(test) { 20 } else { 10_000 };
+
+/// Maximum total size of the versions of deleted keys under one prefix rule. One command also copies at most this much
+/// of the values that were written before versions were kept.
+pub(super) const DELETED_BYTES_MAX: u64 = 64 << 20;
+
+/// The kept versions of one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeptVersions {
+    /// The store's revision at the time of the read.
+    pub revision: u64,
+    /// Number of versions that the key's prefix keeps, or 0 if it keeps none.
+    pub keep: u32,
+    /// The versions, newest first.
+    pub versions: Vec<Version>,
+}
+
+impl KeptVersions {
+    /// Returns the record that the key had at `revision`, or `None` if the versions do not cover that revision. The
+    /// record is `None` if the key was deleted. A key that had a TTL is reported as expiring at `now`.
+    pub fn at(&self, revision: u64, now: ClusterTime) -> Option<Option<Record>> {
+        let kept = self.versions.iter().find(|kept| kept.revision <= revision).filter(|_| revision <= self.revision)?;
+        Some((!kept.is_deletion()).then(|| Record {
+            value: kept.value.clone(),
+            create_revision: kept.create_revision,
+            mod_revision: kept.revision,
+            version: kept.version,
+            lease_id: kept.lease_id,
+            deadline: (kept.ttl_ms > 0).then_some(now),
+        }))
+    }
+}
+
+/// What a version records about the command that made the change.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Author {
+    pub(super) user: String,
+    /// Unix time in milliseconds, or 0 if it is unknown.
+    pub(super) time_ms: u64,
+    /// Whether the command deletes expired keys or leases.
+    pub(super) is_expiry: bool,
+}
+
+/// The kept versions of all keys.
+#[derive(Default)]
+pub(super) struct Versions {
+    table: Table,
+    /// The deleted keys, by their longest prefix rule. Before the rules are loaded, all are under the empty prefix.
+    deleted: BTreeMap<Bytes, DeletedKeys>,
+    command: Applying,
+}
+
+/// The command that is being applied, and how much work it has caused.
+#[derive(Default)]
+struct Applying {
+    author: Author,
+    now: ClusterTime,
+    deletions: usize,
+    copied_bytes: u64,
+}
+
+impl Versions {
+    /// Begins a command. The versions that follow name its `author`.
+    pub(super) fn begin(&mut self, author: Author, now: ClusterTime) {
+        self.command = Applying { author, now, ..Applying::default() };
+    }
+
+    /// Records that a key was written or deleted at `revision`, if its prefix keeps versions.
+    pub(super) fn record(
+        &mut self,
+        prefixes: &mut Prefixes,
+        revision: u64,
+        new: Option<&Stored>,
+        old: Option<&Stored>,
+    ) {
+        let Some(key) = new.or(old).map(Stored::key) else { return };
+        let keep = prefixes.versions_to_keep(key);
+        if keep == 0 {
+            return;
+        }
+        let has_versions = self.unlist(prefixes, key);
+        self.command.deletions += usize::from(new.is_none());
+        if new.is_none() && self.command.deletions > DELETED_KEYS_MAX {
+            return self.remove(prefixes, key, &records_of_key(key));
+        }
+        // A value from before the rule has no version yet. Keep it, although its time and user are unknown.
+        if let Some(old) = old.filter(|_| !has_versions && keep > 1 && self.command.copied_bytes < DELETED_BYTES_MAX) {
+            self.command.copied_bytes += old.value().len() as u64;
+            self.insert(prefixes, key, &self.version_of(old), revision);
+        }
+        let Author { user, time_ms, is_expiry } = self.command.author.clone();
+        let change = new.map(|new| self.version_of(new)).unwrap_or_default();
+        self.insert(prefixes, key, &Version { revision, user, time_ms, is_expiry, ..change }, revision);
+        self.trim(prefixes, key, keep);
+        self.list(prefixes, key);
+        if new.is_none() {
+            self.evict_deleted(prefixes, &prefixes.longest_of(key));
+        }
+    }
+
+    /// Records that all keys of `live` within `range` are about to be deleted at `revision`.
+    pub(super) fn record_range(&mut self, prefixes: &mut Prefixes, revision: u64, range: &KeyRange, live: &RecordMap) {
+        for kept in prefixes.kept_within(range) {
+            for old in live.range(&kept) {
+                if self.command.deletions >= DELETED_KEYS_MAX {
+                    self.remove_keys(prefixes, &kept.clone().starting_at(Bytes::copy_from_slice(old.key())));
+                    break;
+                }
+                self.record(prefixes, revision, None, Some(old));
+            }
+        }
+    }
+
+    /// Drops all versions of `key` except the newest, and returns their number.
+    pub(super) fn purge(&mut self, prefixes: &mut Prefixes, key: &[u8]) -> u64 {
+        let before = self.len();
+        self.unlist(prefixes, key);
+        self.trim(prefixes, key, 1);
+        self.list(prefixes, key);
+        before - self.len()
+    }
+
+    /// Adapts the versions to new rules. `changed` lists the prefixes whose rules were added, changed or removed.
+    pub(super) fn follow_rules(&mut self, prefixes: &mut Prefixes, changed: &[Bytes]) {
+        if changed.is_empty() {
+            return;
+        }
+        for keys in prefixes.not_kept() {
+            self.remove_keys(prefixes, &keys);
+        }
+        let is_affected = |rule: &Bytes| changed.iter().any(|other| rule.starts_with(other) || other.starts_with(rule));
+        let affected: Vec<Bytes> = self.deleted.keys().filter(|rule| is_affected(rule)).cloned().collect();
+        let affected: Vec<DeletedKeys> = affected.iter().filter_map(|rule| self.deleted.remove(rule)).collect();
+        for (deleted, bytes) in affected.into_iter().flat_map(DeletedKeys::into_entries) {
+            self.deleted.entry(prefixes.longest_of(&deleted.1)).or_default().insert(deleted, bytes);
+        }
+        for rule in self.deleted.keys().cloned().collect::<Vec<_>>() {
+            self.evict_deleted(prefixes, &rule);
+        }
+    }
+
+    /// Returns the bytes of versions that a write of `key` would add, and those that it would push out.
+    pub(super) fn growth(&self, key: &[u8], value_bytes: usize, old: Option<&Stored>, keep: u32) -> (u64, u64) {
+        let records = records_of_key(key);
+        let count = self.table.map.measure(&records, u64::MAX).keys;
+        let copied = old.filter(|_| count == 0 && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
+        let pushed_out = match (count + 1).saturating_sub(keep.into()) {
+            0 => 0,
+            surplus => self.table.map.measure(&records, surplus).bytes(),
+        };
+        (record_bytes(key, &self.command.author.user, value_bytes) + copied, pushed_out)
+    }
+
+    /// Returns the versions of `key`, newest first.
+    pub(super) fn of_key(&self, key: &[u8]) -> Vec<Version> {
+        self.table.map.range(&records_of_key(key)).rev().filter_map(Version::decode).collect()
+    }
+
+    /// Returns the number and size of the versions of the keys in `keys`.
+    pub(super) fn measure(&self, keys: &KeyRange) -> Size {
+        self.table.map.measure(&records_of_range(keys), u64::MAX)
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.totals().records as u64
+    }
+
+    pub(super) fn totals(&self) -> Totals {
+        self.table.map.totals()
+    }
+
+    /// Returns the records that were dropped. Freeing them can be slow, so do that after releasing the store lock.
+    pub(super) fn take_discarded(&mut self) -> Vec<SharedPage> {
+        self.table.take_discarded()
+    }
+
+    /// Begins to read all records for a snapshot. `revision` must be the store's current revision.
+    pub(super) fn open(&mut self, revision: u64) -> Cursor {
+        self.table.open(revision)
+    }
+
+    /// Returns the cursor's next records, or `None` after the last ones.
+    pub(super) fn read(&self, cursor: &mut Cursor, limit: ChunkLimit) -> Option<Vec<Stored>> {
+        self.table.read(cursor, limit)
+    }
+
+    /// Adds a record from a snapshot or a backup. Returns `false` if it is malformed. After the last record, call
+    /// [`Versions::finish_loading`].
+    pub(super) fn load(&mut self, record: &internal::Pair) -> bool {
+        let record = Stored::from(record);
+        let is_valid = Version::decode(&record).is_some();
+        if is_valid {
+            self.table.insert(&record);
+        }
+        is_valid
+    }
+
+    /// Lists the deleted keys among the loaded records.
+    pub(super) fn finish_loading(&mut self) {
+        let all = KeyRange::all();
+        let keys: Vec<Bytes> = self.table.map.range(&all).filter(|record| is_deletion(record)).map(key_of).collect();
+        self.deleted.clear();
+        keys.iter().for_each(|key| self.list(&Prefixes::default(), key));
+    }
+
+    /// Describes the write that made `record`, without its time and user.
+    fn version_of(&self, record: &Stored) -> Version {
+        let meta = record.meta();
+        let ttl_ms = match meta.ends.deadline_ms {
+            0 => 0,
+            deadline_ms => deadline_ms.saturating_sub(self.command.now.as_millis()).max(1),
+        };
+        Version {
+            revision: meta.mod_revision,
+            value: Bytes::from_owner(record.clone()),
+            create_revision: meta.create_revision,
+            version: meta.version,
+            lease_id: meta.ends.lease_id,
+            ttl_ms,
+            ..Version::default()
+        }
+    }
+
+    /// Adds a version. It replaces one of the same revision, so a transaction leaves only its last change of a key.
+    fn insert(&mut self, prefixes: &mut Prefixes, key: &[u8], version: &Version, added: u64) {
+        let record = version.encode(key, added);
+        let replaced = self.table.insert(&record);
+        prefixes.note_versions(key, Size::of_record(&record), replaced);
+    }
+
+    /// Drops all but the newest `keep` versions of `key`.
+    fn trim(&mut self, prefixes: &mut Prefixes, key: &[u8], keep: u32) {
+        let newest_dropped = self.table.map.range(&records_of_key(key)).nth_back(keep as usize).map(revision_of);
+        if let Some(revision) = newest_dropped {
+            self.remove(prefixes, key, &records_before(key, revision + 1));
+        }
+    }
+
+    /// Drops `records`, which are versions of `key`.
+    fn remove(&mut self, prefixes: &mut Prefixes, key: &[u8], records: &KeyRange) {
+        prefixes.note_versions(key, Size::default(), self.table.remove(records));
+    }
+
+    /// Drops all versions of the keys in `keys`, a page at a time.
+    fn remove_keys(&mut self, prefixes: &mut Prefixes, keys: &KeyRange) {
+        let records = records_of_range(keys);
+        if self.table.map.range(&records).next().is_none() {
+            return;
+        }
+        prefixes.remove_versions(keys, |keys| self.measure(keys));
+        self.table.remove(&records);
+        let overlaps = |rule: &Bytes| !KeyRange::prefix(rule.clone()).within(keys).is_empty();
+        self.deleted.iter_mut().filter(|(rule, _)| overlaps(rule)).for_each(|(_, listed)| listed.remove_range(keys));
+    }
+
+    fn newest(&self, key: &[u8]) -> Option<(u64, bool)> {
+        self.table.map.range(&records_of_key(key)).next_back().map(|newest| (revision_of(newest), is_deletion(newest)))
+    }
+
+    /// Adds `key` to the deleted keys if its newest version is a deletion.
+    fn list(&mut self, prefixes: &Prefixes, key: &[u8]) {
+        if let Some((revision, true)) = self.newest(key) {
+            let bytes = self.table.map.measure(&records_of_key(key), u64::MAX).bytes();
+            let listed = self.deleted.entry(prefixes.longest_of(key)).or_default();
+            listed.insert((revision, Bytes::copy_from_slice(key)), bytes);
+        }
+    }
+
+    /// Removes `key` from the deleted keys. Returns whether it has any versions.
+    fn unlist(&mut self, prefixes: &Prefixes, key: &[u8]) -> bool {
+        let newest = self.newest(key);
+        if let Some((revision, true)) = newest
+            && let Some(listed) = self.deleted.get_mut(&prefixes.longest_of(key))
+        {
+            listed.remove(&(revision, Bytes::copy_from_slice(key)));
+        }
+        newest.is_some()
+    }
+
+    /// Drops the oldest versions of the keys that were deleted first, until the deleted keys of `rule` fit their limits.
+    ///
+    /// They may use only half of a prefix's size limit. Otherwise they could fill it, and no delete would make room.
+    fn evict_deleted(&mut self, prefixes: &mut Prefixes, rule: &Bytes) {
+        let limits = prefixes.of_key(rule).map(|prefix| prefix.rule.max_bytes).filter(|max| *max > 0);
+        let bytes_max = limits.map(|max| max / 2).fold(DELETED_BYTES_MAX, u64::min);
+        while let Some(listed) = self.deleted.get_mut(rule)
+            && (listed.len() > DELETED_KEYS_MAX || listed.bytes() > bytes_max)
+            && let Some(oldest) = listed.oldest().cloned()
+        {
+            let mut excess = if listed.len() > DELETED_KEYS_MAX { u64::MAX } else { listed.bytes() - bytes_max };
+            listed.remove(&oldest);
+            let (key, all) = (&oldest.1, records_of_key(&oldest.1));
+            let first_kept = self.table.map.range(&all).find(|record| {
+                let is_kept = excess == 0;
+                excess = excess.saturating_sub(Size::of_record(record).bytes());
+                is_kept
+            });
+            let dropped = first_kept.map_or(all.clone(), |first| records_before(key, revision_of(first)));
+            self.remove(prefixes, key, &dropped);
+            self.list(prefixes, key);
+        }
+    }
+
+    /// Checks the list of deleted keys and the sizes in `prefixes` against the records.
+    #[cfg(test)]
+    pub(super) fn check(&self, prefixes: &Prefixes) {
+        let mut anew = Self::default();
+        for record in self.table.map.range(&KeyRange::all()) {
+            assert!(prefixes.versions_to_keep(&key_of(record)) > 0);
+            anew.table.insert(record);
+        }
+        self.table.map.range(&KeyRange::all()).for_each(|record| anew.list(prefixes, &key_of(record)));
+        assert!(anew.deleted.iter().eq(self.deleted.iter().filter(|(_, listed)| listed.len() > 0)));
+        assert!(self.deleted.values().all(|listed| listed.len() <= DELETED_KEYS_MAX));
+        for prefix in prefixes.iter() {
+            assert_eq!(prefix.versions, self.measure(&KeyRange::prefix(prefix.rule.prefix.clone())));
+        }
+    }
+}
