@@ -69,7 +69,7 @@ compat: ## Test Python and Go clients of the original API against a real cluster
 	cargo build --locked
 	tests/compat/run target/debug/mokv
 
-readme: ## Run the shell blocks of README.md against a real cluster (needs Linux, python3 and iproute2)
+readme: ## Run the shell blocks of README.md and docs/recipes.md against a real cluster (needs Linux, python3 and iproute2)
 	cargo build --locked
 	tests/readme/blocks target/debug/mokv
 

@@ -17,7 +17,8 @@ Exit codes:
   3  not found
   4  unavailable: the cluster did not respond in time, or the outcome of a write is unknown
   5  rejected: a condition was not met, or the cluster's current state does not allow the request
-lock, elect and watch return the exit code of the command they run.";
+  6  sync --dry-run found differences
+lock, elect, watch, run and pull return the exit code of the command they run.";
 
 const START_ONE: &str = "is a node running on this machine? Set --endpoints or MOKV_ENDPOINTS to connect to a remote cluster, or run `mokv dev` to start a local one";
 const ASK_OTHERS: &str = "list several nodes in --endpoints or MOKV_ENDPOINTS; only one of them needs to be reachable";
@@ -42,6 +43,9 @@ impl Failure {
 
     /// Exit code for a key, lease or other item that does not exist.
     pub(crate) const NOT_FOUND: u8 = 3;
+
+    /// Exit code for a dry run that found differences.
+    pub(crate) const DIFFERS: u8 = 6;
 
     /// Creates a generic failure with exit code 1.
     pub(crate) fn error(message: impl Display) -> Self {
@@ -122,6 +126,11 @@ impl Failure {
     /// Appends more detail to the error message.
     pub(crate) fn and(self, more: impl Display) -> Self {
         Self { message: format!("{}; {more}", self.message), ..self }
+    }
+
+    /// Returns the message, or names the exit code if there is no message.
+    pub(crate) fn in_words(&self) -> String {
+        if self.message.is_empty() { format!("exit code {}", self.code) } else { self.message.clone() }
     }
 
     pub(crate) fn exit_code(&self) -> ExitCode {

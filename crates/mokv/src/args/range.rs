@@ -1,5 +1,7 @@
 //! Command-line options for selecting a key range.
 
+use std::convert::Infallible;
+
 use clap::Args;
 use mokv_client::KeyRange;
 
@@ -57,9 +59,15 @@ impl RangeArgs {
 }
 
 /// Quotes `word` for a POSIX shell, unless it needs no quotes.
-fn shell_word(word: &str) -> String {
+pub(crate) fn shell_word(word: &str) -> String {
     let is_bare = !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "_-./:@%+,".contains(c));
     if is_bare { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
+}
+
+/// Parses a prefix that stands for a folder. Adds a slash if it ends in a letter or digit, because `app` would also
+/// match the keys of `apple/`.
+pub(crate) fn parse_folder(prefix: &str) -> Result<String, Infallible> {
+    Ok(if prefix.ends_with(char::is_alphanumeric) { format!("{prefix}/") } else { prefix.to_owned() })
 }
 
 /// Key range options for commands that also accept the prefix as a positional argument.
@@ -74,10 +82,15 @@ pub(crate) struct PrefixArgs {
 }
 
 impl PrefixArgs {
+    /// Returns the prefix, or an empty string if none was given.
+    pub(crate) fn prefix(&self) -> &str {
+        self.argument.as_deref().unwrap_or(&self.range.prefix)
+    }
+
     pub(crate) fn range(self) -> KeyRange {
         let Self { argument, mut range } = self;
         if argument.as_ref().is_some_and(|prefix| prefix.ends_with('*')) {
-            note("prefixes do not support wildcards, so * is matched literally");
+            note("prefixes do not support wildcards, so * is matched literally. `mokv list --match` takes a pattern");
         }
         range.prefix = argument.unwrap_or(range.prefix);
         range.range()

@@ -1,37 +1,53 @@
 //! Implements the `mokv history` command.
 
-use std::time::Duration;
-
 use clap::Args;
-use mokv_client::{Client, Error, Watch, WatchItem};
+use mokv_client::{Client, History, Version};
+use serde_json::{Map, Value};
 
 use crate::args::cluster::ClusterArgs;
+use crate::args::moment::{moment, rfc3339};
 use crate::exit::Failure;
+use crate::input::confirm::{confirm, is_interactive};
 use crate::output::changes::{self, Lines};
-use crate::output::{ResultOutput, note};
+use crate::output::pair::{line_key, readable};
+use crate::output::{self, ResultOutput, TableFormat, diff, note};
 
-/// Idle timeout for the watch that replays a key's history.
-///
-/// With a short timeout, the node reports its current revision more often. `mokv history` uses these reports to detect
-/// that it has received all past changes.
-const SILENCE: Duration = Duration::from_secs(1);
+/// Maximum number of characters of a value that a table shows.
+const SHOWN_CHARS_MAX: usize = 200;
 
 const EXAMPLES: &str = "\
-Each line shows the revision, event type (put or delete), key and value, as in `mokv watch`. The `history-size` setting \
-limits how much history the nodes retain.
+Under a prefix that keeps versions, each version has its time and user, and stays however much else is written. Other \
+keys share a history without times and users, which the `history-size` setting limits.
+
+In a pipe, each line has the revision, event type (put or delete), key and value, as in `mokv watch`. Use -o json or \
+-o table to get the time and user there.
 
 Examples:
-  mokv history config
-  mokv get config --revision 17        read the value at one of the listed revisions";
+  mokv prefix set config/ --keep-versions 20
+  mokv history config/app.yaml --diff
+  mokv get config/app.yaml --revision 17    read the value at one of the listed revisions
+  mokv history config/password --purge      after replacing a leaked secret";
 
-/// Print the change history of a key, oldest first
+/// Print the versions of a key, oldest first
 ///
-/// If the retained history has no changes to the key, the exit code is 3.
+/// If the key does not exist and has no history, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct HistoryArgs {
     /// Key to show the history of
     key: String,
+
+    /// Show what each version changed
+    #[arg(long)]
+    diff: bool,
+
+    /// Make all earlier values of the key unreadable, and compact the shared history up to its last change. Needs root
+    #[arg(long, conflicts_with_all = ["diff", "format"])]
+    purge: bool,
+
+    /// With --purge, do not ask for confirmation
+    #[arg(long, short, requires = "purge")]
+    yes: bool,
 
     #[command(flatten)]
     output: ResultOutput,
@@ -43,41 +59,113 @@ pub(crate) struct HistoryArgs {
 impl HistoryArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
-        let now = client.get(&self.key).found().await?;
-        let last = now.pair.map_or(now.revision, |pair| pair.mod_revision);
-        let lines = Lines { format: self.output.format, keys_only: false };
-        let (mut watch, oldest) = begin(&client, &self.key).await?;
-        let mut count = 0;
-        while let Some(item) = watch.next_until(last).await? {
-            let WatchItem::Changes(changes) = item else { continue };
-            for event in changes.events {
-                count += 1;
-                changes::print(&match &event.pair {
-                    Some(pair) => lines.pair("put", changes.revision, pair, None)?,
-                    None => lines.deletion(changes.revision, &event.key, None)?,
-                })?;
-            }
+        let History { versions, keep_versions, compacted_before, .. } = client.history(&self.key).await?;
+        if self.purge && !versions.is_empty() {
+            return self.purge(&client).await;
         }
-        if oldest > 1 {
+        let is_table = self.output.format == TableFormat::Table || output::is_terminal();
+        match self.output.format {
+            _ if versions.is_empty() => {}
+            TableFormat::Json => self.print_json(&versions)?,
+            _ if self.diff => print_diffs(&versions)?,
+            _ if is_table => print_table(&versions)?,
+            _ => versions.iter().try_for_each(|version| self.line(version).and_then(|line| changes::print(&line)))?,
+        }
+        if let Some(oldest) = compacted_before {
             note(format_args!("changes before revision {oldest} have been compacted"));
         }
-        if count > 0 {
-            Ok(())
-        } else {
-            Err(Failure::not_found(format!("the retained history has no changes to key {}", self.key)))
+        if versions.is_empty() {
+            return Err(Failure::not_found(format!("the retained history has no changes to key {}", self.key)));
         }
+        if keep_versions == 0 && output::is_terminal() {
+            note("to record times and users from now on, run: mokv prefix set PREFIX --keep-versions 20");
+        }
+        Ok(())
+    }
+
+    async fn purge(&self, client: &Client) -> Result<(), Failure> {
+        let key = line_key(&self.key);
+        if !self.yes && is_interactive() && !confirm(&format!("Purge all earlier values of {key} for good?"))? {
+            return Err(Failure::error("purge cancelled: nothing was changed"));
+        }
+        let purged = client.purge_versions(&self.key).await?;
+        let purged = output::counted(purged, "kept version");
+        output::line(format_args!("purged {purged} of {key}, and its earlier values in the shared history"))?;
+        note(
+            "the current value was not purged. Earlier values stay in the nodes' files and in backups until these are replaced",
+        );
+        Ok(())
+    }
+
+    /// Formats a version as `mokv watch` formats a change.
+    fn line(&self, version: &Version) -> std::io::Result<Vec<u8>> {
+        let lines = Lines { format: self.output.format, keys_only: false };
+        match &version.pair {
+            Some(pair) => lines.pair("put", version.revision, pair, None),
+            None => lines.deletion(version.revision, &self.key, None),
+        }
+    }
+
+    fn print_json(&self, versions: &[Version]) -> Result<(), Failure> {
+        for (index, version) in versions.iter().enumerate() {
+            let mut fields: Map<String, Value> =
+                serde_json::from_slice(&self.line(version)?).map_err(Failure::error)?;
+            let more: [(&str, Option<Value>); 5] = [
+                ("time", version.time_ms.map(|time_ms| rfc3339(time_ms).into())),
+                ("time_ms", version.time_ms.map(Value::from)),
+                ("user", version.user.clone().map(Value::from)),
+                ("expired", version.expired.then_some(true.into())),
+                ("diff", self.diff.then(|| difference(versions, index).into())),
+            ];
+            fields.extend(more.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+            output::json(&fields)?;
+        }
+        Ok(())
     }
 }
 
-/// Starts watching `key` from the oldest retained revision. Returns the watch and its start revision.
-async fn begin(client: &Client, key: &str) -> Result<(Watch, u64), Failure> {
-    let mut from = 1;
-    loop {
-        match client.watch(key).from_revision(from).silence(SILENCE).await {
-            Ok(watch) => return Ok((watch, from)),
-            // Retry from the oldest retained revision. This can repeat if another compaction happens in between.
-            Err(Error::Compacted { oldest, .. }) if oldest > from => from = oldest,
-            Err(error) => return Err(error.into()),
-        }
+/// Describes a change, such as `revision 12 (changed at 12:02:30 by ada)`.
+pub(super) fn describe(version: &Version) -> String {
+    let time = version.time_ms.map(|time_ms| format!(" at {}", moment(time_ms))).unwrap_or_default();
+    let user = version.user.as_ref().map(|user| format!(" by {user}")).unwrap_or_default();
+    format!("revision {} ({}{time}{user})", version.revision, change(version))
+}
+
+fn change(version: &Version) -> &'static str {
+    match &version.pair {
+        Some(pair) if pair.version == 1 => "created",
+        Some(_) => "changed",
+        None if version.expired => "expired",
+        None => "deleted",
     }
+}
+
+/// Returns what the version at `index` changed. The oldest version is compared with an empty value.
+fn difference(versions: &[Version], index: usize) -> String {
+    let value = |index: usize| versions[index].pair.as_ref().map(|pair| &pair.value[..]);
+    diff::hunks(index.checked_sub(1).and_then(value), value(index))
+}
+
+fn print_diffs(versions: &[Version]) -> std::io::Result<()> {
+    for (index, version) in versions.iter().enumerate() {
+        let is_first_known = index == 0 && change(version) != "created";
+        let remark = if is_first_known { ", the oldest known version" } else { "" };
+        let gap = if index == 0 { "" } else { "\n" };
+        output::text(&format!("{gap}{}{remark}\n{}", describe(version), difference(versions, index)))?;
+    }
+    Ok(())
+}
+
+fn print_table(versions: &[Version]) -> std::io::Result<()> {
+    let row = |version: &Version| {
+        let mut value = version.pair.as_ref().map(|pair| readable(&pair.value)).unwrap_or_default();
+        if let Some((end, _)) = value.char_indices().nth(SHOWN_CHARS_MAX) {
+            value.replace_range(end.., "...");
+        }
+        let (time, user) = (version.time_ms.map(moment), version.user.clone());
+        let [time, user] = [time, user].map(|known| known.unwrap_or_else(|| "-".into()));
+        [version.revision.to_string(), time, user, change(version).into(), value]
+    };
+    let rows: Vec<_> = versions.iter().map(row).collect();
+    output::rows(["REVISION", "TIME", "USER", "CHANGE", "VALUE"], &rows, TableFormat::Table)
 }

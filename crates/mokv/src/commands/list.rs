@@ -3,20 +3,31 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use clap::Args;
-use mokv_client::List;
+use glob::Pattern;
+use mokv_client::messages::BrowseRequest;
+use mokv_client::{Client, KeyRange, List, Pair};
+use serde_json::json;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::PrefixArgs;
 use crate::args::read::{ReadArgs, with_read_args};
 use crate::exit::Failure;
-use crate::output::pair::{Found, Key, for_stdout, line_key_of, readable};
+use crate::output::pair::{Found, Key, for_stdout, line_key_of, line_key_of_bytes, readable};
 use crate::output::{self, ResultOutput, TableFormat};
+
+/// Number of names to ask for at a time with `--folders`.
+const FOLDER_PAGE: u32 = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
   mokv list                            list all keys and values
   mokv list users/ --keys-only
+  mokv list --match 'config/*.yaml'
+  mokv list config/ --folders          show one level, like ls
   mokv list --start a --end b --limit 100 -o json
   mokv list events/ --reverse --limit 1    show the last key with this prefix
   mokv list users/ --keys-only -0 | xargs -0 -n 1 mokv get
@@ -39,6 +50,15 @@ pub(crate) struct ListArgs {
     #[arg(long)]
     reverse: bool,
 
+    /// List only keys that match this pattern as a whole. * matches any text, including /. ? matches one character,
+    /// and [a-c] one of a set
+    #[arg(long = "match", value_name = "GLOB", value_parser = Pattern::new)]
+    pattern: Option<Pattern>,
+
+    /// List only the names directly under the prefix, with each folder once. A folder ends at / or :
+    #[arg(long, conflicts_with_all = ["start", "end", "reverse", "max_staleness"])]
+    folders: bool,
+
     #[command(flatten)]
     shown: Shown,
 
@@ -55,18 +75,132 @@ pub(crate) struct ListArgs {
 impl ListArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
-        let mut list = with_read_args!(client.list(self.keys.range()), self.read).limit(self.limit);
+        if self.shown.null && self.output.format == TableFormat::Table {
+            return Err(Failure::usage("-0 can't be used with -o table: use -o plain or -o json"));
+        }
+        if self.folders {
+            return self.list_folders(&client).await;
+        }
+        let mut range = self.keys.range();
+        if let Some(pattern) = &self.pattern {
+            range = narrowed(range, pattern);
+        }
+        // The cluster's limit would count the keys that do not match, too.
+        let limit = if self.pattern.is_some() { 0 } else { self.limit };
+        let mut list = with_read_args!(client.list(range), self.read).limit(limit);
         if self.reverse {
             list = list.reverse();
         }
         if self.shown.keys_only {
             list = list.keys_only();
         }
-        if self.shown.null && self.output.format == TableFormat::Table {
-            return Err(Failure::usage("-0 can't be used with -o table: use -o plain or -o json"));
-        }
-        print(list.await?, self.output.format, self.shown).await
+        let pairs = Matching { list: list.await?, pattern: self.pattern, left: or_unlimited(self.limit) };
+        print(pairs, self.output.format, self.shown).await
     }
+
+    async fn list_folders(&self, client: &Client) -> Result<(), Failure> {
+        let mut request = BrowseRequest {
+            prefix: self.keys.prefix().to_owned(),
+            delimiter: "/".into(),
+            other_delimiters: vec![":".into()],
+            limit: FOLDER_PAGE,
+            keys_only: true,
+            revision: self.read.revision,
+            consistency: self.read.consistency()?.into(),
+            min_revision: self.read.min_revision,
+            ..BrowseRequest::default()
+        };
+        // Each name comes with the number of keys if it is a folder, and with whether it has even more.
+        let mut names: Vec<(Bytes, Option<(u64, bool)>)> = Vec::new();
+        let limit = usize::try_from(or_unlimited(self.limit)).unwrap_or(usize::MAX);
+        while names.len() < limit {
+            let page = client.browse(&request).await?;
+            let keys = page
+                .pairs
+                .into_iter()
+                .map(|pair| (if pair.key.is_empty() { pair.key_bytes } else { pair.key.into() }, None));
+            let found =
+                page.folders.into_iter().map(|folder| (folder.prefix, Some((folder.keys, folder.more)))).chain(keys);
+            names.extend(found.filter(|(name, _)| matches(self.pattern.as_ref(), name)));
+            (request.after, request.revision) = (page.next, page.revision);
+            if request.after.is_empty() {
+                break;
+            }
+        }
+        names.sort();
+        names.truncate(limit);
+        Ok(print_folders(&names, self.output.format, self.shown.null)?)
+    }
+}
+
+fn or_unlimited(limit: u64) -> u64 {
+    if limit == 0 { u64::MAX } else { limit }
+}
+
+fn matches(pattern: Option<&Pattern>, key: &[u8]) -> bool {
+    pattern.is_none_or(|pattern| pattern.matches(&String::from_utf8_lossy(key)))
+}
+
+/// Narrows a range of all keys to the text before the pattern's first wildcard, so that fewer keys are transferred.
+fn narrowed(range: KeyRange, pattern: &Pattern) -> KeyRange {
+    let literal = pattern.as_str().split(['*', '?', '[']).next().unwrap_or_default();
+    if range == KeyRange::all() { KeyRange::prefix(literal) } else { range }
+}
+
+/// The first pairs of a list whose keys match a pattern.
+pub(crate) struct Matching {
+    list: List,
+    pattern: Option<Pattern>,
+    /// Number of pairs that may still be returned.
+    left: u64,
+}
+
+impl Matching {
+    async fn next(&mut self) -> Result<Option<Pair>, Failure> {
+        while self.left > 0
+            && let Some(pair) = self.list.next().await?
+        {
+            if matches(self.pattern.as_ref(), if pair.key.is_empty() { &pair.key_bytes } else { pair.key.as_bytes() }) {
+                self.left -= 1;
+                return Ok(Some(pair));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl From<List> for Matching {
+    fn from(list: List) -> Self {
+        Self { list, pattern: None, left: u64::MAX }
+    }
+}
+
+fn print_folders(names: &[(Bytes, Option<(u64, bool)>)], format: TableFormat, null: bool) -> io::Result<()> {
+    if format == TableFormat::Table {
+        let count = |(keys, more): (u64, bool)| format!("{keys}{}", if more { "+" } else { "" });
+        let row = |(name, keys): &(Bytes, Option<_>)| {
+            [line_key_of_bytes(name).into_owned(), keys.map(count).unwrap_or_default()]
+        };
+        return output::rows(["NAME", "KEYS"], &names.iter().map(row).collect::<Vec<_>>(), format);
+    }
+    let mut out = output::stdout();
+    for (name, keys) in names {
+        if format == TableFormat::Json {
+            let mut fields = keys.map_or_else(|| json!({}), |(keys, more)| json!({ "keys": keys, "more": more }));
+            let field = if keys.is_some() { "prefix" } else { "key" };
+            match str::from_utf8(name) {
+                Ok(name) => fields[field] = name.into(),
+                Err(_) => fields[format!("{field}_base64")] = BASE64_STANDARD.encode(name).into(),
+            }
+            write!(out, "{fields}")?;
+        } else if null {
+            out.write_all(name)?;
+        } else {
+            out.write_all(line_key_of_bytes(name).as_bytes())?;
+        }
+        out.write_all(if null { b"\0" } else { b"\n" })?;
+    }
+    out.flush()
 }
 
 /// Output options for listing key-value pairs.
@@ -81,7 +215,8 @@ pub(crate) struct Shown {
     null: bool,
 }
 
-pub(crate) async fn print(list: List, format: TableFormat, shown: Shown) -> Result<(), Failure> {
+pub(crate) async fn print(list: impl Into<Matching>, format: TableFormat, shown: Shown) -> Result<(), Failure> {
+    let list = list.into();
     match format {
         TableFormat::Plain => print_lines(list, shown).await,
         TableFormat::Json => print_json(list, shown).await,
@@ -89,7 +224,7 @@ pub(crate) async fn print(list: List, format: TableFormat, shown: Shown) -> Resu
     }
 }
 
-async fn print_lines(mut list: List, shown: Shown) -> Result<(), Failure> {
+async fn print_lines(mut list: Matching, shown: Shown) -> Result<(), Failure> {
     let mut out = output::stdout();
     while let Some(pair) = list.next().await? {
         let line_key = line_key_of(&pair);
@@ -114,7 +249,7 @@ async fn print_lines(mut list: List, shown: Shown) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-async fn print_json(mut list: List, shown: Shown) -> Result<(), Failure> {
+async fn print_json(mut list: Matching, shown: Shown) -> Result<(), Failure> {
     let mut out = output::stdout();
     while let Some(pair) = list.next().await? {
         let line = if shown.keys_only {
@@ -127,7 +262,7 @@ async fn print_json(mut list: List, shown: Shown) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-async fn print_table(mut list: List, keys_only: bool) -> Result<(), Failure> {
+async fn print_table(mut list: Matching, keys_only: bool) -> Result<(), Failure> {
     let mut rows = Vec::new();
     while let Some(pair) = list.next().await? {
         rows.push([

@@ -12,9 +12,11 @@ mod delete;
 mod deprecated;
 mod dev;
 mod doctor;
+mod edit;
 mod elect;
 mod exists;
 mod export;
+mod follow;
 mod get;
 mod history;
 mod hold;
@@ -28,17 +30,21 @@ mod lock;
 mod man;
 mod member;
 mod prefix;
+mod pull;
 mod recover;
 mod restore;
 mod role;
+mod run;
 pub(crate) mod serve;
 mod set;
 mod shell;
 mod snapshot;
 mod status;
+mod sync;
 mod top;
 mod ttl;
 mod txn;
+mod undo;
 mod usage;
 mod user;
 mod watch;
@@ -62,6 +68,11 @@ pub(crate) enum Command {
     Count(count::CountArgs),
     Exists(exists::ExistsArgs),
     History(history::HistoryArgs),
+    Undo(undo::UndoArgs),
+    Edit(edit::EditArgs),
+    Sync(sync::SyncArgs),
+    Pull(pull::PullArgs),
+    Run(run::RunArgs),
     Incr(incr::IncrArgs),
     #[command(visible_alias = "touch")]
     Ttl(ttl::TtlArgs),
@@ -117,6 +128,11 @@ impl Command {
             Self::Count(args) => args.run().await,
             Self::Exists(args) => args.run().await,
             Self::History(args) => args.run().await,
+            Self::Undo(args) => args.run().await,
+            Self::Edit(args) => args.run().await,
+            Self::Sync(args) => args.run().await,
+            Self::Pull(args) => args.run().await,
+            Self::Run(args) => args.run().await,
             Self::Incr(args) => args.run().await,
             Self::Ttl(args) => args.run().await,
             Self::Txn(args) => args.run().await,

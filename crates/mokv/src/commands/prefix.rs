@@ -2,23 +2,27 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use mokv_client::messages::LimitedPrefix;
+use mokv_client::{Client, PrefixRule};
 use mokv_server::server::config::parse_size;
 use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
+use crate::input::confirm::{confirm, is_interactive};
 use crate::output::pair::readable;
 use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
-A write that would exceed a limit is refused. Deletes always work, and keys that exist already are kept.
+A write that would exceed a limit is refused. Deletes always work, and keys that exist already are kept. Kept \
+versions count towards --max-size and the memory quota.
 
 Examples:
+  mokv prefix set config/ --keep-versions 20
   mokv prefix set sessions/ --max-size 100MiB --max-keys 1000000
   mokv prefix list
   mokv prefix remove sessions/";
 
-/// Limit how much can be stored under a key prefix
+/// Limit how much can be stored under a key prefix, or keep the versions of its keys
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct PrefixArgs {
@@ -28,31 +32,41 @@ pub(crate) struct PrefixArgs {
 
 #[derive(Debug, Subcommand)]
 enum PrefixCommand {
-    /// Set the limits of a prefix. A limit that is not given stays as it is
+    /// Set the rule of a prefix. A setting that is not given stays as it is
     #[command(group(ArgGroup::new("limit").required(true).multiple(true)))]
     Set {
-        /// The limits apply to all keys that begin with this text
+        /// The rule applies to all keys that begin with this text
         prefix: String,
-        /// Maximum total size of the keys and values, such as 100MiB. 0 removes this limit
+        /// Maximum total size of the keys, values and kept versions, such as 100MiB. 0 removes this limit
         #[arg(long, value_name = "SIZE", value_parser = parse_size, group = "limit")]
         max_size: Option<u64>,
         /// Maximum number of keys. 0 removes this limit
         #[arg(long, value_name = "COUNT", group = "limit")]
         max_keys: Option<u64>,
+        /// Keep this many versions of each key, up to 100, for `mokv history` and `mokv undo`. The current value and a
+        /// deletion each count as one. 0 drops the kept versions
+        #[arg(long, value_name = "COUNT", group = "limit")]
+        keep_versions: Option<u32>,
+        /// Do not ask before dropping kept versions
+        #[arg(long, short)]
+        yes: bool,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// List the prefixes that have limits, and how full they are
+    /// List the prefixes that have a rule, and how full they are
     List {
         #[command(flatten)]
         output: TableOutput,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Remove all limits of a prefix. Its keys are kept
+    /// Remove the rule of a prefix. Its keys are kept, and their earlier versions are dropped
     Remove {
         /// The prefix, exactly as it was set
         prefix: String,
+        /// Do not ask before dropping kept versions
+        #[arg(long, short)]
+        yes: bool,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
@@ -61,9 +75,12 @@ enum PrefixCommand {
 impl PrefixArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self.command {
-            PrefixCommand::Set { prefix, max_size, max_keys, cluster } => {
+            PrefixCommand::Set { prefix, max_size, max_keys, keep_versions, yes, cluster } => {
                 let client = cluster.client()?;
-                client.set_prefix(&prefix, max_keys, max_size).await?;
+                if keep_versions == Some(0) && !yes {
+                    confirm_loss(&client, &prefix).await?;
+                }
+                client.set_prefix_rule(&prefix, PrefixRule { max_keys, max_bytes: max_size, keep_versions }).await?;
                 // The limits are set, so a failure to read them back is not an error.
                 let all = client.prefixes().await.unwrap_or_default();
                 if let Some(set) = all.iter().find(|set| set.prefix == prefix).filter(|set| percent_full(set) >= 100) {
@@ -75,7 +92,29 @@ impl PrefixArgs {
                 Ok(())
             }
             PrefixCommand::List { output, cluster } => print(&cluster.client()?.prefixes().await?, output.format),
-            PrefixCommand::Remove { prefix, cluster } => Ok(cluster.client()?.remove_prefix(&prefix).await?),
+            PrefixCommand::Remove { prefix, yes, cluster } => {
+                let client = cluster.client()?;
+                if !yes {
+                    confirm_loss(&client, &prefix).await?;
+                }
+                Ok(client.remove_prefix(&prefix).await?)
+            }
+        }
+    }
+}
+
+/// Fails if versions would be dropped once `prefix` stops keeping them, unless the user agrees.
+async fn confirm_loss(client: &Client, prefix: &str) -> Result<(), Failure> {
+    let keeping: Vec<LimitedPrefix> =
+        client.prefixes().await?.into_iter().filter(|rule| rule.keep_versions > 0).collect();
+    // The list is sorted, so the first match is the shortest prefix. If that is another one, it keeps the versions.
+    let outermost = keeping.iter().find(|rule| prefix.as_bytes().starts_with(&rule.prefix));
+    let Some(rule) = outermost.filter(|rule| rule.prefix == prefix && rule.versions > 0) else { return Ok(()) };
+    let loss = format!("up to {} under {}", output::counted(rule.versions, "kept version"), readable(&rule.prefix));
+    match is_interactive() && confirm(&format!("Drop {loss} for good?"))? {
+        true => Ok(()),
+        false => {
+            Err(Failure::refused(format!("this would drop {loss}, so nothing was changed. To go ahead, use --yes")))
         }
     }
 }
@@ -88,6 +127,9 @@ struct Row {
     bytes: u64,
     max_bytes: Option<u64>,
     percent_full: u64,
+    keep_versions: u32,
+    versions: u64,
+    version_bytes: u64,
 }
 
 impl From<&LimitedPrefix> for Row {
@@ -100,6 +142,9 @@ impl From<&LimitedPrefix> for Row {
             bytes: limited.bytes,
             max_bytes: limit(limited.max_bytes),
             percent_full: percent_full(limited),
+            keep_versions: limited.keep_versions,
+            versions: limited.versions,
+            version_bytes: limited.version_bytes,
         }
     }
 }
@@ -126,7 +171,10 @@ pub(crate) fn print(prefixes: &[LimitedPrefix], format: TableFormat) -> Result<(
             size(row.bytes),
             row.max_bytes.map_or_else(none, size),
             format!("{}{}", row.percent_full, if is_table { "%" } else { "" }),
+            if row.keep_versions > 0 { row.keep_versions.to_string() } else { none() },
+            size(row.version_bytes),
         ]
     });
-    Ok(output::rows(["PREFIX", "KEYS", "MAX KEYS", "SIZE", "MAX SIZE", "FULL"], &cells.collect::<Vec<_>>(), format)?)
+    let headings = ["PREFIX", "KEYS", "MAX KEYS", "SIZE", "MAX SIZE", "FULL", "KEEP VERSIONS", "IN VERSIONS"];
+    Ok(output::rows(headings, &cells.collect::<Vec<_>>(), format)?)
 }

@@ -1,4 +1,4 @@
-//! The `mokv restore` command, which restores keys from the continuous backup into a running cluster.
+//! The `mokv restore` command, which restores keys in a running cluster from memory or from the continuous backup.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, future, stream};
-use mokv_client::{Client, Compare, KeyRange, Moment, Pair, Past, Txn, TxnOp};
+use mokv_client::{Client, Compare, Error, KeyRange, Moment, Pair, Past, PastPair, Txn, TxnOp};
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment};
@@ -23,23 +23,31 @@ const CONCURRENT_WRITES_MAX: usize = 64;
 const NAMED_MAX: usize = 20;
 
 const EXAMPLES: &str = "\
-Requires a continuous backup (--backup-to) and read and write access to the keys. By default, only \
-deleted keys are restored. With --exact, modified keys are also reverted and new keys are deleted. \
+A revision that is still in memory needs no backup, and neither does a kept version of a single key. Anything else \
+requires a continuous backup (--backup-to). You need read and write access to the keys.
+
+With --prefix, only deleted keys are restored. A single key is also reverted if it was modified. With --exact, modified \
+keys are reverted and new keys are deleted. \
 Watchers see the restore as ordinary writes. Keys are skipped if they have a lease or TTL, or if \
 another client modifies them during the restore. Skipped keys are counted and named.
 
 Examples:
   mokv restore --prefix users/ --at 12:02 --dry-run    preview the changes
   mokv restore --prefix users/ --at 12:02
-  mokv restore --prefix users/ --revision 41102 --exact";
+  mokv restore --prefix users/ --revision 41102 --exact
+  mokv restore config/app.yaml --at '10m ago'";
 
 /// Restore keys to an earlier point in time
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
+    /// Key to restore
+    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
+    key: Option<String>,
+
     /// Restore keys with this prefix. An empty prefix matches every key
     #[arg(long)]
-    prefix: String,
+    prefix: Option<String>,
 
     /// Local time to restore to, e.g. 12:02, "2026-12-22 12:02:30" or "10m ago". For UTC, use 2026-12-22T12:02:30Z
     #[arg(long, value_name = "TIME", value_parser = parse_moment, required_unless_present = "revision")]
@@ -96,7 +104,7 @@ struct Applied {
     /// Keys that another client modified after they were listed.
     skipped: Vec<Bytes>,
     /// The error of the first write that failed.
-    failed: Option<mokv_client::Error>,
+    failed: Option<Error>,
 }
 
 impl RestoreArgs {
@@ -109,15 +117,16 @@ impl RestoreArgs {
                 return Err(Failure::usage("specify the restore point with --at TIME or --revision NUMBER"));
             }
         };
-        // Read the backup first, because this can take minutes. The current keys should be listed as late as possible,
+        // Read the past first, because a backup can take minutes. The current keys should be listed as late as possible,
         // since the restore skips any key that changes after it was listed.
-        let past = client.read_past(&self.prefix, at).await.map_err(|error| match self.at {
-            Some(time_ms) => {
-                Failure::from(error).and(format_args!("--at was interpreted as {} local time", moment(time_ms)))
-            }
-            None => error.into(),
-        })?;
-        let present = client.list(KeyRange::prefix(&self.prefix)).await?.all().await?;
+        let past = match self.read_memory(&client, at).await? {
+            Some(past) => past,
+            None => self.read_backup(&client, at).await?,
+        };
+        let present = match &self.key {
+            Some(key) => client.get(key).await?.into_iter().collect(),
+            None => client.list(KeyRange::prefix(self.prefix())).await?.all().await?,
+        };
         note(describe(&past));
         let Differences { writes, expiring } = differences(&past, &present);
         let (missing, changed, new) = count(&writes);
@@ -125,7 +134,11 @@ impl RestoreArgs {
             format!("since the restore point: {missing} deleted (+), {changed} modified (~), {new} created (-)"),
             format!("+ {missing} missing   ~ {changed} changed since   - {new} new since"),
         )?;
-        let is_wanted = |(_, change): &Write| self.exact || matches!(change, Change::Add(_));
+        let is_wanted = |(_, change): &Write| match change {
+            Change::Add(_) => true,
+            Change::Set(..) => self.exact || self.key.is_some(),
+            Change::Delete(_) => self.exact,
+        };
         let wanted: Vec<Write> = writes.into_iter().filter(is_wanted).collect();
         let expiring: Vec<Bytes> = expiring.into_iter().filter(is_wanted).map(|(key, _)| key).collect();
         name_skipped(&expiring, "with a lease or a TTL", if self.dry_run { usize::MAX } else { NAMED_MAX });
@@ -141,7 +154,13 @@ impl RestoreArgs {
             note("dry run: nothing was changed");
             return Ok(());
         }
-        if !self.exact && changed + new > 0 {
+        if self.key.is_some() && !expiring.is_empty() {
+            let revision = past.revision;
+            return Err(Failure::refused(format!(
+                "nothing was restored: use `mokv undo KEY --to {revision}` for a key that expires"
+            )));
+        }
+        if !self.exact && (new > 0 || (changed > 0 && self.key.is_none())) {
             note("keys modified or created after the restore point are left unchanged: use --exact to revert them too");
         }
         if wanted.is_empty() {
@@ -172,6 +191,70 @@ impl RestoreArgs {
                 "{left} keys were skipped because they changed during the restore: run the command again to review them"
             ))),
         }
+    }
+
+    /// Returns the prefix that all restored keys begin with.
+    fn prefix(&self) -> &str {
+        self.key.as_deref().or(self.prefix.as_deref()).unwrap_or_default()
+    }
+
+    /// Reads the earlier state from the cluster's memory. Returns `None` if it is not there.
+    async fn read_memory(&self, client: &Client, at: Moment) -> Result<Option<Past>, Failure> {
+        let (revision, time_ms) = match (at, &self.key) {
+            (Moment::Revision(revision), _) => (revision, 0),
+            (Moment::TimeMs(time_ms), Some(key)) => {
+                let versions = client.history(key).await?.versions;
+                let Some(found) = versions.iter().rfind(|kept| kept.time_ms.is_some_and(|made| made <= time_ms)) else {
+                    return Ok(None);
+                };
+                (found.revision, found.time_ms.unwrap_or_default())
+            }
+            (Moment::TimeMs(_), None) => return Ok(None),
+        };
+        // A read at revision 0 would return the present, and one at a future revision would wait.
+        let newest = client
+            .list(KeyRange::prefix(self.prefix()).before(format!("{}\0", self.prefix())))
+            .keys_only()
+            .await?
+            .revision();
+        if revision == 0 || newest < Some(revision) {
+            return Ok(None);
+        }
+        let pairs = match &self.key {
+            Some(key) => client.get(key).at_revision(revision).await.map(Vec::from_iter),
+            None => {
+                async { client.list(KeyRange::prefix(self.prefix())).at_revision(revision).await?.all().await }.await
+            }
+        };
+        let pairs = match pairs {
+            Err(Error::Compacted { .. }) => return Ok(None),
+            pairs => pairs?,
+        };
+        let mut past = Past { revision, time_ms, ..Past::default() };
+        for pair in pairs {
+            let ends = ends(&pair);
+            match pair.key_bytes.is_empty() {
+                true => past.pairs.push(PastPair { key: pair.key, value: pair.value, ends }),
+                false => past.binary_pairs.push(PastPair { key: pair.key_bytes, value: pair.value, ends }),
+            }
+        }
+        Ok(Some(past))
+    }
+
+    async fn read_backup(&self, client: &Client, at: Moment) -> Result<Past, Failure> {
+        let mut past = client.read_past(self.prefix(), at).await.map_err(|error| match at {
+            Moment::TimeMs(time_ms) => {
+                Failure::from(error).and(format_args!("--at was interpreted as {} local time", moment(time_ms)))
+            }
+            Moment::Revision(revision) => {
+                Failure::from(error).and(format_args!("revision {revision} is not in memory"))
+            }
+        })?;
+        if let Some(key) = &self.key {
+            past.pairs.retain(|pair| pair.key == *key);
+            past.binary_pairs.clear();
+        }
+        Ok(past)
     }
 }
 
@@ -251,7 +334,7 @@ async fn restore(client: &Client, changes: Vec<Write>, applied: &RefCell<Applied
 }
 
 /// Applies one change. Returns `false` if the key was modified after it was listed.
-async fn write(client: &Client, key: &Bytes, change: Change) -> Result<bool, mokv_client::Error> {
+async fn write(client: &Client, key: &Bytes, change: Change) -> Result<bool, Error> {
     let (revision, value) = match change {
         Change::Add(value) => (0, Some(value)),
         Change::Set(value, revision) => (revision, Some(value)),

@@ -3,6 +3,7 @@
 
 pub(crate) mod answer;
 pub(crate) mod changes;
+pub(crate) mod diff;
 pub(crate) mod escape;
 pub(crate) mod facts;
 pub(crate) mod members;

@@ -1,4 +1,4 @@
-//! Runs the user's command for `mokv lock`, `mokv elect` and `mokv watch`.
+//! Runs the user's command for `mokv lock`, `elect`, `watch`, `pull` and `run`.
 //!
 //! The command receives details such as the lock's key in environment variables. Its exit code becomes the exit code of
 //! `mokv`.
@@ -69,6 +69,23 @@ impl ChildSignals {
             }
         }
     }
+
+    /// Runs `work`, or returns `None` at a termination signal. Call this only while no child process is running.
+    pub(crate) async fn unless_ended<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.end() => None,
+            done = work => Some(done),
+        }
+    }
+}
+
+/// What to do with a running command.
+pub(crate) enum Order {
+    /// Send this signal to the command, but not to its children.
+    Signal(Signal),
+    /// Terminate the command and its children.
+    Stop,
 }
 
 /// A lock or election leadership that must be held while a child process runs.
@@ -118,7 +135,7 @@ impl Held for LeaderGuard {
 /// A command to run, with its environment variables and input.
 pub(crate) struct Run<'a> {
     pub(crate) command: &'a [OsString],
-    pub(crate) variables: Vec<(&'static str, OsString)>,
+    pub(crate) variables: Vec<(&'a str, OsString)>,
     /// Data for the child's standard input. If `None`, the child inherits standard input.
     pub(crate) stdin: Option<Vec<u8>>,
 }
@@ -131,6 +148,44 @@ impl Run<'_> {
         let ended = running.ended().await;
         running.end_rest(GRACE).await;
         ended
+    }
+
+    /// Runs the command, and carries out each order that `next_order` returns. That function must be cancel safe.
+    ///
+    /// Returns `None` if the command was stopped by an order, and no termination signal has been received.
+    pub(crate) async fn with_orders(
+        self,
+        mut next_order: impl AsyncFnMut() -> Order,
+        signals: &mut ChildSignals,
+    ) -> Result<Option<()>, Failure> {
+        let mut running = self.launch(signals).await?;
+        running.begin(None);
+        loop {
+            let order = tokio::select! {
+                biased;
+                ended = running.ended() => {
+                    running.end_rest(GRACE).await;
+                    return ended.map(Some);
+                }
+                order = next_order() => order,
+            };
+            match order {
+                // The command is already shutting down, so let it finish.
+                _ if running.signals.should_exit => {}
+                Order::Signal(signal) => kill_process(running.group, signal).unwrap_or_default(),
+                Order::Stop => break,
+            }
+        }
+        let kill_at = Instant::now() + GRACE;
+        terminate(running.group);
+        let ended = timeout_at(kill_at, running.ended()).await;
+        kill_rest(running.group, kill_at).await;
+        let ended = match ended {
+            Ok(ended) => ended,
+            Err(_) => running.ended().await,
+        };
+        running.guard.end();
+        if running.signals.should_exit { ended.map(Some) } else { Ok(None) }
     }
 
     /// Runs the command while this process holds a lock or is the leader of an election.

@@ -15,8 +15,8 @@ fn prefix_limit_is_set_enforced_shown_and_removed() {
     assert!(refused.code != 0 && refused.err.contains(r#"the prefix "s/" is full"#), "{}", refused.err);
     assert_eq!(shell.ask(&["set", "t/b", "1"]).code, 0);
 
-    let listed =
-        json!([{"prefix": "s/", "keys": 1, "max_keys": 1, "bytes": 5, "max_bytes": 1024, "percent_full": 100}]);
+    let listed = json!([{"prefix": "s/", "keys": 1, "max_keys": 1, "bytes": 5, "max_bytes": 1024, "percent_full": 100,
+            "keep_versions": 0, "versions": 0, "version_bytes": 0}]);
     assert_eq!(shell.json(&["prefix", "list"]), listed);
     assert_eq!(shell.json(&["usage"])[0]["percent_full"], 100);
     let doctor = shell.ask(&["doctor"]).out;

@@ -24,6 +24,7 @@
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod cluster;
+mod config_story;
 mod history;
 mod load;
 mod node;

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use super::command::{Ended, mokv, run};
 use super::ports::free_ports;
+use super::shell::Running;
 use super::wait::{WAIT_MAX, wait_until};
 
 /// Returns the arguments of a node that listens on `host`, with the given gRPC, gossip and metrics ports. The node exits
@@ -79,6 +80,19 @@ impl Server {
 
     pub(crate) fn ask(&self, args: &[&str]) -> Ended {
         run(&[args, &["--endpoints", &self.endpoint][..]].concat())
+    }
+
+    /// Runs a command that must succeed, and returns its standard output.
+    #[track_caller]
+    pub(crate) fn say(&self, args: &[&str]) -> String {
+        let ended = self.ask(args);
+        assert_eq!(ended.code, 0, "{args:?}: {}", ended.err);
+        ended.out
+    }
+
+    /// Starts a command in the background. Its lines are those of standard output and standard error.
+    pub(crate) fn begin(&self, args: &[&str]) -> Running {
+        Running::start(args, &[("MOKV_ENDPOINTS", &self.endpoint), ("MOKV_TIMEOUT", "2s")])
     }
 
     /// Stops the node and asserts that it exits with code 0.

@@ -80,6 +80,19 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Starts `mokv` with only these variables. Its lines are those of standard output and standard error.
+    pub(crate) fn start(args: &[&str], variables: &[(&str, &str)]) -> Self {
+        let (lines, output) = std::io::pipe().expect("a pipe");
+        let mut command = Command::new("env");
+        command
+            .args(["--default-signal", env!("CARGO_BIN_EXE_mokv")])
+            .args(args)
+            .env_clear()
+            .envs(variables.iter().copied());
+        command.stdin(Stdio::null()).stdout(output.try_clone().expect("a pipe")).stderr(output);
+        Self { child: Killed::spawn(&mut command), lines: BufReader::new(Box::new(lines)) }
+    }
+
     pub(crate) fn line(&mut self) -> String {
         let mut line = String::new();
         self.lines.read_line(&mut line).expect("a line");

@@ -7,7 +7,7 @@ use std::io::Read;
 use mokv_client::{Client, Error};
 use tokio::task::spawn_blocking;
 
-use super::format::Format;
+use super::Reading;
 use super::record::{BadLine, Record};
 use crate::exit::Failure;
 use crate::output;
@@ -58,10 +58,10 @@ fn keep_highest<T: Ord>(highest: &mut Record, record: &Record, rank: impl Fn(&Ex
 }
 
 /// Fails if a line of `input` is invalid, or exceeds a limit of the cluster.
-pub(super) async fn check(client: &Client, input: Box<dyn Read + Send>, format: Option<Format>) -> Result<(), Failure> {
+pub(super) async fn check(client: &Client, input: Box<dyn Read + Send>, reading: Reading) -> Result<(), Failure> {
     let read = move || {
         let mut survey = Survey::default();
-        super::read_records(input, format, |_| (), &mut |record| {
+        super::read_records(input, &reading, |_| (), &mut |record| {
             survey.add(record);
             true
         });

@@ -8,6 +8,7 @@ mod check;
 mod env;
 mod format;
 mod json;
+mod preview;
 mod record;
 mod table;
 
@@ -25,6 +26,7 @@ use tokio::task::JoinSet;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_timeout;
+use crate::args::range::parse_folder;
 use crate::exit::Failure;
 use crate::host::state_dir;
 use crate::input::text::Text;
@@ -43,6 +45,7 @@ const EXAMPLES: &str = "\
 Examples:
   mokv import everything.jsonl
   mokv import users.csv --keep-going       import a CSV file with key and value columns
+  mokv import app.env --prefix app/ --dry-run
   etcdctl get --prefix '' -w json | mokv import -
   mokv import --from-etcd 10.0.0.9:2379    copy a running etcd and mirror its changes until Ctrl-C
   mokv import everything.jsonl.gz --endpoints 10.0.0.1:8400,10.0.0.2:8400,10.0.0.3:8400
@@ -85,9 +88,14 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     overwrite: bool,
 
-    /// With --from-etcd, copy only keys with this prefix
-    #[arg(long, requires = "etcd", conflicts_with = "file")]
+    /// Put this prefix before each key of the file. A slash is added if it ends in a letter or digit. With --from-etcd,
+    /// copy only keys with this prefix
+    #[arg(long)]
     prefix: Option<String>,
+
+    /// List the keys that would be added (+) or changed (~), without writing
+    #[arg(long, conflicts_with_all = ["etcd", "ack_log"])]
+    dry_run: bool,
 
     #[command(flatten)]
     etcd: EtcdArgs,
@@ -123,17 +131,21 @@ impl ImportArgs {
         let client = self.cluster.patient_client()?.with_timeout(self.retry_for);
         let ack_log = self.ack_log.as_deref().map(open_ack_log).transpose()?;
         let (input, size) = open(file)?;
+        let Ok(prefix) = parse_folder(self.prefix.as_deref().unwrap_or_default());
+        let reading = Reading { format: self.format, prefix };
         if size.is_some() && !self.keep_going {
-            check::check(&client, open(file)?.0, self.format).await?;
+            check::check(&client, open(file)?.0, reading.clone()).await?;
         }
         let (sender, mut records) = mpsc::channel(READ_AHEAD);
-        let format = self.format;
         // Use a dedicated thread, because a blocking read from a pipe cannot be cancelled.
         thread::spawn(move || {
-            read_records(input, format, output::note, &mut |record| sender.blocking_send(record).is_ok());
+            read_records(input, &reading, output::note, &mut |record| sender.blocking_send(record).is_ok());
             // The import ends when the sender is dropped, so keep it until the notes are printed.
             drop(sender);
         });
+        if self.dry_run {
+            return preview::print(&client, records, self.in_flight.into()).await;
+        }
 
         let mut import =
             Import { keeps_going: self.keep_going, ..Import::new(client, ack_log, Progress::new(size, "imported")) };
@@ -350,12 +362,21 @@ fn open_ack_log(path: &Path) -> Result<(PathBuf, File), Failure> {
     }
 }
 
+/// How to turn the input into records.
+#[derive(Debug, Clone, Default)]
+struct Reading {
+    /// `None` detects the format.
+    format: Option<Format>,
+    /// Put before each key.
+    prefix: String,
+}
+
 /// Parses `input` and passes each record or parse error to `send`, and remarks for the user to `note`.
-fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, note: impl Fn(String), send: &mut impl Sink) {
+fn read_records(input: Box<dyn Read + Send>, reading: &Reading, note: impl Fn(String), send: &mut impl Sink) {
     let read = || -> io::Result<_> {
         let Text { mut reader, is_plain } = Text::read(input)?;
         let (recognised, begun) = Format::recognise(&mut reader)?;
-        Ok((format.or(recognised), format::from_beginning(begun, reader), is_plain))
+        Ok((reading.format.or(recognised), format::from_beginning(begun, reader), is_plain))
     };
     match read() {
         Ok((Some(format), text, is_plain)) => {
@@ -364,7 +385,10 @@ fn read_records(input: Box<dyn Read + Send>, format: Option<Format>, note: impl 
             }
             // Discard offsets for compressed or UTF-16 input, because positions in the decoded text do not match
             // positions in the file.
-            let measured = |record: Record| Record { offset: if is_plain { record.offset } else { 0 }, ..record };
+            let measured = |mut record: Record| {
+                record.pair.key.insert_str(0, &reading.prefix);
+                Record { offset: if is_plain { record.offset } else { 0 }, ..record }
+            };
             let skipped = format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
             if !skipped.is_empty() {
                 note(format!(
@@ -388,7 +412,7 @@ mod tests {
 
     fn read(text: &'static str) -> Vec<Result<(u64, String, u64), u64>> {
         let mut read = Vec::new();
-        read_records(Box::new(text.as_bytes()), None, drop, &mut |record: Result<Record, BadLine>| {
+        read_records(Box::new(text.as_bytes()), &Reading::default(), drop, &mut |record: Result<Record, BadLine>| {
             read.push(record.map(|r| (r.line, r.pair.key, r.offset)).map_err(|bad| bad.line));
             true
         });

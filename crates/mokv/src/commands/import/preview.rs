@@ -1,0 +1,56 @@
+//! Shows what an import would change, for `--dry-run`.
+
+use futures_util::{StreamExt, stream};
+use mokv_client::{Client, Error};
+use tokio::sync::mpsc;
+
+use super::record::{BadLine, Record};
+use crate::exit::Failure;
+use crate::output::pair::line_key;
+use crate::output::{self, counted, note};
+
+/// Compares each record with its stored key, and prints the keys that differ. Fails if a line is invalid.
+pub(super) async fn print(
+    client: &Client,
+    mut records: mpsc::Receiver<Result<Record, BadLine>>,
+    in_flight_max: usize,
+) -> Result<(), Failure> {
+    let with_stored = async |record: Result<Record, BadLine>| {
+        let record = record?;
+        match client.get(&record.pair.key).await {
+            Err(Error::Invalid(reason)) => Err(BadLine { line: record.line, reason }),
+            stored => Ok((record.pair, stored)),
+        }
+    };
+    let mut compared = stream::poll_fn(|context| records.poll_recv(context)).map(with_stored).buffered(in_flight_max);
+    let (mut added, mut changed, mut equal, mut leased, mut invalid) = (0, 0, 0, 0, 0);
+    while let Some(next) = compared.next().await {
+        let (new, stored) = match next {
+            Ok((new, stored)) => (new, stored?),
+            Err(BadLine { line, reason }) => {
+                note(format_args!("line {line}: {reason}"));
+                invalid += 1;
+                continue;
+            }
+        };
+        let (count, sign) = match stored {
+            _ if new.is_leased => (&mut leased, None),
+            None => (&mut added, Some('+')),
+            Some(old) if old.value == new.value && old.ttl.or(new.ttl).is_none() && old.lease_id.is_none() => {
+                (&mut equal, None)
+            }
+            Some(_) => (&mut changed, Some('~')),
+        };
+        *count += 1;
+        sign.map(|sign| output::line(format_args!("{sign} {}", line_key(&new.key)))).transpose()?;
+    }
+    note(format_args!("dry run, nothing was written: {added} added, {changed} changed, {equal} unchanged"));
+    if leased > 0 {
+        note(format_args!("would skip {} attached to a lease", counted(leased, "pair")));
+    }
+    if invalid == 0 {
+        Ok(())
+    } else {
+        Err(Failure::error(format!("{} would not be imported", counted(invalid, "line"))))
+    }
+}

@@ -1,0 +1,217 @@
+//! Writes files below a directory, under names that are not trusted.
+//!
+//! Every step opens one path component relative to the last, and never follows a link. So a name cannot lead outside
+//! the directory, even if links are swapped in meanwhile.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{
+    AtFlags, FileType, Gid, Mode, OFlags, Stat, Uid, fchmod, fchown, mkdirat, openat, renameat, statat, unlinkat,
+};
+use rustix::io::Errno;
+
+/// Why a file was not written or removed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum FileError {
+    /// This name cannot be a file here.
+    #[error("{0}")]
+    Refused(&'static str),
+    /// The file system failed, for example because it is full.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<Errno> for FileError {
+    fn from(errno: Errno) -> Self {
+        match errno {
+            Errno::LOOP | Errno::NOTDIR => Self::Refused("a link or a file is in the way of its directory"),
+            Errno::NAMETOOLONG => Self::Refused("its name is too long for a file"),
+            errno => io::Error::from(errno).into(),
+        }
+    }
+}
+
+impl From<io::Error> for FileError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// The directory that `mokv pull` writes to.
+pub(super) struct Directory {
+    pub(super) path: PathBuf,
+    /// The permissions of the files. Without them, new files follow the umask and existing files keep theirs.
+    pub(super) mode: Option<Mode>,
+}
+
+impl Directory {
+    /// Makes `value` the content of the file `name`, atomically. Returns `false` if it had that content already.
+    pub(super) fn write(&self, name: &str, value: &[u8]) -> Result<bool, FileError> {
+        let (folders, file) = components(name)?;
+        fs::create_dir_all(&self.path)?;
+        let parent = self.open(&folders, true)?;
+        let old = regular_file(&parent, file)?;
+        let old_mode = old.as_ref().map(|old| Mode::from_raw_mode(old.st_mode));
+        let has_size = old.as_ref().is_some_and(|old| old.st_size as u64 == value.len() as u64);
+        if has_size && self.mode.is_none_or(|mode| Some(mode) == old_mode) && has_content(&parent, file, value) {
+            return Ok(false);
+        }
+        // The leading dot hides the unfinished file from patterns such as `*.conf` and `*`.
+        let temporary = format!(".mokv-{:016x}.partial", rand::random::<u64>());
+        let mode = self.mode.or(old_mode);
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let first_mode = Mode::from_raw_mode(if mode.is_some() { 0o600 } else { 0o666 });
+        let mut new = File::from(openat(&parent, &temporary, flags, first_mode)?);
+        let mut finish = || -> Result<(), FileError> {
+            new.write_all(value)?;
+            if let Some(old) = &old {
+                // Only root can give a file away. For other users, the file gets a new owner, as with any editor.
+                fchown(&new, Some(Uid::from_raw(old.st_uid)), Some(Gid::from_raw(old.st_gid))).unwrap_or_default();
+            }
+            mode.map(|mode| fchmod(&new, mode)).transpose()?;
+            new.sync_all()?;
+            Ok(renameat(&parent, &temporary, &parent, file)?)
+        };
+        finish().inspect_err(|_| unlinkat(&parent, &temporary, AtFlags::empty()).unwrap_or_default())?;
+        Ok(true)
+    }
+
+    /// Removes the file `name`, and the folders that this leaves empty. Returns `false` if there was no such file.
+    pub(super) fn remove(&self, name: &str) -> Result<bool, FileError> {
+        let Ok((mut folders, file)) = components(name) else { return Ok(false) };
+        let parent = match self.open(&folders, false) {
+            Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR | Errno::NAMETOOLONG) => return Ok(false),
+            parent => parent?,
+        };
+        match regular_file(&parent, file) {
+            Ok(None) | Err(FileError::Refused(_)) => return Ok(false),
+            found => drop(found?),
+        }
+        unlinkat(&parent, file, AtFlags::empty())?;
+        while let Some(folder) = folders.pop()
+            && self.open(&folders, false).and_then(|parent| unlinkat(&parent, folder, AtFlags::REMOVEDIR)).is_ok()
+        {
+        }
+        Ok(true)
+    }
+
+    /// Returns the names of all regular files that a key could have written.
+    pub(super) fn files(&self) -> io::Result<BTreeSet<String>> {
+        let mut files = BTreeSet::new();
+        if self.path.exists() {
+            add_files(&self.path, "", &mut files)?;
+        }
+        Ok(files)
+    }
+
+    /// Opens the folder at the end of `folders`. If `creates`, missing folders are created.
+    fn open(&self, folders: &[&str], creates: bool) -> Result<OwnedFd, Errno> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        folders.iter().try_fold(rustix::fs::open(&self.path, flags, Mode::empty())?, |parent, folder| {
+            match openat(&parent, *folder, flags | OFlags::NOFOLLOW, Mode::empty()) {
+                Err(Errno::NOENT) if creates => {
+                    mkdirat(&parent, *folder, Mode::from_raw_mode(0o777))?;
+                    openat(&parent, *folder, flags | OFlags::NOFOLLOW, Mode::empty())
+                }
+                opened => opened,
+            }
+        })
+    }
+}
+
+/// Maximum number of folders in a name. Deeper trees can exceed the longest path that other programs can open.
+const DEPTH_MAX: usize = 64;
+
+/// Splits a name into its folders and its file name.
+fn components(name: &str) -> Result<(Vec<&str>, &str), FileError> {
+    let mut parts: Vec<&str> = name.split('/').collect();
+    if parts.iter().any(|part| matches!(*part, "" | "." | "..") || part.contains('\0')) {
+        return Err(FileError::Refused("its name is not a plain relative path"));
+    }
+    // Files in `.git` could make git run commands. Some file systems ignore case.
+    if parts.iter().any(|part| part.eq_ignore_ascii_case(".git")) {
+        return Err(FileError::Refused("nothing is written to .git"));
+    }
+    let file = parts.pop().unwrap_or_default();
+    if parts.len() > DEPTH_MAX { Err(Errno::NAMETOOLONG.into()) } else { Ok((parts, file)) }
+}
+
+/// Returns the metadata of the file `name`, or `None` if there is none. Refuses anything but a regular file.
+fn regular_file(parent: &OwnedFd, name: &str) -> Result<Option<Stat>, FileError> {
+    match statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Ok(found) if FileType::from_raw_mode(found.st_mode) == FileType::RegularFile => Ok(Some(found)),
+        Ok(_) => Err(FileError::Refused("a link, a directory or a special file has its name")),
+        Err(Errno::NOENT) => Ok(None),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+fn has_content(parent: &OwnedFd, name: &str, value: &[u8]) -> bool {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut content = Vec::new();
+    openat(parent, name, flags, Mode::empty()).is_ok_and(|file| File::from(file).read_to_end(&mut content).is_ok())
+        && content == value
+}
+
+fn add_files(folder: &Path, prefix: &str, files: &mut BTreeSet<String>) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().into_string().map(|name| format!("{prefix}{name}"));
+        match (name.ok().filter(|name| components(name).is_ok()), entry.file_type()?) {
+            (Some(name), kind) if kind.is_dir() => add_files(&entry.path(), &format!("{name}/"), files)?,
+            (Some(name), kind) if kind.is_file() => drop(files.insert(name)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    fn directory(parent: &Path) -> Directory {
+        Directory { path: parent.join("out"), mode: None }
+    }
+
+    #[test]
+    fn no_name_leads_outside_or_through_a_link() {
+        let parent = tempfile::tempdir().expect("a directory");
+        let (out, outside) = (directory(parent.path()), parent.path().join("outside"));
+        fs::create_dir(&outside).expect("created");
+        fs::write(outside.join("file"), "theirs").expect("written");
+        assert_eq!(out.write("plain", b"1"), Ok(true));
+        symlink(&outside, out.path.join("folder")).expect("a link");
+        symlink(outside.join("file"), out.path.join("link")).expect("a link");
+        let absolute = outside.join("file").display().to_string();
+        let (long, deep) = ("x".repeat(300), "x/".repeat(100) + "y");
+        let names =
+            ["../outside/file", &absolute, "folder/file", "folder/new/x", "link", "a//b", "", ".", "a\0", "plain/x"];
+        for name in names.into_iter().chain([".git/config", "a/.GIT/x", &long, &deep]) {
+            assert!(matches!(out.write(name, b"mine"), Err(FileError::Refused(_))), "{name}");
+            assert_eq!(out.remove(name), Ok(false), "{name}");
+        }
+        assert_eq!(fs::read_dir(&outside).expect("listed").count(), 1);
+        assert_eq!(fs::read(outside.join("file")).expect("read"), b"theirs");
+        assert_eq!(out.files().expect("listed"), BTreeSet::from(["plain".to_owned()]));
+    }
+
+    #[test]
+    fn a_file_keeps_its_permissions_and_takes_its_empty_folders_along() {
+        let parent = tempfile::tempdir().expect("a directory");
+        let out = directory(parent.path());
+        let file = out.path.join("a/b/c");
+        assert_eq!((out.write("a/b/c", b"1"), out.write("a/b/c", b"1")), (Ok(true), Ok(false)));
+        fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).expect("changed");
+        assert_eq!(out.write("a/b/c", b"2"), Ok(true));
+        assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o640);
+        assert_eq!(out.remove("a/b/c"), Ok(true));
+        assert_eq!(fs::read_dir(&out.path).expect("listed").count(), 0);
+    }
+}

@@ -1,0 +1,148 @@
+//! Implements the `mokv run` command.
+
+mod variables;
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::{env, future};
+
+use clap::Args;
+use futures_util::FutureExt;
+use rustix::process::Signal;
+
+use self::variables::{Naming, Variables};
+use super::follow::{Follower, Keys};
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::parse_folder;
+use crate::exit::Failure;
+use crate::output::note;
+use crate::output::pair::line_key;
+use crate::process::child::{ChildSignals, Order, Run};
+
+const SIGNALS: [(&str, Signal); 7] = [
+    ("HUP", Signal::HUP),
+    ("INT", Signal::INT),
+    ("QUIT", Signal::QUIT),
+    ("TERM", Signal::TERM),
+    ("USR1", Signal::USR1),
+    ("USR2", Signal::USR2),
+    ("WINCH", Signal::WINCH),
+];
+
+const EXAMPLES: &str = "\
+Each key becomes a variable, named as the key without the prefix. Characters other than letters and digits become _. \
+A key is skipped with a warning if its variable is already set, or is one that loaders and interpreters obey, such as \
+PATH, LD_PRELOAD or PYTHONPATH.
+
+Signals are passed to the command, and its exit code becomes that of mokv. While the cluster is unreachable, the \
+command keeps running.
+
+Examples:
+  mokv run --prefix app/ -- ./server
+  mokv run --prefix app/ --upcase --restart -- ./server";
+
+/// Run a program with the keys under a prefix as its environment
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct RunArgs {
+    /// Prefix of the keys. A slash is added if it ends in a letter or digit
+    #[arg(long, value_parser = parse_folder)]
+    prefix: String,
+
+    /// Program to run, and its arguments
+    #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+
+    /// Restart the program when a variable changes. It gets SIGTERM, and SIGKILL after 10 seconds
+    #[arg(long)]
+    restart: bool,
+
+    /// Send this signal, such as HUP, when a variable changes. The program keeps its old environment, so it must read
+    /// the new values itself
+    #[arg(long, value_name = "NAME", value_parser = parse_signal, conflicts_with = "restart")]
+    signal: Option<Signal>,
+
+    #[command(flatten)]
+    naming: Naming,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+fn parse_signal(text: &str) -> Result<Signal, String> {
+    let upper = text.to_ascii_uppercase();
+    let known = SIGNALS.iter().find(|(name, _)| *name == upper.strip_prefix("SIG").unwrap_or(&upper));
+    known.map(|(_, signal)| *signal).ok_or_else(|| format!("use one of {}", SIGNALS.map(|(name, _)| name).join(", ")))
+}
+
+impl RunArgs {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        let mut signals = ChildSignals::new()?;
+        let interrupted = || Failure::error("interrupted before the command was started");
+        if !self.restart && self.signal.is_none() {
+            let client = self.cluster.client()?;
+            let keys = signals.unless_ended(Keys::read(&client, &self.prefix)).await.ok_or_else(interrupted)??;
+            return self.command(&self.first_variables(&keys)?).until_ended(&mut signals).await;
+        }
+        let start = async { Follower::start(&self.cluster.lasting_client().await?, &self.prefix).await };
+        let follower = signals.unless_ended(start).await.ok_or_else(interrupted)??;
+        let mut variables = self.first_variables(&follower.keys)?;
+        let mut follower = Some(follower);
+        loop {
+            let started_with = variables.clone();
+            let next_order = async || {
+                self.await_change(&mut follower, &mut variables).await;
+                self.signal.map_or(Order::Stop, Order::Signal)
+            };
+            if self.command(&started_with).with_orders(next_order, &mut signals).await?.is_some() {
+                return Ok(());
+            }
+            // Take in the changes that came while the command was stopping, so that they cause no further restart.
+            while self.await_change(&mut follower, &mut variables).now_or_never().is_some() {}
+        }
+    }
+
+    fn first_variables(&self, keys: &Keys) -> Result<Variables, Failure> {
+        if keys.values.is_empty() {
+            note(format_args!("warning: no key begins with {}", line_key(&self.prefix)));
+        }
+        self.variables(keys, &Variables::default()).map_err(Failure::error)
+    }
+
+    /// Converts the keys, and prints the warnings that `before` did not have.
+    fn variables(&self, keys: &Keys, before: &Variables) -> Result<Variables, String> {
+        let variables = self.naming.variables(&self.prefix, &keys.values, |name| env::var_os(name).is_some())?;
+        variables.warnings.difference(&before.warnings).for_each(|warning| note(format_args!("warning: {warning}")));
+        Ok(variables)
+    }
+
+    /// Waits until a variable changes, and updates `variables`. This method is cancel safe.
+    ///
+    /// No problem here stops the program, because a program with old values is better than none.
+    async fn await_change(&self, follower: &mut Option<Follower>, variables: &mut Variables) {
+        while let Some(following) = follower {
+            if let Err(failure) = following.next().await {
+                note(format_args!(
+                    "error: changes are no longer followed, and the program keeps its values: {failure}"
+                ));
+                *follower = None;
+                break;
+            }
+            let revision = following.keys.revision;
+            match self.variables(&following.keys, variables) {
+                Err(why) => note(format_args!("warning: revision {revision} is ignored: {why}")),
+                Ok(new) if new.values == variables.values => *variables = new,
+                Ok(new) => {
+                    *variables = new;
+                    return note(format_args!("the variables changed at revision {revision}"));
+                }
+            }
+        }
+        future::pending().await
+    }
+
+    fn command<'a>(&'a self, variables: &'a Variables) -> Run<'a> {
+        let variables = variables.values.iter().map(|(name, value)| (&name[..], OsString::from_vec(value.to_vec())));
+        Run { command: &self.command, variables: variables.collect(), stdin: None }
+    }
+}

@@ -1,0 +1,127 @@
+//! Tests `mokv sync`, `mokv pull`, and the options of `import` and `list` that go with them.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use rustix::process::Signal;
+
+use crate::cli::{free_ports, run};
+use crate::support::dev::directory;
+use crate::support::server::Server;
+
+fn write(dir: &Path, files: &[(&str, &str)]) -> String {
+    for (name, content) in files {
+        fs::create_dir_all(dir.join(name).parent().expect("a folder")).expect("created");
+        fs::write(dir.join(name), content).expect("written");
+    }
+    dir.display().to_string()
+}
+
+#[test]
+fn sync_writes_only_what_differs_in_one_revision() {
+    let (server, dir) = (Server::start(), directory());
+    let path = write(dir.path(), &[("a", "1"), ("sub/b", "2"), (".git/HEAD", "x")]);
+    server.say(&["set", "config/other", "kept"]);
+    server.say(&["set", "configure", "not under the prefix"]);
+    let preview = server.ask(&["sync", &path, "config", "--dry-run"]);
+    assert!(preview.code == 6 && preview.out.contains("+++ config/sub/b\n@@ -0,0 +1 @@\n+2\n"), "{}", preview.out);
+    assert_eq!(server.say(&["sync", &path, "config"]), "+ config/a\n+ config/sub/b\n");
+    assert_eq!(server.say(&["sync", &path, "config", "--dry-run"]), "");
+
+    write(dir.path(), &[("a", "3")]);
+    assert_eq!(server.say(&["sync", &path, "config", "--delete"]), "~ config/a\n- config/other\n");
+    let changes = server.say(&["watch", "--all", "--revision", "3", "--count", "4", "--keys-only"]);
+    assert_eq!(changes, "3\tput\tconfig/a\n3\tput\tconfig/sub/b\n4\tput\tconfig/a\n4\tdelete\tconfig/other\n");
+
+    let empty = directory();
+    assert_eq!(server.ask(&["sync", &write(empty.path(), &[(".git/HEAD", "x")]), "config/", "--delete"]).code, 5);
+    assert_eq!(server.ask(&["sync", &path, "", "--delete"]).code, 2);
+    write(empty.path(), &[("secret", "x")]);
+    symlink(empty.path().join("secret"), dir.path().join("link")).expect("a link");
+    let linked = server.ask(&["sync", &path, "config/"]);
+    assert!(linked.code == 1 && linked.err.contains("leads out of the directory"), "{}", linked.err);
+    assert_eq!(server.say(&["count"]), "3\n");
+    server.stop();
+}
+
+#[test]
+fn sync_splits_a_large_change_only_if_allowed() {
+    let (server, dir) = (Server::start(), directory());
+    let path = write(dir.path(), &[]);
+    (0..200).for_each(|number| drop(write(dir.path(), &[(&number.to_string(), "v")])));
+    let refused = server.ask(&["sync", &path, "c/"]);
+    assert!(refused.code == 5 && refused.err.contains("128") && refused.err.contains("--split"), "{}", refused.err);
+    write(dir.path(), &[("zzz", &"x".repeat(5 << 20))]);
+    let too_large = server.ask(&["sync", &path, "c/", "--split"]);
+    assert!(too_large.code == 1 && too_large.err.contains("c/zzz"), "{}", too_large.err);
+    assert_eq!(server.say(&["count"]), "0\n");
+    write(dir.path(), &[("zzz", "v")]);
+    server.say(&["sync", &path, "c/", "--split"]);
+    assert_eq!(server.say(&["count"]), "201\n");
+    server.stop();
+}
+
+#[test]
+fn pull_writes_what_it_can_and_names_the_rest() {
+    let (server, dir) = (Server::start(), directory());
+    let out = write(&dir.path().join("out"), &[("stale", "x")]);
+    assert_eq!(server.ask(&["pull", "c/", &out, "--delete"]).code, 3);
+    server.say(&["set", "c/sub/a", "1"]);
+    server.say(&["set", "c/../escaped", "1"]);
+    let pulled = server.ask(&["pull", "c/", &out]);
+    assert!(pulled.code == 1 && pulled.err.contains("c/../escaped"), "{}", pulled.err);
+    assert!(!dir.path().join("escaped").exists() && dir.path().join("out/stale").exists());
+    server.say(&["delete", "c/../escaped"]);
+    let script = format!("cat {out}/sub/a; ls {out}; exit 7");
+    let ended = run(&["pull", "c/", &out, "--delete", "--endpoints", server.endpoint(), "--", "sh", "-c", &script]);
+    assert_eq!((ended.code, &*ended.out), (7, "1sub\n"), "{}", ended.err);
+    server.stop();
+}
+
+#[test]
+fn pull_runs_its_command_once_a_revision_and_outlives_failures() {
+    let (dir, port) = (directory(), free_ports(3));
+    let (data, source) = (dir.path().join("data"), dir.path().join("source"));
+    let server = Server::start_at(port, &data, &["--bootstrap"], &[]);
+    let (path, out) = (write(&source, &[("a", "1"), ("b", "1")]), write(&dir.path().join("out"), &[]));
+    server.say(&["sync", &path, "c/"]);
+    let script = format!("echo ran $MOKV_PULL_REVISION $(cat {out}/*); false");
+    let mut pull = server.begin(&["pull", "c/", &out, "--watch", "--", "sh", "-c", &script]);
+    let mut next_run =
+        || std::iter::repeat_with(|| pull.line()).find(|line| line.is_empty() || line.starts_with("ran"));
+    assert_eq!(next_run().as_deref(), Some("ran 1 11"));
+    write(&source, &[("a", "2"), ("b", "2")]);
+    server.say(&["sync", &path, "c/"]);
+    assert_eq!(next_run().as_deref(), Some("ran 2 22"));
+
+    server.stop();
+    pull.wait_for("still trying");
+    let server = Server::start_at(port, &data, &[], &[]);
+    server.say(&["delete", "c/a"]);
+    pull.wait_for("ran 3 2");
+    pull.wait_for("the command failed at revision 3: exit code 1");
+    pull.signal(Signal::TERM);
+    assert_eq!(pull.code(), 0);
+    server.stop();
+}
+
+#[test]
+fn import_takes_a_prefix_and_list_finds_the_keys() {
+    let (server, dir) = (Server::start(), directory());
+    let file = write(dir.path(), &[("app.env", "A=1\nB=2\ndb/host=h\n")]) + "/app.env";
+    for (key, value) in [("app/A", "1"), ("app/B", "old"), ("cache:1", "x"), ("top", "x")] {
+        server.say(&["set", key, value]);
+    }
+    assert_eq!(server.say(&["import", &file, "--prefix", "app", "--dry-run"]), "~ app/B\n+ app/db/host\n");
+    assert_eq!(server.say(&["get", "app/B"]), "old\n");
+    server.say(&["import", &file, "--prefix", "app"]);
+    assert_eq!(server.say(&["list", "--match", "*/[Bh]*"]), "app/B\t2\napp/db/host\th\n");
+    assert_eq!(server.say(&["list", "--match", "app/*t", "--limit", "1", "--keys-only"]), "app/db/host\n");
+    assert_eq!(server.say(&["list", "--folders"]), "app/\ncache:\ntop\n");
+    assert_eq!(
+        server.say(&["list", "app/", "--folders", "--match", "*/", "-o", "json"]),
+        "{\"keys\":1,\"more\":false,\"prefix\":\"app/db/\"}\n"
+    );
+    server.stop();
+}
