@@ -159,6 +159,63 @@ test("the first of 100,000 keys appear within a second", async () => {
   await person.close();
 });
 
+test("folders come first, and a search finds a part of a name", async () => {
+  await store.putAll(
+    Array.from({ length: 150 }, (_, at) => `shop/a${at}`),
+    "x",
+  );
+  await store.putAll(["shop/cache:product:1", "shop/z/Pay-Config"], "x");
+  const person = await browser.person();
+  const page = await person.newPage();
+  await page.goto(`${url}#keys?prefix=shop/`);
+  await page.getByText("100 shown").waitFor();
+  assert.deepEqual((await page.locator(".list tbody a").allTextContents()).slice(0, 3), ["cache:", "z/", "a0"]);
+  await page.getByRole("searchbox").fill("config");
+  await button(page, "Search").click();
+  await link(page, "z/Pay-Config").click();
+  await page.getByRole("heading", { name: "shop/z/Pay-Config" }).waitFor();
+  assert.equal(await page.locator(".list tbody tr").count(), 1);
+  await person.close();
+});
+
+test("JSON is shown indented and saved as typed, and the history keeps up", async () => {
+  cluster.run(["prefix", "set", "kept/", "--keep-versions", "5"]);
+  await store.put("kept/json", '{"size":1}', "&ttl=30m");
+  const person = await browser.person();
+  const page = await person.newPage();
+  await page.goto(urlOfKey("kept/json"));
+  await page.getByText("History", { exact: true }).click();
+  await page.locator(".history time").waitFor();
+  await button(page, "Show value").click();
+  assert.equal(await page.locator(".value pre").textContent(), '{\n  "size": 1\n}');
+  await button(page, "Edit").click();
+  await page.getByLabel("Value of kept/json").fill('{"size":');
+  await button(page, "Save").click();
+  await page.getByRole("dialog", { name: "Save invalid JSON?" }).getByRole("button", { name: "Cancel" }).click();
+  assert.equal(await store.get("kept/json"), '{"size":1}');
+  await page.getByLabel("Value of kept/json").fill('{"size":2 }');
+  await button(page, "Save").click();
+  await page.getByRole("cell", { name: "changed" }).waitFor();
+  assert.equal(await store.get("kept/json"), '{"size":2 }');
+
+  const ttl = async () => Number((await store.request("GET", "kept/json")).headers.get("mokv-ttl-ms"));
+  await button(page, "Change TTL").click();
+  await page.getByLabel("TTL (leave empty").fill("");
+  await page.keyboard.press("Enter");
+  await page.getByText("never", { exact: true }).waitFor();
+  assert.equal(await ttl(), 0);
+  await page
+    .getByRole("button", { name: /^Compare or restore/ })
+    .last()
+    .click();
+  await page.getByText("This version had a TTL.").waitFor();
+  assert.deepEqual(await page.locator("dialog mark").allTextContents(), ["2", "1"]);
+  await assertAccessible(page, "a comparison with a TTL");
+  await page.getByRole("button", { name: /^Restore revision/ }).click();
+  await until("the TTL is back", async () => (await ttl()) > 1_700_000);
+  await person.close();
+});
+
 test("two people edit a key, and neither loses a change unseen", async () => {
   await store.put("shared/config", CONFIG, "&ttl=1h");
   const people = [await browser.person(), await browser.person()];
@@ -354,6 +411,16 @@ test("eight tabs watch, and those behind miss nothing", async () => {
     await pages[0].locator("tbody a").allTextContents(),
     [7, 6, 5, 4, 3, 2, 1, 0].map((tab) => `tabs/${tab}`),
   );
+  await person.close();
+});
+
+test("health has charts and the state of the backup", async () => {
+  const person = await browser.person();
+  const page = await person.newPage();
+  await page.goto(url);
+  await page.getByRole("img", { name: /^Writes per second: peak [1-9]/ }).waitFor();
+  assert.ok((await page.locator(".chart .election").count()) >= 4);
+  assert.match(await page.locator(".figures").textContent(), /Backupnone/);
   await person.close();
 });
 

@@ -60,7 +60,7 @@ async function takePictures(page, url) {
   };
   await page.goto(`${url}#health`);
   await page.getByText("All 3 voters are responding.").waitFor();
-  await take("overview", 650);
+  await take("overview", 800);
 
   await page.goto(`${url}#nodes`);
   await page.getByRole("button", { name: "node-2" }).waitFor();
@@ -89,6 +89,7 @@ let browser;
 let writer;
 try {
   const store = new Store(cluster.urls[0]);
+  cluster.run(["prefix", "set", "config/", "--keep-versions", "20"]);
   await fill(store);
   writer = writeSessions(store, writing.signal);
   await sleep(WARM_UP_MS / 2);

@@ -1,7 +1,8 @@
-// Computes and renders a line-by-line diff.
+// Computes and renders a line-by-line diff, and marks the changed words.
 
 import { h } from "./dom.js";
 import { count } from "./format.js";
+import { indented, isJson } from "./json.js";
 
 /** Maximum edit distance to search for. Larger diffs are too slow to compute and are shown as one replaced block. */
 const EDITS_MAX = 1_000;
@@ -9,12 +10,47 @@ const EDITS_MAX = 1_000;
 /** Number of unchanged lines to show around each change. */
 const CONTEXT = 3;
 
-/** @typedef {{ sign: " " | "-" | "+", text: string }} Line */
+/** Maximum number of changed lines in which words are marked. Comparing more would slow down the page. */
+const MARKED_LINES_MAX = 200;
+
+const WORD = /[\p{L}\p{N}_]+|./gsu;
+
+/** @typedef {{ sign: " " | "-" | "+", text: string }} Line A line or a word. */
 
 /** @returns {Line[]} */
 export function compareLines(oldText, newText) {
-  const before = oldText.split("\n");
-  const after = newText.split("\n");
+  return compare(oldText.split("\n"), newText.split("\n"));
+}
+
+/**
+ * Splits both lines into the parts that they share and those that differ.
+ * @returns {Line[]}
+ */
+export function compareWords(oldLine, newLine) {
+  const parts = [];
+  for (const { sign, text } of compare(oldLine.match(WORD) ?? [], newLine.match(WORD) ?? [])) {
+    if (parts.at(-1)?.sign === sign) parts.at(-1).text += text;
+    else parts.push({ sign, text });
+  }
+  return parts;
+}
+
+/** Returns the parts of each line that replaces another line, and of the replaced line, by the line's index. */
+function changedWords(lines) {
+  const words = new Map();
+  let removed = [];
+  lines.forEach(({ sign, text }, at) => {
+    if (sign === " " || (sign === "-" && lines[at - 1]?.sign === "+")) removed = [];
+    if (sign === "-") removed.push(at);
+    if (sign !== "+" || removed.length === 0 || words.size >= MARKED_LINES_MAX) return;
+    const old = removed.shift();
+    const parts = compareWords(lines[old].text, text);
+    words.set(old, parts).set(at, parts);
+  });
+  return words;
+}
+
+function compare(before, after) {
   let start = 0;
   while (start < Math.min(before.length, after.length) && before[start] === after[start]) start += 1;
   let end = 0;
@@ -78,7 +114,10 @@ function trace(before, after, earlier, max) {
  */
 export function showDiff({ name: oldName, text: oldText }, { name: newName, text: newText }) {
   if (oldText === newText) return h("p.quiet", "Both values are the same.");
-  const lines = compareLines(oldText, newText);
+  // Compare JSON in its indented form, unless that would hide the whole difference.
+  const isIndented = isJson(oldText) && isJson(newText) && indented(oldText) !== indented(newText);
+  const lines = isIndented ? compareLines(indented(oldText), indented(newText)) : compareLines(oldText, newText);
+  const words = changedWords(lines);
   const isNear = (at) => lines.slice(Math.max(0, at - CONTEXT), at + CONTEXT + 1).some((line) => line.sign !== " ");
   const shown = [];
   let skipped = 0;
@@ -93,7 +132,10 @@ export function showDiff({ name: oldName, text: oldText }, { name: newName, text
     }
     flush();
     const tag = { "-": "del", "+": "ins", " ": "span" }[sign];
-    shown.push(h(tag, `${sign === "-" ? "−" : sign} ${text}\n`));
+    const marked = words
+      .get(at)
+      ?.map((part) => (part.sign === " " ? part.text : part.sign === sign && h("mark", part.text)));
+    shown.push(h(tag, `${sign === "-" ? "−" : sign} `, marked ?? text, "\n"));
   });
   flush();
   return h(

@@ -1,9 +1,10 @@
 // Forms for editing values and creating keys. On a write conflict, the user sees a diff before overwriting anything.
 
-import { notice } from "./dialog.js";
+import { ask, notice } from "./dialog.js";
 import { showDiff } from "./diff.js";
 import { h } from "./dom.js";
 import { count, visible } from "./format.js";
+import { isJson, jsonError } from "./json.js";
 import { describe, isConflict, read, write } from "./pair.js";
 import { guardChanges, linkTo } from "./route.js";
 
@@ -46,6 +47,12 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
   };
   const save = async () => {
     news.replaceChildren();
+    const error = isJson(found.text) && jsonError(text());
+    if (error) {
+      const warning = [h("p", "The stored value is valid JSON, and your edit is not."), h("p.quiet", error)];
+      const anyway = { label: "Save anyway", value: "save", class: "danger" };
+      if ((await ask("Save invalid JSON?", warning, [anyway])) !== "save") return;
+    }
     isSaving = true;
     try {
       await write(key, text(), base.revision);

@@ -1,5 +1,6 @@
-// The Health screen, which shows the cluster's fault tolerance, detected problems and recent events.
+// The Health screen, which shows the cluster's fault tolerance, load, detected problems and recent events.
 
+import { showCharts } from "./charts.js";
 import { onCluster } from "./cluster.js";
 import { command } from "./dialog.js";
 import { h, table, update } from "./dom.js";
@@ -35,6 +36,8 @@ function content(cluster) {
       { "data-key": "findings" },
       findings.length > 0 ? findings.map(finding) : h("p.quiet", "Nothing needs attention."),
     ),
+    h("h2", { "data-key": "load-title" }, "Last 15 minutes"),
+    h("section", { "data-key": "load" }, showCharts(cluster)),
     h("h2", { "data-key": "events-title" }, "Events"),
     h("section", { "data-key": "events" }, events.length > 0 ? eventTable(events) : h("p.quiet", "No events yet.")),
   ];
@@ -81,7 +84,16 @@ function figures({ nodes, events }) {
     ["Write latency, p99", duration(leader?.write_p99_us && leader.write_p99_us / 1000)],
     ["Keys", count(leader?.keys)],
     ["Data size", bytes(leader?.memory_bytes)],
+    ["Backup", backupState(leader, nodes)],
   ];
+}
+
+/** The leader writes the backup, so only its report says whether the backup is healthy. Findings give the details. */
+function backupState(leader, nodes) {
+  if (leader && nodes.every((node) => !node.backup)) return "none";
+  const { health = "unknown", warning } = leader?.backup ?? {};
+  const kind = health === "failing" ? "critical" : health === "unknown" || warning ? "warning" : "good";
+  return h("span", { class: kind }, health === "healthy" && warning ? "healthy, with a warning" : health);
 }
 
 function finding({ kind, severity, summary, evidence = [], commands = [] }) {

@@ -3,42 +3,41 @@
 import { getJson } from "./api.js";
 import { ask, notice } from "./dialog.js";
 import { showDiff } from "./diff.js";
-import { h, table } from "./dom.js";
-import { count } from "./format.js";
+import { h, table, update } from "./dom.js";
+import { count, time } from "./format.js";
 import { isConflict, read, write } from "./pair.js";
+import { newest } from "./refresh.js";
+import { ttlField } from "./ttl.js";
 
 /**
  * @param {string} key
  * @param {{ current: () => import("./pair.js").Pair | null, mayWrite: boolean, restored: () => void, signal: AbortSignal }} context
+ * @returns {{ element: Element, reload: () => void }} `reload` reads the history again if it is open
  */
 export function showHistory(key, { current, mayWrite, restored, signal }) {
   const content = h("div");
+  const begin = newest(signal);
   const load = async () => {
+    const reading = begin();
     try {
-      const { changes, more, oldest_revision } = await getJson(`history/${encodeURIComponent(key)}`, {}, signal);
-      content.replaceChildren(
-        changes.length > 0 ? table("Changes, newest first", ["#Revision", "Change", "Value"], changes.map(row)) : "",
-        h(
-          "p.quiet",
-          more
-            ? `Only the latest ${count(changes.length)} changes are shown.`
-            : `The history goes back to revision ${count(oldest_revision)}.`,
-        ),
-      );
+      const history = await getJson("history", { key }, reading);
+      const rows = history.changes.map(row);
+      update(content, rows.length > 0 && changeTable(rows, history.keep_versions > 0), h("p.quiet", extent(history)));
     } catch (problem) {
-      if (!signal.aborted) content.replaceChildren(notice(problem.message));
+      if (!reading.aborted) content.replaceChildren(notice(problem.message));
     }
   };
-  const row = ({ mod_revision: revision, type, version }) => {
+  const row = (change, at) => {
+    const { mod_revision: revision, type, version, time_ms, user, expired } = change;
     const isSet = type !== "delete";
-    const isCurrent = revision === current()?.revision;
-    const what = !isSet ? "deleted" : version === 1 ? "created" : "changed";
+    const what = !isSet ? (expired ? "expired" : "deleted") : version === 1 ? "created" : "changed";
     const name = `revision ${count(revision)}`;
     const label = mayWrite ? "Compare or restore" : "Compare";
-    const button = h("button.quiet", { onclick: () => compare(revision), "aria-label": `${label} ${name}` }, label);
-    return { cells: [count(revision), what, isCurrent ? "current" : isSet ? button : ""] };
+    const button = h("button.quiet", { onclick: () => compare(change), "aria-label": `${label} ${name}` }, label);
+    const cells = [count(revision), time_ms ? h("time", time(time_ms)) : "–", user ?? "–", what];
+    return { key: String(revision), cells: [...cells, !isSet ? "" : at === 0 ? "current" : button] };
   };
-  const compare = async (revision) => {
+  const compare = async ({ mod_revision: revision, ttl_ms, lease_id }) => {
     let earlier;
     let now = { revision: 0, text: "" };
     try {
@@ -56,17 +55,42 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
     const buttons = mayWrite
       ? [{ label: `Restore revision ${count(revision)}`, value: "restore", class: "primary" }]
       : [];
-    const expiry = mayWrite && now.revision === 0 && h("p.quiet", "The restored key will have no TTL or lease.");
+    const field = ttlField(ttl_ms > 1 ? ttl_ms : 0);
+    const remark = expiryRemark({ ttl_ms, lease_id }, current());
+    const expiry = mayWrite && remark && [h("p", remark), field.label];
     if ((await ask(`Revision ${count(revision)}`, [difference, expiry], buttons)) !== "restore") return;
     try {
-      await write(key, earlier.body, now.revision);
+      await write(key, earlier.body, now.revision, field.text());
       restored();
-      await load();
     } catch (problem) {
       const text = isConflict(problem) ? "Not restored: the key has changed since it was loaded." : problem.message;
       await ask("Not restored", h("p", text));
     }
   };
-  const toggled = (event) => event.target.open && load();
-  return h("details.history", { ontoggle: toggled }, h("summary", "History"), content);
+  const reload = () => element.open && load();
+  const element = h("details.history", { ontoggle: reload }, h("summary", "History"), content);
+  return { element, reload };
+}
+
+/** Renders the changes. Only kept versions have a time and a user. */
+function changeTable(rows, isKept) {
+  const columns = ["#Revision", "Time (UTC)", "User", "Change", "Value"];
+  if (!isKept) [columns, ...rows.map(({ cells }) => cells)].forEach((cells) => cells.splice(1, 2));
+  return table("Changes, newest first", columns, rows, "log");
+}
+
+function extent({ changes, more, oldest_revision, keep_versions }) {
+  if (more) return `Only the latest ${count(changes.length)} changes are shown.`;
+  if (keep_versions > 0) return `Up to ${count(keep_versions)} versions of this key are kept.`;
+  const advice = "For times and users, keep versions with mokv prefix set.";
+  return `The history goes back to revision ${count(oldest_revision)}. ${advice}`;
+}
+
+/** Says what a restore does to the key's TTL or lease. Returns null if neither version expires. */
+function expiryRemark({ ttl_ms, lease_id }, current) {
+  if (lease_id) return "This version was attached to a lease, which is not restored. It can have a TTL instead.";
+  // The server reports a TTL that has run out as 1 ms.
+  if (ttl_ms === 1) return "This version had a TTL, which has run out.";
+  if (ttl_ms) return "This version had a TTL.";
+  return current?.ttl_ms || current?.lease ? "The key expires now, but this version did not." : null;
 }

@@ -5,8 +5,10 @@ import { h, update } from "./dom.js";
 import { showEditor } from "./editor.js";
 import { bytes, count, duration, visible } from "./format.js";
 import { showHistory } from "./history.js";
+import { indented } from "./json.js";
 import { describe, isConflict, read, remove, SHOWN_BYTES_MAX, valueUrl } from "./pair.js";
 import { follow } from "./stream.js";
+import { changeTtl } from "./ttl.js";
 
 /**
  * @param {Element} place
@@ -26,6 +28,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
   const load = async () => {
     editor = null;
     news.replaceChildren();
+    past.reload();
     try {
       pair = await describe(key, signal);
     } catch (problem) {
@@ -40,6 +43,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     canShow() && h("button.primary", { onclick: () => open(false) }, "Show value"),
     canShow() && mayWrite && h("button", { onclick: () => open(true) }, "Edit"),
     h("a.button", { href: valueUrl(key).href, download: key.split("/").pop() || "value" }, "Download"),
+    mayWrite && h("button", { onclick: () => changeTtl(pair, signal).then(written) }, "Change TTL"),
     mayWrite && h("button.danger", { onclick: deleteKey }, "Delete"),
     !canShow() &&
       h(
@@ -61,23 +65,24 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
       if (!signal.aborted) news.replaceChildren(notice(problem.message));
     }
   };
-  const view = (found) => {
+  const view = (found, isAsStored = false) => {
     news.replaceChildren();
+    const formatted = indented(found.text);
     const buttons = [
       mayWrite && h("button", { onclick: () => edit(found) }, "Edit"),
+      formatted !== found.text.trimEnd() &&
+        formatted !== found.text &&
+        h("button", { onclick: () => view(found, !isAsStored) }, isAsStored ? "Show formatted" : "Show as stored"),
       h("button", { onclick: load }, "Hide"),
     ];
-    const text = found.text === "" ? h("p.quiet", "The value is empty.") : h("pre", { tabindex: 0 }, found.text);
+    const shown = h("pre", { tabindex: 0 }, isAsStored ? found.text : formatted);
+    const text = found.text === "" ? h("p.quiet", "The value is empty.") : shown;
     value.replaceChildren(text, h("div.buttons", buttons));
     value.querySelector("button").focus();
   };
   const edit = (found) => {
     news.replaceChildren();
-    const done = () => {
-      refresh();
-      return load();
-    };
-    editor = showEditor(value, key, found, { done, cancel: load, reopen: () => open(true), signal });
+    editor = showEditor(value, key, found, { done: written, cancel: load, reopen: () => open(true), signal });
   };
   const deleteKey = async () => {
     const content = h(
@@ -101,6 +106,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
   const changed = (changes) => {
     const { mod_revision: revision, type } = changes.at(-1);
     if (revision <= (pair?.revision ?? 0)) return;
+    past.reload();
     if (editor) editor.changedByOthers(revision, type === "delete");
     else if (value.querySelector("pre")) {
       const text = type === "delete" ? "The key was deleted" : `There is a newer value at revision ${count(revision)}`;
@@ -110,13 +116,13 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     } else load();
   };
 
-  const restored = () => {
+  const written = () => {
     refresh();
-    load();
+    return load();
   };
-  const past = showHistory(key, { current: () => pair, mayWrite, restored, signal });
+  const past = showHistory(key, { current: () => pair, mayWrite, restored: written, signal });
   const heading = h("h2.key", { tabindex: -1 }, visible(key));
-  place.replaceChildren(back, heading, facts, news, value, past);
+  place.replaceChildren(back, heading, facts, news, value, past.element);
   // Move the focus here, so that keyboard users do not have to tab through the rest of the key list.
   heading.focus();
   await load();

@@ -6,12 +6,11 @@ import { h, table } from "./dom.js";
 import { showNewKey } from "./editor.js";
 import { count, duration, nameOf, quote, visible } from "./format.js";
 import { showKey } from "./key.js";
+import { DELIMITERS, readPage } from "./listing.js";
 import { describe } from "./pair.js";
 import { breadcrumbs, rootTable } from "./prefixes.js";
 import { newest } from "./refresh.js";
 import { linkTo } from "./route.js";
-
-const DELIMITER = "/";
 
 export function show(place, parameters, { access, signal }) {
   const list = h("section.list", { "aria-label": "Keys with this prefix" });
@@ -23,17 +22,22 @@ export function show(place, parameters, { access, signal }) {
   let listed = null;
   let opened = null;
 
-  const readList = async (prefix, page) => {
+  const readList = async (where) => {
     const reading = beginList();
-    let content;
+    const entries = h("div");
+    const display = (content) => {
+      if (reading.aborted) return;
+      // Add the toolbar only once, so that further results do not interrupt typing.
+      if (!entries.isConnected) list.replaceChildren(toolbar(where, access), entries);
+      entries.replaceChildren(...content.filter(Boolean));
+      markOpened();
+    };
     try {
-      content = await readPage(prefix, page, access, reading);
+      if (where.prefix === null) display([rootTable("keys", access)]);
+      else for await (const page of readPage(where, reading)) display(pageContent(where, page, access));
     } catch (problem) {
-      content = [breadcrumbs("keys", prefix ?? "", access), listProblem(problem, prefix)];
+      display([listProblem(problem, where)]);
     }
-    if (reading.aborted) return;
-    list.replaceChildren(...content.flat());
-    markOpened();
   };
   const markOpened = () => {
     for (const link of list.querySelectorAll("a[data-open]")) {
@@ -44,15 +48,16 @@ export function show(place, parameters, { access, signal }) {
   const update = (parameters) => {
     const prefix = parameters.get("prefix") ?? access.onlyPrefix;
     const page = parameters.get("page");
-    const refresh = () => readList(prefix, page);
-    if (`${prefix} ${page}` !== listed) refresh();
-    listed = `${prefix} ${page}`;
+    const where = { prefix, search: parameters.get("search"), page };
+    const refresh = () => readList(where);
+    if (JSON.stringify(where) !== listed) refresh();
+    listed = JSON.stringify(where);
     opened = parameters.get("key");
     markOpened();
     const isNew = parameters.has("new");
     panes.classList.toggle("opened", opened !== null || isNew);
     const signal = beginDetail();
-    const back = h("a.back", { href: linkTo("keys", { prefix, page }) }, "‹ Back to the list");
+    const back = h("a.back", { href: linkTo("keys", where) }, "‹ Back to the list");
     if (isNew) showNewKey(detail, back, parameters.get("new"), { prefix, refresh, signal });
     else if (opened !== null) showKey(detail, back, opened, { access, refresh, signal });
     else detail.replaceChildren(h("p.quiet", "Choose a key to see its value and its history."));
@@ -61,41 +66,43 @@ export function show(place, parameters, { access, signal }) {
   return update;
 }
 
-async function readPage(prefix, page, access, signal) {
-  if (prefix === null) return [toolbar(null, access), rootTable("keys", access)];
-  // `page` is the query string that the server returned in the previous page's `next` field.
-  const answer = page?.startsWith("?")
-    ? await getJson(`kv${page}`, {}, signal)
-    : await getJson("kv", { prefix, delimiter: DELIMITER }, signal);
-  const { items, prefixes = [], revision, next } = answer;
-  const entries = [
-    ...prefixes.map((folder) => ({ order: folder.prefix ?? "\uffff", row: folderRow(folder, prefix) })),
-    ...items.map((item) => ({ order: item.key ?? "\uffff", row: keyRow(item, prefix, page) })),
-  ];
-  entries.sort((one, other) => (one.order < other.order ? -1 : Number(one.order > other.order)));
+function pageContent(where, { folders, items, revision, next, isDone }, access) {
+  const { prefix, search, page } = where;
+  const rows = [...folders.map((folder) => folderRow(folder, prefix)), ...items.map((item) => keyRow(item, where))];
+  const none = search ? `No key here contains ${visible(search)}.` : "No keys here.";
   const shown =
-    entries.length === 0 ? "No keys here." : `${count(entries.length)} shown${next ? ", more on the next page" : ""}.`;
+    rows.length === 0
+      ? none
+      : `${count(rows.length)} shown${next ? (search ? ", and the next page searches on" : ", more on the next page") : ""}.`;
   return [
-    toolbar(prefix, access),
-    entries.length > 0 && entryTable(entries.map(({ row }) => row)),
+    rows.length > 0 && entryTable(rows),
     h(
       "p.pages",
-      h("span.quiet", `${shown} As of revision ${count(revision)}.`),
-      page && h("a", { href: linkTo("keys", { prefix }) }, "First page"),
-      next && h("a", { href: linkTo("keys", { prefix, page: next }) }, "Next page"),
+      h("span.quiet", isDone ? `${shown} As of revision ${count(revision)}.` : "Looking for more…"),
+      page && h("a", { href: linkTo("keys", { prefix, search }) }, "First page"),
+      isDone && next && h("a", { href: linkTo("keys", { prefix, search, page: next }) }, "Next page"),
     ),
-    prefix !== "" && entries.length > 0 && access.mayWrite(prefix) && deletePrefix(prefix),
-  ].filter(Boolean);
+    prefix !== "" && !search && rows.length > 0 && access.mayWrite(prefix) && deletePrefix(prefix),
+  ];
 }
 
-function toolbar(prefix, access) {
+function toolbar({ prefix, search }, access) {
+  const searchFor = (text) => (location.hash = linkTo("keys", { prefix, search: text }));
+  // Open the key if it exists, or else list the keys that begin with the text. If there are none, search for it.
   const go = async (event) => {
     event.preventDefault();
     const text = event.target.elements.target.value;
-    // Open the key if it exists. Otherwise treat the input as a prefix.
     const found = text === "" ? null : await describe(text).catch(() => null);
-    const folder = text.slice(0, text.lastIndexOf(DELIMITER) + 1);
-    location.hash = found ? linkTo("keys", { prefix: folder, key: text }) : linkTo("keys", { prefix: text });
+    const folder = text.slice(0, Math.max(...[...DELIMITERS].map((end) => text.lastIndexOf(end))) + 1);
+    const first =
+      found ??
+      (await getJson("kv", { prefix: text, limit: 1 }).then(
+        ({ items }) => items[0],
+        () => null,
+      ));
+    if (found) location.hash = linkTo("keys", { prefix: folder, key: text });
+    else if (first || prefix === null || text === folder) location.hash = linkTo("keys", { prefix: text });
+    else searchFor(text);
   };
   return h(
     "div.toolbar",
@@ -106,13 +113,20 @@ function toolbar(prefix, access) {
       h("input", {
         name: "target",
         type: "search",
-        placeholder: "Key or prefix",
+        value: search,
+        placeholder: "Key, prefix or part",
         "aria-label": "Go to a key or prefix",
         autocapitalize: "none",
         autocomplete: "off",
         spellcheck: "false",
       }),
       h("button", "Go"),
+      prefix !== null &&
+        h(
+          "button",
+          { type: "button", onclick: ({ target }) => searchFor(target.form.elements.target.value) },
+          "Search",
+        ),
     ),
     access.writesKeys && h("a.button", { href: linkTo("keys", { prefix, new: prefix || " " }) }, "New key"),
   );
@@ -136,9 +150,9 @@ function folderRow(folder, prefix) {
   };
 }
 
-function keyRow(item, prefix, page) {
-  const name = nameOf(item).slice(visible(prefix).length) || nameOf(item);
-  const link = h("a.name", { href: linkTo("keys", { prefix, page, key: item.key }), "data-open": item.key }, name);
+function keyRow(item, where) {
+  const name = nameOf(item).slice(visible(where.prefix).length) || nameOf(item);
+  const link = h("a.name", { href: linkTo("keys", { ...where, key: item.key }), "data-open": item.key }, name);
   const isText = item.key !== undefined;
   const expires = item.ttl_ms ? `in ${duration(item.ttl_ms)}` : item.lease_id ? "with lease" : "";
   return {
@@ -155,8 +169,8 @@ function deletePrefix(prefix) {
   );
 }
 
-function listProblem(problem, prefix) {
+function listProblem(problem, { prefix, search }) {
   const isOld = problem.status === 410;
   const text = isOld ? "This list is out of date: its revision has been compacted." : problem.message;
-  return notice(text, isOld && h("a.button", { href: linkTo("keys", { prefix }) }, "Show the current keys"));
+  return notice(text, isOld && h("a.button", { href: linkTo("keys", { prefix, search }) }, "Show the current keys"));
 }

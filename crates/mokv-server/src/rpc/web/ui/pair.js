@@ -70,11 +70,11 @@ function conditionOf(revision) {
 
 /**
  * Writes a value only if the key is still at `revision`, where 0 means that the key must not exist. The existing TTL or
- * lease is kept unless `ttl` is given.
+ * lease is kept unless `ttl` is given. An empty `ttl` removes it.
  * @returns {Promise<number>} the new revision
  */
-export async function write(key, value, revision, ttl = "") {
-  const url = apiUrl("kv", { key, ttl, keep_ttl: ttl === "" && revision !== 0 ? 1 : null });
+export async function write(key, value, revision, ttl) {
+  const url = apiUrl("kv", { key, ttl, keep_ttl: ttl === undefined && revision !== 0 ? 1 : null });
   const body = value instanceof Blob ? value : new Blob([value]);
   const answer = await send("PUT", url, { headers: conditionOf(revision), body });
   return (await answer.json()).revision;

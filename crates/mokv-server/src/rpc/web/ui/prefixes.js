@@ -9,7 +9,7 @@ export function breadcrumbs(screen, prefix, access) {
   const root = access.roots.find((root) => root.prefix !== undefined && prefix.startsWith(root.prefix))?.prefix ?? "";
   const steps = prefix
     .slice(root.length)
-    .split(/(?<=\/)/)
+    .split(/(?<=[/:])/)
     .filter((step) => step !== "");
   const ends = steps.map((_, at) => root + steps.slice(0, at + 1).join(""));
   const links = steps.map((step, at) => [ends[at], visible(step)]);
