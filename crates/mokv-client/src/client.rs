@@ -20,13 +20,16 @@ use crate::exactly_once::ExactlyOnce;
 use crate::keeper::Keeper;
 use crate::own_writes::OwnWrites;
 use crate::transport::address::Target;
-use crate::transport::calls::{Attempt, Nodes, Opened, Source, Unanswered};
+use crate::transport::calls::{Attempt, Nodes, Opened, REQUEST_BYTES_MAX, Source, Unanswered};
 use crate::transport::dialer::Dialer;
 use crate::transport::login::Account;
 use crate::transport::operation::{self, Answer, Operation};
 use crate::transport::retry::{Effect, Limit, RetryPolicy};
 use crate::transport::routes::Destination;
 use crate::transport::runtime::PerRuntime;
+
+/// Room for what is added to an operation before it is sent, such as its request ID.
+const ENVELOPE_BYTES: usize = 1 << 10;
 
 /// Default timeout for a call, including retries. Use [`Client::with_timeout`] to override it.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -270,6 +273,13 @@ impl Client {
 
     /// Executes an operation within the client's timeout. A write is never applied twice, even if it is retried.
     pub(crate) async fn operate(&self, mut operation: Operation) -> Result<Answer, Error> {
+        // tonic would break the stream instead, which looks like a write with an unknown outcome.
+        let bytes = operation.encoded_len();
+        if bytes > REQUEST_BYTES_MAX as usize - ENVELOPE_BYTES {
+            return Err(Error::Invalid(format!(
+                "the request has {bytes} bytes, which is more than max-request-bytes allows (4MiB by default, at most 8MiB)"
+            )));
+        }
         let (local, limit) = (self.local(), self.limit());
         let nodes = &local.nodes;
         let span = tracing::debug_span!("mokv", operation = operation::name(&operation));

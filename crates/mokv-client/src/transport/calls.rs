@@ -34,7 +34,7 @@ use crate::transport::retry::{Effect, Limit, Next, Retry, RetryPolicy};
 use crate::transport::routes::{Destination, Ended, Listed, NodeRef, Probe, Routes};
 
 /// Maximum request size in bytes. Slightly above the highest limit that a server can be configured with.
-const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
+pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 /// Maximum response size in bytes. This is twice the request limit, because a watch event can carry both the new and
 /// the previous value of a key.
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;

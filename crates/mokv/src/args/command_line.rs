@@ -18,7 +18,7 @@ const COMMON: [&str; 2] = ["--endpoints", "--timeout"];
 const WRITES: [&str; 4] = ["set", "delete", "incr", "ttl"];
 
 /// Maps command names from other key-value stores and from Unix shells to their `mokv` equivalents.
-const OTHER_NAMES: [(&str, &str); 34] = [
+const OTHER_NAMES: [(&str, &str); 33] = [
     ("agent", "serve"),
     ("cat", "get"),
     ("dbsize", "count"),
@@ -44,7 +44,6 @@ const OTHER_NAMES: [(&str, &str); 34] = [
     ("pttl", "ttl"),
     ("remove", "delete"),
     ("rm", "delete"),
-    ("run", "serve"),
     ("scan", "list"),
     ("server", "serve"),
     ("setex", "set KEY VALUE --ttl DURATION"),

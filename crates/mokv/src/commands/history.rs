@@ -85,12 +85,17 @@ impl HistoryArgs {
 
     async fn purge(&self, client: &Client) -> Result<(), Failure> {
         let key = line_key(&self.key);
-        if !self.yes && is_interactive() && !confirm(&format!("Purge all earlier values of {key} for good?"))? {
-            return Err(Failure::error("purge cancelled: nothing was changed"));
+        let loss = format!("all earlier values of {key}, and the shared history of all keys up to its last change");
+        if !(self.yes || is_interactive() && confirm(&format!("Drop {loss} for good?"))?) {
+            return Err(Failure::refused(format!(
+                "this would drop {loss}, so nothing was changed. To go ahead, use --yes"
+            )));
         }
         let purged = client.purge_versions(&self.key).await?;
         let purged = output::counted(purged, "kept version");
-        output::line(format_args!("purged {purged} of {key}, and its earlier values in the shared history"))?;
+        output::line(format_args!(
+            "purged {purged} of {key}, and the shared history of all keys up to its last change"
+        ))?;
         note(
             "the current value was not purged. Earlier values stay in the nodes' files and in backups until these are replaced",
         );

@@ -77,8 +77,8 @@ impl PrefixArgs {
         match self.command {
             PrefixCommand::Set { prefix, max_size, max_keys, keep_versions, yes, cluster } => {
                 let client = cluster.client()?;
-                if keep_versions == Some(0) && !yes {
-                    confirm_loss(&client, &prefix).await?;
+                if let Some(count) = keep_versions.filter(|_| !yes) {
+                    confirm_loss(&client, &prefix, count).await?;
                 }
                 client.set_prefix_rule(&prefix, PrefixRule { max_keys, max_bytes: max_size, keep_versions }).await?;
                 // The limits are set, so a failure to read them back is not an error.
@@ -95,7 +95,7 @@ impl PrefixArgs {
             PrefixCommand::Remove { prefix, yes, cluster } => {
                 let client = cluster.client()?;
                 if !yes {
-                    confirm_loss(&client, &prefix).await?;
+                    confirm_loss(&client, &prefix, 0).await?;
                 }
                 Ok(client.remove_prefix(&prefix).await?)
             }
@@ -103,14 +103,18 @@ impl PrefixArgs {
     }
 }
 
-/// Fails if versions would be dropped once `prefix` stops keeping them, unless the user agrees.
-async fn confirm_loss(client: &Client, prefix: &str) -> Result<(), Failure> {
+/// Fails if versions would be dropped once `prefix` keeps only `count` for each key, unless the user agrees.
+async fn confirm_loss(client: &Client, prefix: &str, count: u32) -> Result<(), Failure> {
     let keeping: Vec<LimitedPrefix> =
         client.prefixes().await?.into_iter().filter(|rule| rule.keep_versions > 0).collect();
     // The list is sorted, so the first match is the shortest prefix. If that is another one, it keeps the versions.
     let outermost = keeping.iter().find(|rule| prefix.as_bytes().starts_with(&rule.prefix));
-    let Some(rule) = outermost.filter(|rule| rule.prefix == prefix && rule.versions > 0) else { return Ok(()) };
-    let loss = format!("up to {} under {}", output::counted(rule.versions, "kept version"), readable(&rule.prefix));
+    let rule = if count == 0 { outermost } else { keeping.iter().find(|rule| rule.prefix == prefix) };
+    let loses =
+        |rule: &&LimitedPrefix| rule.prefix == prefix && count < rule.keep_versions && rule.versions > count.into();
+    let Some(rule) = rule.filter(loses) else { return Ok(()) };
+    let versions = output::counted(rule.versions - u64::from(count), "kept version");
+    let loss = format!("up to {versions} under {}", readable(&rule.prefix));
     match is_interactive() && confirm(&format!("Drop {loss} for good?"))? {
         true => Ok(()),
         false => {

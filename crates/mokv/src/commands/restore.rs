@@ -123,10 +123,13 @@ impl RestoreArgs {
             Some(past) => past,
             None => self.read_backup(&client, at).await?,
         };
-        let present = match &self.key {
+        let present: Vec<Pair> = match &self.key {
             Some(key) => client.get(key).await?.into_iter().collect(),
             None => client.list(KeyRange::prefix(self.prefix())).await?.all().await?,
         };
+        if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && present.is_empty()) {
+            return Err(Failure::not_found(format!("{key} did not exist {}, and does not exist now", describe(&past))));
+        }
         note(describe(&past));
         let Differences { writes, expiring } = differences(&past, &present);
         let (missing, changed, new) = count(&writes);
@@ -247,7 +250,7 @@ impl RestoreArgs {
                 Failure::from(error).and(format_args!("--at was interpreted as {} local time", moment(time_ms)))
             }
             Moment::Revision(revision) => {
-                Failure::from(error).and(format_args!("revision {revision} is not in memory"))
+                Failure::from(error).and(format_args!("revision {revision} is not in memory, or does not exist yet"))
             }
         })?;
         if let Some(key) = &self.key {

@@ -1,6 +1,6 @@
 //! Implements the `mokv undo` command.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, value_parser};
 use mokv_client::{Client, Error, Pair, Version};
@@ -17,7 +17,7 @@ const TTL_OVER: Duration = Duration::from_millis(1);
 
 const EXAMPLES: &str = "\
 An undo is a new version, so a second undo brings the change back. To go further back, use --to. Undoing the creation \
-of a key deletes it. The earlier version gets its TTL or lease back. If that has ended, choose --ttl or --no-ttl.
+of a key deletes it. The earlier version gets its lease or the rest of its TTL back. If that has ended, choose --ttl or --no-ttl.
 
 Examples:
   mokv undo config/app.yaml --dry-run          show what would change
@@ -119,7 +119,7 @@ impl UndoArgs {
         };
         let Some(revision) = self.to else {
             return match versions {
-                [.., before, _] => Ok(before.pair.clone()),
+                [.., before, _] => Ok(aged(before)),
                 [only] if only.pair.as_ref().is_some_and(|pair| pair.version == 1) => Ok(None),
                 [_] => Err(gone(&format!("the previous version of {key}"))),
                 [] => Err(Failure::not_found(format!("{key} does not exist, and no earlier version is in memory"))),
@@ -130,7 +130,7 @@ impl UndoArgs {
             return Err(Failure::not_found(format!("revision {revision} does not exist: the newest is {newest}")));
         }
         if let Some(version) = versions.iter().rfind(|version| version.revision <= revision) {
-            return Ok(version.pair.clone());
+            return Ok(aged(version));
         }
         match client.get(&self.key).at_revision(revision).await {
             Ok(Some(pair)) => Ok(Some(pair)),
@@ -184,6 +184,15 @@ impl UndoArgs {
             Err(error) => Err(Failure::of_write(error)),
         }
     }
+}
+
+/// Returns a version's pair with the TTL that it would have left now. A kept version has the TTL that it was written with.
+fn aged(version: &Version) -> Option<Pair> {
+    let written = version.time_ms.map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
+    let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
+    let mut pair = version.pair.clone()?;
+    pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
+    Some(pair)
 }
 
 fn ended(what: &str) -> Failure {

@@ -109,12 +109,12 @@ fn pull_runs_its_command_once_a_revision_and_outlives_failures() {
 #[test]
 fn import_takes_a_prefix_and_list_finds_the_keys() {
     let (server, dir) = (Server::start(), directory());
-    let file = write(dir.path(), &[("app.env", "A=1\nB=2\ndb/host=h\n")]) + "/app.env";
+    let file = write(dir.path(), &[("app.env", "A=0\nA=1\nB=2\ndb/host=h\n")]) + "/app.env";
     for (key, value) in [("app/A", "1"), ("app/B", "old"), ("cache:1", "x"), ("top", "x")] {
         server.say(&["set", key, value]);
     }
     assert_eq!(server.say(&["import", &file, "--prefix", "app", "--dry-run"]), "~ app/B\n+ app/db/host\n");
-    assert_eq!(server.say(&["get", "app/B"]), "old\n");
+    assert_eq!(server.say(&["get", "app/B"]), "old");
     server.say(&["import", &file, "--prefix", "app"]);
     assert_eq!(server.say(&["list", "--match", "*/[Bh]*"]), "app/B\t2\napp/db/host\th\n");
     assert_eq!(server.say(&["list", "--match", "app/*t", "--limit", "1", "--keys-only"]), "app/db/host\n");
@@ -123,5 +123,25 @@ fn import_takes_a_prefix_and_list_finds_the_keys() {
         server.say(&["list", "app/", "--folders", "--match", "*/", "-o", "json"]),
         "{\"keys\":1,\"more\":false,\"prefix\":\"app/db/\"}\n"
     );
+    server.stop();
+}
+
+#[test]
+fn delete_is_refused_if_only_placeholders_are_left() {
+    let (server, dir) = (Server::start(), directory());
+    let files = write(dir.path(), &[(".gitkeep", "")]);
+    server.say(&["set", "c/", ""]);
+    assert_eq!(server.ask(&["sync", &files, "c/", "--delete"]).code, 5);
+    assert_eq!(server.ask(&["pull", "c/", &files, "--delete"]).code, 5);
+    server.stop();
+}
+
+#[test]
+fn sync_splits_more_than_a_client_can_send_at_once() {
+    let (server, dir, value) = (Server::start(), directory(), "x".repeat(3 << 20));
+    let files = write(dir.path(), &[("a", &value), ("b", &value), ("c", &value)]);
+    let refused = server.ask(&["sync", &files, "c/"]);
+    assert!(refused.code == 5 && refused.err.contains("max-request-bytes"), "{}", refused.err);
+    assert_eq!(server.say(&["sync", &files, "c/", "--split"]), "+ c/a\n+ c/b\n+ c/c\n");
     server.stop();
 }

@@ -12,14 +12,14 @@ use crate::support::server::Server;
 
 /// Starts a node with a small history that keeps three versions under `config/`.
 fn start(data_dir: &Path, more: &[&str]) -> Server {
-    let server = Server::start_with(data_dir, &[&["--bootstrap", "--history-size", "1MiB"], more].concat(), &[]);
+    let server = Server::start_with(data_dir, &[&["--bootstrap", "--history-size", "4MiB"], more].concat(), &[]);
     server.say(&["prefix", "set", "config/", "--keep-versions", "3"]);
     server
 }
 
 /// Writes enough to push all earlier changes out of the shared history.
 fn flood(server: &Server) {
-    let lines = format!("{{\"key\":\"noise\",\"value\":\"{}\"}}\n", "x".repeat(100_000)).repeat(20);
+    let lines = format!("{{\"key\":\"noise\",\"value\":\"{}\"}}\n", "x".repeat(400_000)).repeat(20);
     assert_eq!(run_with_stdin(&["import", "-", "--endpoints", server.endpoint()], lines.as_bytes()).code, 0);
 }
 
@@ -52,10 +52,10 @@ fn kept_versions_outlast_other_writes_restarts_and_snapshots() {
             "2\tput\tconfig/a\t2\n3\tput\tconfig/a\t3\n4\tdelete\tconfig/a\n"
         );
         assert!(server.say(&["history", "config/a", "--diff"]).contains("-2\n+3\n"));
-        assert_eq!(server.say(&["get", "config/a", "--revision", "2"]), "2\n");
+        assert_eq!(server.say(&["get", "config/a", "--revision", "2"]), "2");
         assert_eq!(server.ask(&["get", "config/a", "--revision", "1"]).code, 3);
         server.say(&["undo", "config/a"]);
-        assert_eq!(server.say(&["get", "config/a"]), "3\n");
+        assert_eq!(server.say(&["get", "config/a"]), "3");
         server.stop();
     }
 }
@@ -72,7 +72,7 @@ fn shared_history_shows_the_value_that_its_oldest_change_replaced() {
     flood(&server);
     let gone = server.ask(&["undo", "plain"]);
     assert!(gone.code == 3 && gone.err.contains("--keep-versions"), "{}", gone.err);
-    assert_eq!(server.say(&["get", "plain"]), "oops\n");
+    assert_eq!(server.say(&["get", "plain"]), "oops");
     server.stop();
 }
 
@@ -85,12 +85,9 @@ fn undo_goes_back_and_says_what_happens_to_a_ttl() {
     assert_eq!(server.ask(&["undo", "config/a", "--if-revision", "1"]).code, 5);
     assert_eq!(server.ask(&["undo", "config/a", "--to", "99"]).code, 3);
     assert!(server.say(&["undo", "config/a", "--dry-run"]).contains("-oops\n+good\n"));
-    assert!(server.say(&["undo", "config/a", "--if-revision", "2"]).contains("value of revision 1, with a TTL of 1h"));
+    assert!(server.say(&["undo", "config/a", "--if-revision", "2"]).contains("value of revision 1, with a TTL of "));
     assert!(server.say(&["undo", "config/a", "--to", "2"]).contains("no longer has a TTL"));
-    assert_eq!(
-        (server.say(&["get", "config/a"]), server.say(&["ttl", "config/a"])),
-        ("oops\n".into(), "none\n".into())
-    );
+    assert_eq!((server.say(&["get", "config/a"]), server.say(&["ttl", "config/a"])), ("oops".into(), "none\n".into()));
 
     let lease = server.say(&["lease", "grant", "1m"]);
     server.say(&["set", "config/leased", "v", "--lease", lease.trim()]);
@@ -98,6 +95,10 @@ fn undo_goes_back_and_says_what_happens_to_a_ttl() {
     let ended = server.ask(&["undo", "config/leased"]);
     assert!(ended.code == 5 && ended.err.contains("--no-ttl"), "{}", ended.err);
     server.say(&["undo", "config/leased", "--no-ttl"]);
+
+    server.say(&["set", "config/token", "v", "--ttl", "50ms"]);
+    wait_until("the token expires", || server.ask(&["get", "config/token"]).code == 3);
+    assert_eq!(server.ask(&["undo", "config/token"]).code, 5);
 
     server.say(&["set", "new", "v"]);
     server.say(&["undo", "new"]);
@@ -123,10 +124,10 @@ fn restore_needs_no_backup_while_the_revision_is_in_memory() {
     let gone = server.ask(&["restore", "--prefix", "users/", "--revision", "2"]);
     assert!(gone.code == 5 && gone.err.contains("--backup-to") && gone.err.contains("not in memory"), "{}", gone.err);
     server.say(&["restore", "config/a", "--revision", "3"]);
-    assert_eq!(server.say(&["get", "config/a"]), "good\n");
+    assert_eq!(server.say(&["get", "config/a"]), "good");
     let written = history(&server, "config/a")[1]["time"].as_str().expect("a time").to_owned();
     server.say(&["restore", "config/a", "--at", &written]);
-    assert_eq!(server.say(&["get", "config/a"]), "oops\n");
+    assert_eq!(server.say(&["get", "config/a"]), "oops");
     server.stop();
 }
 
@@ -136,7 +137,9 @@ fn versions_are_dropped_only_on_purpose() {
     let server = start(dir.path(), &[]);
     server.say(&["set", "config/password", "leaked"]);
     server.say(&["set", "config/password", "new"]);
-    server.say(&["history", "config/password", "--purge"]);
+    assert_eq!(server.ask(&["prefix", "set", "config/", "--keep-versions", "1"]).code, 5);
+    assert_eq!(server.ask(&["history", "config/password", "--purge"]).code, 5);
+    server.say(&["history", "config/password", "--purge", "--yes"]);
     assert_eq!(server.say(&["history", "config/password"]), "2\tput\tconfig/password\tnew\n");
     assert_eq!(server.ask(&["get", "config/password", "--revision", "1"]).code, 3);
     assert_eq!(server.ask(&["prefix", "remove", "config/"]).code, 5);
@@ -178,7 +181,7 @@ fn edit_keeps_the_ttl_and_never_overwrites_a_newer_change() {
     };
     server.say(&["set", "config/app.json", "[1]", "--ttl", "1h"]);
     assert_eq!(edit(r#"case $1 in */app.json) echo '[2]' >"$1"; esac"#).code, 0);
-    assert_eq!(server.say(&["get", "config/app.json"]), "[2]\n");
+    assert_eq!(server.say(&["get", "config/app.json"]), "[2]");
     assert_ne!(server.say(&["ttl", "config/app.json"]), "none\n");
     assert_eq!(edit(r#"echo 3 >"$1"; false"#).code, 1);
     assert!(edit(":").err.contains("unchanged"));
@@ -192,7 +195,7 @@ fn edit_keeps_the_ttl_and_never_overwrites_a_newer_change() {
     let kept = conflict.err.trim_end().rsplit_once("your text is in ").expect("a file").1;
     assert_eq!(
         (fs::read_to_string(kept).expect("the text"), server.say(&["get", "config/app.json"])),
-        ("mine\n".into(), "theirs\n".into())
+        ("mine\n".into(), "theirs".into())
     );
     server.stop();
 }

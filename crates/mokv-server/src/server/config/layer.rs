@@ -24,8 +24,8 @@ const VARIABLES_OF_THE_COMMAND_LINE: &[&str] = &[
     "MOKV_TIMEOUT",
     "MOKV_USER",
 ];
-/// Environment variables that `mokv watch`, `mokv lock` and `mokv elect` pass to a child process. The server ignores
-/// them, because it may be run as such a child.
+/// Environment variables that commands such as `mokv watch` and `mokv lock` pass to a child process. The server
+/// ignores them, because it may be run as such a child.
 const VARIABLES_OF_THOSE_IT_RUNS: &[&str] = &[
     "MOKV_WATCH_EVENT",
     "MOKV_WATCH_KEY",
@@ -35,6 +35,7 @@ const VARIABLES_OF_THOSE_IT_RUNS: &[&str] = &[
     "MOKV_LOCK_TOKEN",
     "MOKV_ELECTION_KEY",
     "MOKV_ELECTION_TOKEN",
+    "MOKV_PULL_REVISION",
 ];
 
 /// Settings for which an empty value in a flag or config file is an error. Without this check, an unset shell variable

@@ -1,5 +1,7 @@
 //! Shows what an import would change, for `--dry-run`.
 
+use std::collections::BTreeMap;
+
 use futures_util::{StreamExt, stream};
 use mokv_client::{Client, Error};
 use tokio::sync::mpsc;
@@ -23,7 +25,8 @@ pub(super) async fn print(
         }
     };
     let mut compared = stream::poll_fn(|context| records.poll_recv(context)).map(with_stored).buffered(in_flight_max);
-    let (mut added, mut changed, mut equal, mut leased, mut invalid) = (0, 0, 0, 0, 0);
+    // An import keeps the last record of a key, so a later record replaces the verdict on an earlier one.
+    let (mut signs, mut leased, mut invalid) = (BTreeMap::new(), 0, 0);
     while let Some(next) = compared.next().await {
         let (new, stored) = match next {
             Ok((new, stored)) => (new, stored?),
@@ -33,17 +36,21 @@ pub(super) async fn print(
                 continue;
             }
         };
-        let (count, sign) = match stored {
-            _ if new.is_leased => (&mut leased, None),
-            None => (&mut added, Some('+')),
-            Some(old) if old.value == new.value && old.ttl.or(new.ttl).is_none() && old.lease_id.is_none() => {
-                (&mut equal, None)
+        let sign = match stored {
+            _ if new.is_leased => {
+                leased += 1;
+                continue;
             }
-            Some(_) => (&mut changed, Some('~')),
+            None => '+',
+            Some(old) if old.value == new.value && old.ttl.or(new.ttl).is_none() && old.lease_id.is_none() => '=',
+            Some(_) => '~',
         };
-        *count += 1;
-        sign.map(|sign| output::line(format_args!("{sign} {}", line_key(&new.key)))).transpose()?;
+        signs.insert(new.key, sign);
     }
+    for (key, sign) in signs.iter().filter(|(_, sign)| **sign != '=') {
+        output::line(format_args!("{sign} {}", line_key(key)))?;
+    }
+    let [added, changed, equal] = ['+', '~', '='].map(|kind| signs.values().filter(|sign| **sign == kind).count());
     note(format_args!("dry run, nothing was written: {added} added, {changed} changed, {equal} unchanged"));
     if leased > 0 {
         note(format_args!("would skip {} attached to a lease", counted(leased, "pair")));

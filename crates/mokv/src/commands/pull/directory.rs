@@ -126,6 +126,11 @@ impl Directory {
 /// Maximum number of folders in a name. Deeper trees can exceed the longest path that other programs can open.
 const DEPTH_MAX: usize = 64;
 
+/// Returns whether a key with this name can become a file.
+pub(super) fn is_file_name(name: &str) -> bool {
+    components(name).is_ok()
+}
+
 /// Splits a name into its folders and its file name.
 fn components(name: &str) -> Result<(Vec<&str>, &str), FileError> {
     let mut parts: Vec<&str> = name.split('/').collect();
@@ -161,7 +166,7 @@ fn add_files(folder: &Path, prefix: &str, files: &mut BTreeSet<String>) -> io::R
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name().into_string().map(|name| format!("{prefix}{name}"));
-        match (name.ok().filter(|name| components(name).is_ok()), entry.file_type()?) {
+        match (name.ok().filter(|name| is_file_name(name)), entry.file_type()?) {
             (Some(name), kind) if kind.is_dir() => add_files(&entry.path(), &format!("{name}/"), files)?,
             (Some(name), kind) if kind.is_file() => drop(files.insert(name)),
             _ => {}

@@ -150,10 +150,10 @@ impl PullArgs {
     /// Plans the first update, which covers all keys.
     fn files(&self, keys: &Keys) -> Result<Files<'_>, Failure> {
         let (directory, dir) = (Directory { path: self.dir.clone(), mode: self.mode }, self.dir.display());
-        if self.delete && keys.values.is_empty() {
+        if self.delete && !keys.values.keys().any(|name| directory::is_file_name(name)) {
             let prefix = line_key(&self.prefix);
             return Err(Failure::refused(format!(
-                "no key begins with {prefix}, so --delete would remove all files in {dir}"
+                "no key under {prefix} can become a file, so --delete would remove all files in {dir}"
             )));
         }
         let mut pending: BTreeSet<String> = keys.values.keys().cloned().collect();
@@ -176,6 +176,10 @@ impl Files<'_> {
     /// Writes or removes the pending files. Fails if the file system does, and the remaining files then stay pending.
     fn update(&mut self, keys: &Keys) -> Result<(), Failure> {
         let (mut written, mut removed) = (0, 0);
+        // If someone has removed the directory, the unchanged keys need their files again.
+        if !self.directory.path.exists() {
+            self.pending.extend(keys.values.keys().cloned());
+        }
         let mut names: Vec<String> = self.pending.union(&self.refused).cloned().collect();
         // Remove first, because a new folder may take the name of a deleted file, or the other way round.
         names.sort_by_key(|name| keys.values.contains_key(name));

@@ -34,7 +34,7 @@ Each key becomes a variable, named as the key without the prefix. Characters oth
 A key is skipped with a warning if its variable is already set, or is one that loaders and interpreters obey, such as \
 PATH, LD_PRELOAD or PYTHONPATH.
 
-Signals are passed to the command, and its exit code becomes that of mokv. While the cluster is unreachable, the \
+The signals HUP, INT, QUIT, TERM, USR1 and USR2 are passed to the command, and its exit code becomes that of mokv. While the cluster is unreachable, the \
 command keeps running.
 
 Examples:

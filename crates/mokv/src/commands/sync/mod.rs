@@ -72,9 +72,12 @@ impl SyncArgs {
             return Err(Failure::usage("--delete with an empty prefix would delete every other key in the store"));
         }
         let files = files::read(&self.dir)?;
-        if self.delete && files.is_empty() {
+        // Git cannot hold an empty directory, so people leave a placeholder in it.
+        let is_placeholder =
+            |name: &String| [".gitkeep", ".keep", ".gitignore"].iter().any(|own| name.rsplit('/').next() == Some(own));
+        if self.delete && files.keys().all(is_placeholder) {
             return Err(Failure::refused(format!(
-                "{} has no files, so --delete would delete every key under {}. If you mean that, use `mokv delete --prefix`",
+                "{} is empty, so --delete would delete every key under {}. If you mean that, use `mokv delete --prefix`",
                 self.dir.display(),
                 line_key(&self.prefix)
             )));
