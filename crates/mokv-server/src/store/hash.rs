@@ -99,7 +99,7 @@ pub(super) fn pair(key: &[u8], value: &[u8], meta: &Meta) -> u128 {
     pair.wrapping_add(digest([6, key_low, key_high, ends.lease_id, ends.deadline_ms]))
 }
 
-/// Returns the contribution of the kept versions, given the sum of the hashes of their records.
+/// Returns what the kept versions add to the state hash. Takes the sum of their records' hashes.
 pub(super) fn versions(sum: u128) -> u128 {
     let [low, high] = halves(sum);
     if sum == 0 { 0 } else { digest([14, low, high]) }

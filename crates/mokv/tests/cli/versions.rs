@@ -45,7 +45,7 @@ fn kept_versions_outlast_other_writes_restarts_and_snapshots() {
     server.stop();
     assert_eq!(run(&["snapshot", "restore", &snapshot, "--data-dir", &restored, "--name", "n"]).code, 0);
     for data_dir in [&restored, &data] {
-        let server = Server::start_on(Path::new(data_dir));
+        let server = Server::start_with(Path::new(data_dir), &["--history-size", "4MiB"], &[]);
         assert_eq!(history(&server, "config/a"), before);
         assert_eq!(
             server.say(&["history", "config/a"]),

@@ -175,7 +175,7 @@ impl Page {
         Some(range.starting_at(end))
     }
 
-    /// Adds a folder to the page, unless it lists only keys. Returns the part of `range` that comes after the folder.
+    /// Adds a folder to the page, unless only keys were requested. Returns the part of `range` that comes after the folder.
     fn add_folder(&mut self, view: &View, range: KeyRange, folder: Bytes) -> Option<KeyRange> {
         if self.only != Only::Keys {
             let (keys, more) = count(view, KeyRange::prefix(folder.clone()), COUNTED_MAX.min(self.countable));

@@ -1,4 +1,4 @@
-//! Kept versions: the last changes of each key under the prefixes that ask for them.
+//! Kept versions: the last changes of each key under a prefix that has `--keep-versions`.
 //!
 //! Unlike the [`history`](super::history), kept versions are part of the replicated state, and writes to other keys
 //! never push them out. Every limit in this module therefore must be the same on all nodes and in all releases.
@@ -96,7 +96,7 @@ struct Applying {
 }
 
 impl Versions {
-    /// Begins a command. The versions that follow name its `author`.
+    /// Sets the author of the versions that the next command creates.
     pub(super) fn begin(&mut self, author: Author, now: ClusterTime) {
         self.command = Applying { author, now, ..Applying::default() };
     }

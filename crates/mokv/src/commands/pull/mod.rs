@@ -75,7 +75,7 @@ fn parse_mode(text: &str) -> Result<Mode, &'static str> {
 struct Files<'a> {
     directory: Directory,
     prefix: &'a str,
-    /// The names whose files may differ from their keys.
+    /// The files that still have to be written or removed.
     pending: BTreeSet<String>,
     /// The names that cannot be files. They are tried again with each revision, but reported only once.
     refused: BTreeSet<String>,
@@ -185,7 +185,7 @@ impl Files<'_> {
         names.sort_by_key(|name| keys.values.contains_key(name));
         for name in names {
             let done = match keys.values.get(&name) {
-                // Consul marks a folder with such a key.
+                // Skip an empty key that ends in a slash, which is how Consul marks a folder.
                 Some(value) if value.is_empty() && (name.is_empty() || name.ends_with('/')) => Ok(()),
                 Some(value) => self.directory.write(&name, value).map(|is_new| written += usize::from(is_new)),
                 None => self.directory.remove(&name).map(|existed| removed += usize::from(existed)),

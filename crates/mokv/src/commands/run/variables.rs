@@ -50,7 +50,7 @@ pub(super) struct Variables {
 }
 
 impl Naming {
-    /// Converts the `keys` under `prefix`. Fails if a value cannot be passed, or if two keys get the same name.
+    /// Turns `keys` into environment variables. Fails if no variable can hold a value, or if two keys get the same name.
     pub(super) fn variables(
         &self,
         prefix: &str,
