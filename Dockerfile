@@ -13,7 +13,8 @@ ARG TARGET=""
 ARG REVISION=""
 WORKDIR /src
 COPY . .
-RUN MOKV_COMMIT="$REVISION" sh deploy/compile "${TARGET:-${TARGETARCH:-amd64}}" /mokv && mkdir /data
+RUN MOKV_COMMIT="$REVISION" sh deploy/compile "${TARGET:-${TARGETARCH:-amd64}}" /mokv && mkdir /data /links && \
+    ln -s /mokv /links/etcd
 
 FROM ${BASE}
 ARG VERSION=0.1.0
@@ -25,6 +26,9 @@ LABEL org.opencontainers.image.title="mökv" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 COPY --from=build /mokv /mokv
+# Under the name etcd, the binary takes etcd's flags.
+COPY --from=build /links/ /usr/local/bin/
+ENV PATH=/usr/local/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin
 # Include the root CA certificates, which are needed to upload backups and export traces over HTTPS.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # Make the runtime user own the data directory, because a new volume inherits the owner of its mount point.

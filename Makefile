@@ -90,6 +90,7 @@ mutants: ## Inject deliberate bugs and show which test catches each one, or how 
 etcd-clients: ## Test etcdctl and etcd clients in four languages (apt-get install etcd-client; some need go, npm or mvn)
 	cargo build --locked
 	tests/etcd/run target/debug/mokv all
+	tests/etcd/swap target/debug/mokv
 
 console: ## Test the web console in a browser against real clusters (apt-get install nodejs npm chromium)
 	cargo build --locked

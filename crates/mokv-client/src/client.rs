@@ -111,6 +111,17 @@ impl Client {
         Self::over(endpoints, Endpoint::connect_lazy, None, rand::make_rng())
     }
 
+    /// Like [`Client::connect`], but logs in. The password crosses the network unencrypted, and the nodes must have
+    /// the setting `plain-clients`.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Client::connect`]. The password is not checked here; a wrong password makes each later call fail.
+    pub fn connect_without_tls_as(endpoints: &str, user: &str, password: &str) -> Result<Self, Error> {
+        let account = Account::new(user.to_owned(), password.to_owned());
+        Self::over(endpoints, Endpoint::connect_lazy, Some(account), rand::make_rng())
+    }
+
     /// Like [`Client::connect`], but for use in deterministic simulations.
     ///
     /// `connect` creates the channel for an endpoint, for example over simulated sockets. `seed` determines the

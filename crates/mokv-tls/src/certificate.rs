@@ -83,6 +83,17 @@ impl Certificate {
     pub fn has_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
     }
+
+    /// Returns true if one of the certificate's alternative names matches `host`, exactly or as a wildcard.
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+        match host.parse::<IpAddr>() {
+            Ok(address) => self.has_name(&address.to_string()),
+            Err(_) => {
+                self.has_name(host)
+                    || host.split_once('.').is_some_and(|(_, domain)| self.has_name(&format!("*.{domain}")))
+            }
+        }
+    }
 }
 
 /// Formats the certificate for messages, for example `"app" (serial 3f:0a, from "our CA")`.

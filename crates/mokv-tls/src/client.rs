@@ -15,6 +15,7 @@ use tokio_rustls::rustls::{
 };
 
 use crate::NODE_NAME;
+use crate::audience::{Audience, NodeNames, PEER_SERVER_NAME};
 use crate::certificate::Certificate;
 use crate::files::{Contents, Files, TlsError};
 use crate::identity::verify_overlooking;
@@ -103,6 +104,14 @@ impl ClientTls {
         Self(Source::Node(node))
     }
 
+    /// Returns the server name to ask for when connecting to `host`.
+    pub(crate) fn server_name<'a>(&self, host: &'a str) -> &'a str {
+        match &self.0 {
+            Source::Node(node) if node.is_only_for_nodes() => PEER_SERVER_NAME,
+            Source::Node(_) | Source::Files { .. } => host,
+        }
+    }
+
     /// Returns the configuration for a new connection, reloading the files if needed. Keeps the previous configuration
     /// if the files are invalid, for example while they are being replaced.
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
@@ -182,7 +191,7 @@ pub(crate) fn config(
 pub(crate) struct ServerVerifier {
     inner: Arc<WebPkiServerVerifier>,
     revocations: Revocations,
-    node_name: ServerName<'static>,
+    nodes: NodeNames,
     /// `None` accepts only a certificate that matches the host name.
     expected: Option<Expected>,
     /// Grace period during which a certificate is still accepted outside its validity period.
@@ -206,10 +215,16 @@ impl ServerVerifier {
         let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
         let inner = inner.build().map_err(|error| wrong(&error))?;
         let revocations = Revocations::new(revoked, authorities)?;
-        let node_name = ServerName::try_from(node_name.to_owned())
+        ServerName::try_from(node_name)
             .map_err(|_| TlsError::new(format!("the TLS node name {node_name:?} is not a valid hostname")))?;
         let authorities = Authorities::new("your ca.crt", authorities);
-        Ok(Self { inner, revocations, node_name, expected: Some(expected), grace, authorities })
+        let nodes = NodeNames { audience: Audience::Everyone, shared: node_name.to_owned() };
+        Ok(Self { inner, revocations, nodes, expected: Some(expected), grace, authorities })
+    }
+
+    /// Sets how the certificates of nodes are recognized.
+    pub(crate) fn recognizing(self, nodes: NodeNames) -> Self {
+        Self { nodes, ..self }
     }
 
     /// Creates a verifier that trusts the system's `roots` and requires the certificate to match the host name.
@@ -228,8 +243,14 @@ impl ServerVerifier {
     /// it.
     pub(crate) fn refusal_of_node(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<String> {
         let (end, rest) = chain.split_first()?;
-        let error = self.verify(end, rest, &self.node_name, now).err()?;
+        let error = self.verify_node(end, rest, now).err()?;
         Some(words::refusal(&Certificate::read(end).ok()?, &error, &self.authorities, now))
+    }
+
+    fn verify_node(&self, end: &CertificateDer<'_>, rest: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+        let name = Certificate::read(end).ok().and_then(|certificate| self.nodes.find(&certificate));
+        let name = name.and_then(|name| ServerName::try_from(name).ok()).ok_or(CertificateError::NotValidForName)?;
+        self.verify(end, rest, &name, now)
     }
 
     fn verify(
@@ -251,7 +272,9 @@ impl ServerVerifier {
         let what = match Certificate::read(end) {
             Err(reason) => format!("the server's certificate is not accepted: {reason}"),
             Ok(certificate) => {
+                let is_of_peer = matches!(self.nodes.audience, Audience::Nodes { .. });
                 let why = match error {
+                    _ if is_of_peer && self.nodes.find(&certificate).is_none() => self.nodes.lack(),
                     Error::InvalidCertificate(
                         CertificateError::NotValidForNameContext { .. } | CertificateError::NotValidForName,
                     ) => format!(
@@ -259,7 +282,7 @@ impl ServerVerifier {
                         if certificate.names.is_empty() { "no name".into() } else { certificate.names.join(", ") },
                         dialled.to_str(),
                         self.expected
-                            .map(|_| format!(" or the TLS node name ({})", self.node_name.to_str()))
+                            .map(|_| format!(" or the TLS node name ({})", self.nodes.shared))
                             .unwrap_or_default()
                     ),
                     error => words::refusal(&certificate, error, &self.authorities, now),
@@ -280,16 +303,7 @@ impl ServerCertVerifier for ServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify_node = || {
-            let is_exact =
-                Certificate::read(end).is_ok_and(|certificate| certificate.has_name(&self.node_name.to_str()));
-            match is_exact {
-                true => self.verify(end, rest, &self.node_name, now),
-                // Require an exact name match. Otherwise anyone with a wildcard certificate for the domain could pose
-                // as a node.
-                false => Err(Error::InvalidCertificate(CertificateError::NotValidForName)),
-            }
-        };
+        let verify_node = || self.verify_node(end, rest, now);
         let verified = match self.expected {
             None => self.verify(end, rest, dialled, now),
             Some(Expected::Node) => verify_node(),

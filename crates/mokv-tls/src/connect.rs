@@ -72,7 +72,7 @@ impl Service<Uri> for Connector {
         let (tls, fallback) = (self.tls.clone(), self.fallback);
         Box::pin(async move {
             let tcp = tcp.await?.into_inner();
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+            let host = tls.server_name(uri.host().unwrap_or_default().trim_matches(['[', ']'])).to_owned();
             let tcp = BufReader::with_capacity(READ_BYTES, tcp);
             let handshake = TlsConnector::from(tls.config()).connect(ServerName::try_from(host)?, tcp).await;
             match handshake {

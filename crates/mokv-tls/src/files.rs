@@ -108,7 +108,11 @@ impl Files {
     }
 
     /// Like [`Files::read`], but returns no authorities if neither `ca` nor `dir` is set.
-    pub(crate) fn read_with_optional_ca(&self) -> Result<Contents, TlsError> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if any file is missing, unreadable or invalid.
+    pub fn read_with_optional_ca(&self) -> Result<Contents, TlsError> {
         let contents = self.read_certificates()?;
         let revoked = self.read_revocation_lists(&contents)?.into_iter().map(|list| list.der).collect();
         Ok(Contents { revoked, ..contents })

@@ -5,12 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
+use x509_parser::parse_x509_certificate;
+use x509_parser::x509::X509Version;
 
+use crate::audience::{Audience, NodeNames};
 use crate::certificate::Certificate;
 use crate::files::TlsError;
+use crate::key_pair::unsupported_key;
 use crate::revocation::{RevocationList, Revocations};
 use crate::words::{self, Authorities};
 
@@ -33,14 +37,17 @@ pub enum Identity {
     },
 }
 
+/// Verifies certificates against a set of CAs. `None` if there are no CAs.
+type Verifier = Option<Arc<dyn ClientCertVerifier>>;
+
 /// The trusted CAs and revocation lists used to verify client certificates.
 pub(crate) struct Trust {
-    of_users: Arc<dyn ClientCertVerifier>,
-    of_nodes: Arc<dyn ClientCertVerifier>,
+    of_users: Verifier,
+    of_nodes: Verifier,
     revocations: Revocations,
     authorities_of_users: Authorities,
     authorities_of_nodes: Authorities,
-    node_name: String,
+    nodes: NodeNames,
     /// Grace period during which a node certificate is still accepted outside its validity period.
     grace: Duration,
 }
@@ -56,7 +63,7 @@ impl Trust {
         of_users: &[CertificateDer<'static>],
         of_nodes: &[CertificateDer<'static>],
         revoked: &[CertificateRevocationListDer<'static>],
-        node_name: &str,
+        nodes: NodeNames,
         grace: Duration,
     ) -> Result<Self, TlsError> {
         let file_of_nodes = if of_nodes == of_users { "the node's ca.crt" } else { "the node's node-ca.crt" };
@@ -66,7 +73,7 @@ impl Trust {
             revocations: Revocations::new(revoked, of_users.iter().chain(of_nodes))?,
             authorities_of_users: Authorities::new("the node's ca.crt", of_users),
             authorities_of_nodes: Authorities::new(file_of_nodes, of_nodes),
-            node_name: node_name.to_owned(),
+            nodes,
             grace,
         })
     }
@@ -82,9 +89,15 @@ impl Trust {
             Ok(certificate) => certificate,
             Err(reason) => return anonymous(format!("your certificate is not accepted: {reason}")),
         };
-        // Node certificates are recognized by a DNS name that all nodes share. If such a certificate fails
-        // verification, reject it rather than trying it as a user certificate.
-        let is_node = certificate.has_name(&self.node_name);
+        // The handshake has not checked that the client owns the key of such a certificate.
+        if let Some(why) = unsupported(end) {
+            return anonymous(format!("your certificate {certificate} {why}"));
+        }
+        // If a node's certificate fails verification, reject it rather than trying it as a user certificate.
+        let is_node = self.nodes.find(&certificate).is_some();
+        if !is_node && matches!(self.nodes.audience, Audience::Nodes { .. }) {
+            return anonymous(format!("your certificate {certificate} {}", self.nodes.lack()));
+        }
         let identified = match is_node {
             true => self.verify_node(chain, now).map(|is_out_of_date| Identity::Node { is_out_of_date }),
             false => self.verify(&self.of_users, chain, now).map(|()| match certificate.user() {
@@ -126,19 +139,37 @@ impl Trust {
         verify_overlooking(now, self.grace, |as_of| self.verify(&self.of_nodes, chain, as_of))
     }
 
-    fn verify(
-        &self,
-        verifier: &Arc<dyn ClientCertVerifier>,
-        chain: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
+    fn verify(&self, verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let (end, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        let verifier = verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         self.revocations.verify(end, rest, |rest| verifier.verify_client_cert(end, rest, now).map(drop))
     }
 }
 
+/// Says why rustls cannot check signatures by this certificate's key, if it cannot. The text follows the certificate's
+/// name.
+pub(crate) fn unsupported(certificate: &CertificateDer<'_>) -> Option<String> {
+    if let Some(key) = unsupported_key(certificate) {
+        return Some(format!(
+            "has an unsupported key ({key}): use RSA with at least 2048 bits, P-256, P-384 or Ed25519"
+        ));
+    }
+    let error = ParsedCertificate::try_from(certificate).err()?;
+    Some(match parse_x509_certificate(certificate) {
+        Ok((_, parsed)) if parsed.version() != X509Version::V3 => {
+            "is not an X.509 version 3 certificate: sign it again \
+            with an extension, such as extendedKeyUsage=clientAuth"
+                .into()
+        }
+        _ => format!("is not accepted: {error}"),
+    })
+}
+
 /// Creates a client certificate verifier that ignores revocation. [`Revocations`] checks revocation separately.
-fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Verifier, TlsError> {
+    if authorities.is_empty() {
+        return Ok(None);
+    }
     let wrong = |error: &dyn fmt::Display| TlsError::new(format!("invalid CA certificates: {error}"));
     let mut roots = RootCertStore::empty();
     for authority in authorities {
@@ -146,6 +177,7 @@ fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCer
     }
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::server::provider())
         .build()
+        .map(Some)
         .map_err(|error| wrong(&error))
 }
 

@@ -61,7 +61,7 @@ pub(crate) fn check(
 }
 
 /// Returns a description of the certificate's key type, such as "P-521", if rustls does not support it.
-pub(crate) fn unsupported_key(certificate: &CertificateDer<'static>) -> Option<String> {
+pub(crate) fn unsupported_key(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = parse_x509_certificate(certificate).ok()?;
     let key = certificate.public_key();
     match key.parsed().ok()? {

@@ -5,8 +5,9 @@
 //! first response instead, because gRPC clients hide handshake errors.
 //!
 //! Every node certificate includes a shared DNS name, `node.mokv.internal` by default. Nodes verify this name instead
-//! of the peer's address, so they can change addresses and share a certificate.
+//! of the peer's address, so they can change addresses and share a certificate. [`Audience`] has the alternatives.
 
+mod audience;
 mod certificate;
 mod client;
 mod connect;
@@ -22,6 +23,7 @@ mod rotation;
 mod server;
 mod words;
 
+pub use audience::Audience;
 pub use certificate::Certificate;
 pub use client::{ClientTls, Expected};
 pub use connect::{Connector, Fallback};
@@ -29,7 +31,7 @@ pub use files::{Contents, Files, TlsError};
 pub use identity::Identity;
 pub use look::presented_by;
 pub use pem::decode_text;
-pub use server::{Accepted, Accepting, ServerTls, ServerTlsOptions};
+pub use server::{Accepted, Accepting, Hello, ServerTls, ServerTlsOptions};
 
 /// The default DNS name that marks a certificate as a node certificate.
 pub const NODE_NAME: &str = "node.mokv.internal";

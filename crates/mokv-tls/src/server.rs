@@ -1,24 +1,28 @@
 //! Server-side TLS: accepts connections, identifies clients and reloads certificates.
 
-use std::fmt;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, io};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
 };
-use tokio_rustls::{Accept, TlsAcceptor, server};
+use tokio_rustls::{Accept, LazyConfigAcceptor, TlsAcceptor, server};
 
+use crate::audience::{Audience, NodeNames, PEER_SERVER_NAME};
 use crate::certificate::Certificate;
 use crate::client::{self, Expected, ServerVerifier};
 use crate::files::{Contents, TlsError};
-use crate::identity::{Identity, Trust};
+use crate::identity::{Identity, Trust, unsupported};
 use crate::rotation::Rotation;
 
 /// A future for a server-side TLS handshake in progress.
@@ -57,6 +61,7 @@ pub struct ServerTls {
 #[derive(Debug)]
 struct State {
     rotation: Rotation,
+    nodes: NodeNames,
     side: Arc<Side>,
 }
 
@@ -67,8 +72,8 @@ struct Side {
     pages: TlsAcceptor,
     /// Client configuration for connections to other nodes.
     outgoing: Arc<ClientConfig>,
-    /// The server certificate verifier used for connections to other nodes.
-    servers: Arc<ServerVerifier>,
+    /// The server certificate verifier used for connections to other nodes. `None` if the files are only for clients.
+    servers: Option<Arc<ServerVerifier>>,
     trust: Trust,
     certificate: Certificate,
 }
@@ -80,7 +85,7 @@ impl fmt::Debug for Side {
 }
 
 impl Side {
-    fn new(rotation: &Rotation, options: &ServerTlsOptions) -> Result<Self, TlsError> {
+    fn new(rotation: &Rotation, options: &ServerTlsOptions, nodes: &NodeNames) -> Result<Self, TlsError> {
         let (presented, newest) = (rotation.presented(), rotation.newest());
         let (chain, key) =
             presented.own.as_ref().ok_or_else(|| TlsError::new("a node needs a certificate and its key"))?;
@@ -97,11 +102,17 @@ impl Side {
         let pages = TlsAcceptor::from(Arc::new(config.clone()));
         config.alpn_protocols.insert(0, b"h2".to_vec());
         let (of_users, of_nodes) = (rotation.trusted_users(), rotation.trusted_nodes());
-        let trust = Trust::new(&of_users, &of_nodes, &newest.revoked, &options.node_name, options.expiry_grace)?;
-        let servers =
-            ServerVerifier::new(&of_nodes, &newest.revoked, &options.node_name, Expected::Node, options.expiry_grace)?;
-        let servers = Arc::new(servers);
-        let outgoing = client::config(servers.clone(), presented.own.as_ref())?;
+        let trust = Trust::new(&of_users, &of_nodes, &newest.revoked, nodes.clone(), options.expiry_grace)?;
+        let (outgoing, servers) = if nodes.audience == Audience::Clients {
+            let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+            let trusts_nobody = config.map_err(wrong)?.with_root_certificates(RootCertStore::empty());
+            (Arc::new(trusts_nobody.with_no_client_auth()), None)
+        } else {
+            let servers =
+                ServerVerifier::new(&of_nodes, &newest.revoked, &nodes.shared, Expected::Node, options.expiry_grace)?;
+            let servers = Arc::new(servers.recognizing(nodes.clone()));
+            (client::config(servers.clone(), presented.own.as_ref())?, Some(servers))
+        };
         Ok(Self { acceptor: TlsAcceptor::from(Arc::new(config)), pages, outgoing, servers, trust, certificate })
     }
 }
@@ -113,17 +124,51 @@ impl ServerTls {
     ///
     /// Fails if the certificate or key is missing or unusable, or if the certificate is not a node certificate.
     pub fn new(contents: Contents, options: ServerTlsOptions) -> Result<Self, TlsError> {
-        let rotation = Rotation::new(contents);
-        let side = Side::new(&rotation, &options)?;
-        if !side.certificate.has_name(&options.node_name) {
-            return Err(TlsError::new(format!(
-                "the certificate {} is not a node certificate because it lacks the name {}. Create one with `mokv \
-                 cert create-node`",
-                side.certificate, options.node_name
-            )));
+        Self::for_audience(contents, options, Audience::Everyone)
+    }
+
+    /// Like [`ServerTls::new`], for files that may be only for clients or only for nodes.
+    ///
+    /// # Errors
+    ///
+    /// See [`ServerTls::new`]. Any certificate will do for [`Audience::Clients`].
+    pub fn for_audience(contents: Contents, options: ServerTlsOptions, audience: Audience) -> Result<Self, TlsError> {
+        let (rotation, nodes) = (Rotation::new(contents), NodeNames { audience, shared: options.node_name.clone() });
+        let side = Side::new(&rotation, &options, &nodes)?;
+        if nodes.audience != Audience::Clients && nodes.find(&side.certificate).is_none() {
+            let advice = match &nodes.audience {
+                Audience::Nodes { hosts } if !hosts.is_empty() => "Add this node's host to the certificate",
+                _ => "Create one with `mokv cert create-node`, or keep this one and set tls-peer-hosts or standalone",
+            };
+            return Err(TlsError::new(format!("the certificate {} {}. {advice}", side.certificate, nodes.lack())));
         }
-        let state = RwLock::new(State { rotation, side: Arc::new(side) });
+        let state = RwLock::new(State { rotation, nodes, side: Arc::new(side) });
         Ok(Self { options, state, reloads: AtomicU64::new(0), problems: RwLock::default() })
+    }
+
+    /// Replaces the hosts that the certificates of nodes are valid for.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the TLS configuration cannot be rebuilt. The previous hosts then stay in use.
+    pub fn set_node_hosts(&self, hosts: Vec<String>) -> Result<(), TlsError> {
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let nodes = NodeNames { audience: Audience::Nodes { hosts }, ..state.nodes.clone() };
+        if nodes.audience != state.nodes.audience {
+            state.side = Arc::new(Side::new(&state.rotation, &self.options, &nodes)?);
+            state.nodes = nodes;
+            self.reloads.fetch_add(1, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Returns whom these files are for.
+    pub fn audience(&self) -> Audience {
+        self.state.read().unwrap_or_else(PoisonError::into_inner).nodes.audience.clone()
+    }
+
+    pub(crate) fn is_only_for_nodes(&self) -> bool {
+        matches!(self.audience(), Audience::Nodes { .. })
     }
 
     fn side(&self) -> Arc<Side> {
@@ -154,6 +199,7 @@ impl ServerTls {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         let (chain, _) = state.rotation.presented().own.as_ref()?;
         let Side { certificate, trust, servers, .. } = &*state.side;
+        let servers = servers.as_ref()?;
         let why = trust.refusal_of_node(chain, now).or_else(|| servers.refusal_of_node(chain, now))?;
         let authorities = state.rotation.trusted_nodes();
         let mut signers = chain.iter().skip(1).chain(&authorities).filter_map(|der| Certificate::read(der).ok());
@@ -200,7 +246,7 @@ impl ServerTls {
         let is_new = !state.rotation.knows(&contents);
         if is_new {
             // Validate the new files before changing any state.
-            let next = Self::new(contents.clone(), self.options.clone())?;
+            let next = Self::for_audience(contents.clone(), self.options.clone(), state.nodes.audience.clone())?;
             let refusal = next.refusal(now).filter(|_| contents.own != state.rotation.newest().own);
             let present = state.rotation.presented().own.as_ref().map_or(&[][..], |(chain, _)| chain);
             if let Some(refusal) = refusal
@@ -209,12 +255,13 @@ impl ServerTls {
                 return Err(TlsError::new(refusal));
             }
             let chain = contents.own.as_ref().map_or(&[][..], |(chain, _)| chain);
-            let is_known = matches!(state.side.trust.identify(chain, now), Identity::Node { .. });
+            let is_known = state.nodes.audience == Audience::Clients
+                || matches!(state.side.trust.identify(chain, now), Identity::Node { .. });
             state.rotation.take(contents, is_known, since_start);
         }
         let is_expired = state.side.certificate.not_after <= now.as_secs();
         if state.rotation.advance(is_expired, since_start) || is_new {
-            state.side = Arc::new(Side::new(&state.rotation, &self.options)?);
+            state.side = Arc::new(Side::new(&state.rotation, &self.options, &state.nodes)?);
             self.reloads.fetch_add(1, Ordering::Release);
             return Ok(true);
         }
@@ -247,8 +294,32 @@ impl ServerTls {
     }
 }
 
+/// Reads the first message of a handshake, to choose between the certificate for clients and the one for nodes.
+pub struct Hello<I>(LazyConfigAcceptor<BufReader<I>>);
+
+impl<I: AsyncRead + AsyncWrite + Unpin> Hello<I> {
+    /// Starts reading from an incoming connection.
+    pub fn new(io: I) -> Self {
+        Self(LazyConfigAcceptor::new(Acceptor::default(), BufReader::with_capacity(READ_BYTES, io)))
+    }
+
+    /// Returns the rest of the handshake, and which of `for_clients` and `for_nodes` the caller asked for.
+    pub fn poll_accept(
+        &mut self,
+        cx: &mut Context<'_>,
+        for_clients: &Arc<ServerTls>,
+        for_nodes: &Arc<ServerTls>,
+    ) -> Poll<io::Result<(Accepting<I>, Arc<ServerTls>)>> {
+        let begun = ready!(Pin::new(&mut self.0).poll(cx))?;
+        let server = if begun.client_hello().server_name() == Some(PEER_SERVER_NAME) { for_nodes } else { for_clients };
+        Poll::Ready(Ok((begun.into_stream(server.side().acceptor.config().clone()), server.clone())))
+    }
+}
+
 /// A verifier that accepts any certificate as long as the client holds its private key. [`Trust`] validates the
 /// certificate after the handshake, because gRPC clients do not show handshake errors to the user.
+///
+/// An [`unsupported`] certificate passes unchecked for the same reason. [`Trust`] always rejects it.
 #[derive(Debug)]
 struct OwnsItsKey(Arc<CryptoProvider>);
 
@@ -276,6 +347,9 @@ impl ClientCertVerifier for OwnsItsKey {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if unsupported(cert).is_some() {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         verify_tls12_signature(message, cert, signed, &self.0.signature_verification_algorithms)
     }
 
@@ -285,10 +359,16 @@ impl ClientCertVerifier for OwnsItsKey {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if unsupported(cert).is_some() {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         verify_tls13_signature(message, cert, signed, &self.0.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        // Ask for P-521 too. Otherwise such a client would send no certificate, and never learn why it is refused.
+        let mut schemes = self.0.signature_verification_algorithms.supported_schemes();
+        schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
+        schemes
     }
 }

@@ -34,7 +34,7 @@ use clap::{CommandFactory, Parser};
 use mokv_server::environment::huge_pages;
 
 use args::command_line;
-use commands::{Command, serve};
+use commands::{Command, etcd, serve};
 use exit::{EXIT_CODES, Failure};
 
 /// Use mimalloc, because the store makes many small allocations that are shared between threads. The system allocator
@@ -65,13 +65,13 @@ struct Cli {
 fn main() -> ExitCode {
     huge_pages::turn_off();
     let command = Cli::command();
-    let args = command_line::with_common_options_behind(env::args_os().collect(), &command);
+    let args = command_line::with_common_options_behind(etcd::in_place_of_etcd(env::args_os().collect()), &command);
     let cli = match Cli::try_parse_from(&args) {
         Ok(cli) => cli,
         Err(error) => return report(&command_line::not_understood(error, &args, &command)),
     };
     // Restore the huge page setting for subcommands such as `mokv lock`, because their child processes inherit it.
-    if !matches!(cli.command, None | Some(Command::Serve(_))) {
+    if !matches!(cli.command, None | Some(Command::Serve(_) | Command::Etcd(_))) {
         huge_pages::restore();
     }
     let runtime = match runtime::start() {

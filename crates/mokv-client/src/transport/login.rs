@@ -37,7 +37,6 @@ impl fmt::Debug for Account {
 }
 
 impl Account {
-    #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "passwords are only sent over TLS"))]
     pub(crate) fn new(user: String, password: String) -> Self {
         Self { user, password, token: Mutex::default() }
     }

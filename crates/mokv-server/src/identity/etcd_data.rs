@@ -12,8 +12,10 @@ use crate::environment::disk::{self, Disk};
 const MEMBER: &str = "member";
 
 /// Explains how to move etcd's keys to mökv.
-pub(super) const HOW_TO_MOVE: &str = "To move the keys, start etcd on this data again, start mökv with a data-dir \
-                                      elsewhere, and run `mokv import --from-etcd ETCD_HOST:2379`. See docs/etcd.md";
+pub(super) const HOW_TO_MOVE: &str = "To move the data, start etcd on it again and run `etcdctl snapshot save etcd.db`. \
+                                      Then stop etcd, move its data directory away on every member, and on one member \
+                                      run `mokv snapshot restore etcd.db --data-dir DIR --name NAME`. To copy the keys \
+                                      while etcd runs, use `mokv import --from-etcd`. See docs/etcd.md";
 
 /// Checks that a new node would not start on etcd's data. Writes nothing.
 ///

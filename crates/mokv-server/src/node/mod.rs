@@ -73,9 +73,10 @@ use crate::store::Store;
 #[cfg(test)]
 mod crash_tests;
 
+pub(crate) use access::login::is_bcrypt;
 pub use leader::LeaderClient;
 pub use limits::Limits;
-pub use options::{Environment, NodeOptions};
+pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
 pub use start::NodeError;
 pub(crate) use start::check_no_gap;
 
@@ -334,7 +335,11 @@ impl Node {
 
     fn warning(&self) -> Option<String> {
         let of_bootstrap = self.inner.bootstrap.outlook().borrow().warning.clone();
-        let warnings: Vec<_> = of_bootstrap.into_iter().chain(self.access_warning().map(str::to_owned)).collect();
+        let warnings: Vec<_> = of_bootstrap
+            .into_iter()
+            .chain(self.access_warning().map(str::to_owned))
+            .chain(self.firewall_warnings())
+            .collect();
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 

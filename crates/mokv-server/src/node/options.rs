@@ -25,6 +25,41 @@ pub struct Environment {
     pub surroundings: Option<GossipView>,
 }
 
+/// Which clients are served without TLS by a node that keeps clients from acting as nodes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PlainClients {
+    /// None of them.
+    #[default]
+    None,
+    /// Those that connect from a loopback address.
+    Loopback,
+    /// All of them.
+    All,
+}
+
+/// Whether a client that uses TLS needs a certificate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ClientCert {
+    /// It needs a certificate or a password.
+    #[default]
+    OrPassword,
+    /// It needs a certificate, even if it has a password.
+    Require,
+    /// It needs neither while permissions are off.
+    Optional,
+}
+
+/// What a node asks of its clients' connections.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClientPolicy {
+    /// Who may connect without TLS.
+    pub plain: PlainClients,
+    /// Whether a client that uses TLS needs a certificate.
+    pub certificate: ClientCert,
+    /// Whether a certificate only admits a client, without making it the user that the certificate names.
+    pub ignores_common_name: bool,
+}
+
 /// Configuration of a node.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
@@ -62,8 +97,18 @@ pub struct NodeOptions {
     pub history_bytes: u64,
     /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,
-    /// Whether all connections must use TLS.
+    /// Whether no client can act as a node, because calls between nodes need a node certificate or are all refused.
     pub requires_tls: bool,
+    /// Whether this node refuses to have peers.
+    pub is_standalone: bool,
+    /// Whether only a user can have the root role, because clients cannot present a node certificate.
+    pub needs_root_user: bool,
+    /// What this node asks of its clients' connections.
+    pub clients: ClientPolicy,
+    /// Whether to export metrics under etcd's names, too.
+    pub has_etcd_metrics: bool,
+    /// This node's gossip port, if the etcd API uses gossip addresses as peer URLs.
+    pub etcd_peer_port: Option<u16>,
     /// Whether a new cluster enables permissions before serving clients.
     pub begins_with_permissions: bool,
     /// Whether a new cluster is restored from a backup before serving clients. See
@@ -101,6 +146,11 @@ impl NodeOptions {
             history_bytes: 64 << 20,
             pod_uid: None,
             requires_tls: false,
+            is_standalone: false,
+            needs_root_user: false,
+            clients: ClientPolicy::default(),
+            has_etcd_metrics: false,
+            etcd_peer_port: None,
             begins_with_permissions: false,
             begins_with_backup: false,
             audits_writes: false,

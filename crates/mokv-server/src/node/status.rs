@@ -97,6 +97,12 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Returns whether the node has a recently confirmed leader. `leader_id` alone does not tell, because a follower
+    /// keeps a dead leader's ID until a new leader is elected.
+    pub fn has_leader(&self) -> bool {
+        self.leader_id.is_some() && !matches!(self.readiness, Readiness::NoLeader(_))
+    }
+
     /// Returns whether this node is the leader.
     pub fn is_leader(&self) -> bool {
         self.leader_id == Some(self.node_id)

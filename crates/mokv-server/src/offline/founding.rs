@@ -91,6 +91,7 @@ impl Founding<'_> {
             keys: stats.keys,
             sessions: stats.sessions,
             state_hash: stats.state_hash,
+            notes: Vec::new(),
         })
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mokv_proto::internal::LogId;
 
-use super::{OfflineError, load};
+use super::{ETCD_CLUSTER, File, OfflineError, load};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::raft::snapshot::codec;
@@ -39,20 +39,25 @@ pub struct Inspection {
 ///
 /// Fails if the file is missing, unreadable or corrupt, or if its state hash does not match.
 pub async fn inspect(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Inspection, OfflineError> {
-    let backup = load(tasks, disk, path).await?;
-    let last_log_id =
-        codec::last_log_id(&backup.head).map_err(|problem| OfflineError::Damaged { path: path.to_owned(), problem })?;
+    let (state, cluster_id, last_log_id, size) = match load(tasks, disk, path).await? {
+        File::Own(backup) => {
+            let damaged = |problem| OfflineError::Damaged { path: path.to_owned(), problem };
+            let last_log_id = codec::last_log_id(&backup.head).map_err(damaged)?;
+            (backup.state, backup.head.cluster_id, last_log_id, backup.size)
+        }
+        File::Etcd(converted, size) => (converted.state, ETCD_CLUSTER.into(), LogId::default(), size),
+    };
     let store = Store::new();
-    store.replace(backup.state);
+    store.replace(state);
     let stats = store.stats();
     Ok(Inspection {
-        cluster_id: backup.head.cluster_id,
+        cluster_id,
         last_log_id,
         revision: stats.revision,
         keys: stats.keys,
         sessions: stats.sessions,
-        leases: backup.head.leases.len() as u64,
-        size: backup.size,
+        leases: stats.leases,
+        size,
         state_hash: stats.state_hash,
     })
 }

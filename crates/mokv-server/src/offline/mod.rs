@@ -1,7 +1,7 @@
 //! Operations on files and data directories that no running node is using:
 //!
 //! - [`inspect`] verifies a snapshot file.
-//! - [`restore`] creates a new cluster from a backup.
+//! - [`restore`] creates a new cluster from a backup, or from etcd's snapshot.
 //! - [`Survivor`] creates a new cluster from one member of a cluster that has permanently lost its quorum.
 //!
 //! For their `tasks` and `disk` arguments, pass [`Tasks::from_os`] and [`OsDisk`].
@@ -20,6 +20,7 @@
 //! them, IDs advance by [`IDS_SKIPPED`] and the revision advances by [`REVISIONS_SKIPPED`]. The operator can override
 //! the latter with [`InitialMember::revisions_skipped`].
 
+mod etcd;
 mod founding;
 mod inspect;
 mod recover;
@@ -77,6 +78,8 @@ pub struct Founded {
     /// Hash of the new cluster's state. It differs from the old cluster's hash even if the keys are identical, because
     /// the ID counters were advanced and the records of the old members were dropped.
     pub state_hash: StateHash,
+    /// What the operator should know about data that came from etcd.
+    pub notes: Vec<String>,
 }
 
 /// An error from an offline inspection, restore or recovery. Existing data is left unchanged.
@@ -104,6 +107,14 @@ pub enum OfflineError {
         path: PathBuf,
         /// Description of the mismatch.
         problem: LoadError,
+    },
+    /// The file is etcd's, but cannot be restored.
+    #[error("{} {problem}", .path.display())]
+    Etcd {
+        /// Path of the file.
+        path: PathBuf,
+        /// What is wrong, and what to do.
+        problem: String,
     },
     /// The continuous backup cannot be read or does not cover the requested point in time.
     #[error(transparent)]
@@ -148,12 +159,37 @@ pub enum OfflineError {
     },
 }
 
+/// Stands for the cluster's ID in a snapshot of etcd.
+const ETCD_CLUSTER: &str = "etcd";
+
+/// A snapshot file that has been loaded into memory.
+enum File {
+    Own(Box<Backup>),
+    /// Also has the file's size.
+    Etcd(Box<etcd::Converted>, u64),
+}
+
 /// Loads an entire snapshot file into memory.
-async fn load(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Backup, OfflineError> {
-    Backup::load(tasks, disk, path.to_owned()).await.map_err(|error| match error {
-        SnapshotError::Gone(path) => OfflineError::NoFile(path),
-        SnapshotError::Damaged { path, problem } => OfflineError::Damaged { path, problem },
-        SnapshotError::WrongState { path, problem } => OfflineError::WrongState { path, problem },
-        other => other.into(),
-    })
+async fn load(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<File, OfflineError> {
+    match Backup::load(tasks, disk.clone(), path.to_owned()).await {
+        Ok(backup) => Ok(File::Own(Box::new(backup))),
+        Err(SnapshotError::Gone(path)) => Err(OfflineError::NoFile(path)),
+        Err(SnapshotError::Damaged { path, problem }) => {
+            load_of_etcd(tasks, disk, &path).await?.ok_or(OfflineError::Damaged { path, problem })
+        }
+        Err(SnapshotError::WrongState { path, problem }) => Err(OfflineError::WrongState { path, problem }),
+        Err(other) => Err(other.into()),
+    }
+}
+
+/// Returns `None` if the file is not etcd's.
+async fn load_of_etcd(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Option<File>, OfflineError> {
+    let file = path.to_owned();
+    let reading = tasks.run_disk("etcd snapshot", async move {
+        let bytes = crate::environment::disk::read(&*disk, &file).await?;
+        Ok(etcd::is_snapshot(&bytes)
+            .then(|| etcd::convert(&bytes).map(|state| File::Etcd(Box::new(state), bytes.len() as u64))))
+    });
+    let converted = reading.await.map_err(|source| OfflineError::Io { path: path.to_owned(), source })?;
+    converted.transpose().map_err(|problem| OfflineError::Etcd { path: path.to_owned(), problem })
 }

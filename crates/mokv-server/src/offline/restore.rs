@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::founding::Founding;
-use super::{Founded, InitialMember, OfflineError, load};
+use super::{ETCD_CLUSTER, File, Founded, InitialMember, OfflineError, load};
 use crate::backup::load::Restored;
 use crate::backup::target::Target;
 use crate::backup::{Moment, load_from_location, revisions_to_skip};
@@ -15,7 +15,7 @@ use crate::raft::types::MemberInfo;
 use crate::store::Store;
 
 /// Restores the snapshot `file` into `data_dir` as the first member of a new cluster. The directory must be empty or
-/// missing. All keys, sessions and leases are durable once this returns.
+/// missing. All keys, sessions and leases are durable once this returns. The file may be from `etcdctl snapshot save`.
 ///
 /// # Errors
 ///
@@ -29,10 +29,13 @@ pub async fn restore(
     initial_member: &InitialMember,
 ) -> Result<Founded, OfflineError> {
     let data_dir = DataDir::open_empty(tasks, disk.clone(), data_dir, &initial_member.name).await?;
-    let backup = load(tasks, disk.clone(), file).await?;
+    let (state, source_cluster_id, notes) = match load(tasks, disk.clone(), file).await? {
+        File::Own(backup) => (backup.state, backup.head.cluster_id, Vec::new()),
+        File::Etcd(converted, _) => (converted.state, ETCD_CLUSTER.into(), converted.notes),
+    };
     let store = Store::new();
-    store.replace(backup.state);
-    found_in(tasks, disk, data_dir, &store, backup.head.cluster_id, initial_member).await
+    store.replace(state);
+    Ok(Founded { notes, ..found_in(tasks, disk, data_dir, &store, source_cluster_id, initial_member).await? })
 }
 
 /// Restores a continuous backup, as of `moment`, into `data_dir` as the first member of a new cluster. Also returns the

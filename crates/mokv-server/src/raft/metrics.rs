@@ -48,7 +48,8 @@ pub struct ConsensusMetrics {
     commits: Histogram,
     applies: Histogram,
     snapshots: Histogram,
-    round_trips: Mutex<BTreeMap<NodeId, Duration>>,
+    /// The latest round-trip time to each member, and all of them.
+    round_trips: Mutex<BTreeMap<NodeId, (Duration, Histogram)>>,
     /// Shortest recent heartbeat round-trip time in nanoseconds, or 0 before the first response.
     nearest: AtomicU64,
 }
@@ -87,6 +88,8 @@ pub struct ConsensusStats {
     pub snapshots: HistogramSnapshot,
     /// Round-trip time of the latest heartbeat to each member.
     pub round_trips: BTreeMap<NodeId, Duration>,
+    /// Round-trip times of all heartbeats to each member.
+    pub round_trip_times: BTreeMap<NodeId, HistogramSnapshot>,
 }
 
 impl ConsensusMetrics {
@@ -105,7 +108,12 @@ impl ConsensusMetrics {
     }
 
     pub(crate) fn heard(&self, from: NodeId, took: Duration, votes: bool) {
-        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).insert(from, took);
+        let mut round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = || (took, Histogram::new(latencies(Duration::from_micros(100), Duration::from_millis(2500))));
+        let (latest, all) = round_trips.entry(from).or_insert_with(first);
+        *latest = took;
+        all.observe(took);
+        drop(round_trips);
         if !votes {
             return;
         }
@@ -129,6 +137,7 @@ impl ConsensusMetrics {
         // count of proposed writes.
         let settled = self.settled.load(Ordering::Relaxed);
         let proposed = self.proposed.load(Ordering::Relaxed);
+        let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
         ConsensusStats {
             proposed,
             pending: proposed.saturating_sub(settled),
@@ -136,7 +145,8 @@ impl ConsensusMetrics {
             commits: self.commits.snapshot(),
             applies: self.applies.snapshot(),
             snapshots: self.snapshots.snapshot(),
-            round_trips: self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            round_trips: round_trips.iter().map(|(id, (latest, _))| (*id, *latest)).collect(),
+            round_trip_times: round_trips.iter().map(|(id, (_, all))| (*id, all.snapshot())).collect(),
         }
     }
 }

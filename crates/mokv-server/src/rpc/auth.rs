@@ -14,7 +14,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::call::audit::Client;
-use super::call::caller::asker_of;
+use super::call::caller::{Link, asker_of};
 use super::call::{deadline, status};
 use super::kv::convert;
 use crate::node::Node;
@@ -65,8 +65,8 @@ impl AuthService {
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
-        if asker_of(request.extensions()) == Asker::Plain {
-            let reason = "logging in with a password requires a TLS connection";
+        if matches!(Link::of(&self.node, request.extensions()), Link::Unprotected) {
+            let reason = "logging in with a password requires a TLS connection, or the setting plain-clients";
             return Err(failed(RequestError::Refused(reason.into())));
         }
         convert::check_size("user", request.get_ref().user.len(), NAME_BYTES_MAX)?;

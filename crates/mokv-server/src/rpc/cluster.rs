@@ -118,6 +118,7 @@ impl Cluster for ClusterService {
         let deadline = self.deadline(request.metadata());
         let AddMemberRequest { rpc_addr, learner } = request.into_inner();
         check_address(&rpc_addr)?;
+        self.node.check_takes_peers().map_err(failed)?;
         let member = self.node.membership().add_member(rpc_addr, learner, deadline).await.map_err(failed)?;
         Ok(Response::new(AddMemberResponse { member: Some(member) }))
     }

@@ -36,6 +36,7 @@ use tonic_health::pb::health_server::HealthServer;
 pub use self::call::audit;
 pub use self::call::status::DOMAIN;
 pub use self::edge::CLUSTER;
+pub use self::etcd::ETCD_VERSION;
 pub use self::health::Health;
 pub use self::kv::{CONSISTENCY, REVISION};
 pub use self::metrics::http;

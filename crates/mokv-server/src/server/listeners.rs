@@ -1,8 +1,9 @@
 //! Binds the server's ports. If `localhost` resolves to both an IPv4 and an IPv6 address, the server listens on both.
 
 use std::collections::BTreeSet;
+use std::future::{pending, ready};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use futures_util::future::select_all;
@@ -33,8 +34,8 @@ impl Listeners {
     /// Returns [`RunError::Listen`] if a port cannot be bound.
     pub async fn bind(config: &Config) -> Result<Self, RunError> {
         Ok(Self {
-            rpc: listen("gRPC", &config.rpc_listen_addr()).await?,
-            metrics: listen("metrics", &config.metrics_listen_addr()).await?,
+            rpc: listen("gRPC", &config.rpc_listen).await?,
+            metrics: listen("metrics", &config.metrics_listen).await?,
         })
     }
 }
@@ -55,11 +56,18 @@ pub(super) async fn open_ports(config: &Config, until: Instant) -> Result<(Gossi
     }
 }
 
-async fn listen(what: &'static str, address: &str) -> Result<Vec<TcpListener>, RunError> {
-    open(what, address, TcpListener::bind).await
+async fn listen(what: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, RunError> {
+    let mut listeners = Vec::new();
+    for address in addresses {
+        listeners.extend(open(what, address, TcpListener::bind).await?);
+    }
+    Ok(listeners)
 }
 
 async fn listen_to_gossip(config: &Config) -> Result<GossipPort, RunError> {
+    if config.standalone {
+        return Ok(GossipPort(Vec::new()));
+    }
     open("gossip", &config.gossip_listen_addr(), UdpTcp::bind).await.map(GossipPort)
 }
 
@@ -99,36 +107,48 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
 }
 
 /// A gossip transport that listens on one or more addresses. The first address is reported as the local address.
+///
+/// A standalone node has no address here, so it neither hears nor reaches anyone.
 pub struct GossipPort(Vec<UdpTcp>);
 
 impl GossipPort {
     /// Returns the socket with the same IP version as `to`, falling back to the first socket.
-    fn towards(&self, to: SocketAddr) -> &UdpTcp {
+    fn towards(&self, to: SocketAddr) -> Option<&UdpTcp> {
         let reaches = |one: &&UdpTcp| one.local_addr().is_ipv4() == to.is_ipv4();
-        self.0.iter().find(reaches).unwrap_or(&self.0[0])
+        self.0.iter().find(reaches).or(self.0.first())
     }
 }
 
 impl Transport for GossipPort {
     fn local_addr(&self) -> SocketAddr {
-        self.0[0].local_addr()
+        self.0.first().map_or((Ipv4Addr::LOCALHOST, 0).into(), Transport::local_addr)
     }
 
     fn send_to(&self, to: SocketAddr, datagram: Bytes) {
-        self.towards(to).send_to(to, datagram);
+        if let Some(socket) = self.towards(to) {
+            socket.send_to(to, datagram);
+        }
     }
 
     fn recv_from(&self) -> BoxFuture<'_, io::Result<(SocketAddr, Bytes)>> {
-        Box::pin(async { select_all(self.0.iter().map(Transport::recv_from)).await.0 })
+        first(self.0.iter().map(Transport::recv_from).collect())
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<BoxStream>> {
-        self.towards(to).connect(to)
+        match self.towards(to) {
+            Some(socket) => socket.connect(to),
+            None => Box::pin(ready(Err(io::ErrorKind::NotConnected.into()))),
+        }
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
-        Box::pin(async { select_all(self.0.iter().map(Transport::accept)).await.0 })
+        first(self.0.iter().map(Transport::accept).collect())
     }
+}
+
+/// Waits for the first of `futures`, or forever if there are none.
+fn first<'a, T: Send + 'a>(futures: Vec<BoxFuture<'a, T>>) -> BoxFuture<'a, T> {
+    Box::pin(async { if futures.is_empty() { pending().await } else { select_all(futures).await.0 } })
 }
 
 /// Formats the listeners' addresses as a comma-separated list for log messages.
@@ -140,8 +160,6 @@ pub(super) fn shown(listeners: &[TcpListener]) -> String {
 /// These tests run only on Linux, because they need several loopback addresses.
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
 
     fn address(last: u8, port: u16) -> SocketAddr {

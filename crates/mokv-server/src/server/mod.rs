@@ -12,6 +12,7 @@
 pub mod config;
 mod default_name;
 mod error;
+mod firewall;
 mod listeners;
 mod open_files;
 mod own_address;
@@ -35,7 +36,7 @@ use self::listeners::GossipPort;
 #[doc(hidden)]
 pub use self::listeners::Listeners;
 pub use self::restart::{gossip_key, run};
-pub use self::tls::check as check_tls;
+pub use self::tls::{check as check_tls, check_all as check_all_tls};
 use crate::backup::target::Target;
 use crate::backup::{Backup, BackupOptions, revive};
 use crate::cluster::bootstrap::core::Mode;
@@ -44,7 +45,7 @@ use crate::cluster::join_addrs::{self, Lookup};
 use crate::cluster::policy::Policy;
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::diagnosis::observer;
-use crate::node::{Environment, Node, NodeError, NodeOptions};
+use crate::node::{Environment, Node, NodeError, NodeOptions, Readiness};
 use crate::rpc;
 
 /// Limits the leadership transfer during shutdown to a third of the grace period. A transfer that takes longer has no
@@ -154,7 +155,11 @@ impl Server {
         };
         node.journal().keep_in(&tasks, disk, node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
-        self.tls.iter().for_each(|tls| node.show_certificate(tls.server().clone()));
+        check_is_alone(&node).await?;
+        if let Some(tls) = &self.tls {
+            [tls.server(), tls.of_nodes()].into_iter().for_each(|server| node.show_certificate(server));
+            tasks.spawn(tls::follow_members(node.clone(), tls.of_nodes()));
+        }
         let (stop, stopping) = watch::channel(Stop::No);
         let backup = self.backup.map(|setup| Backup::start(node.clone(), setup.target, setup.options));
         if let Some(target) = self.restore_from {
@@ -176,6 +181,7 @@ impl Server {
             rpc::http::serve(&listener, &page_tasks, pages, tls, reached(stopping, Stop::Now)).await;
         });
         systemd::start(&tasks, node.readiness());
+        tasks.spawn(announce_ready(node.readiness()));
 
         let ended = tokio::select! {
             biased;
@@ -284,7 +290,31 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
     node.membership().follow_peers(feed.peers(), policy);
     let lookup: Arc<Lookup> = Arc::new(join_addrs::system_lookup);
     let started = Gossip::start(tasks, node.data_dir(), Arc::new(listener), lookup, options, feed);
-    started.map_err(|error| RunError::Gossip(error.to_string()))
+    let gossip = started.map_err(|error| RunError::Gossip(error.to_string()))?;
+    if node.options().etcd_peer_port.is_some() {
+        tasks.spawn(firewall::watch(node.clone(), gossip.agent().clone()));
+    }
+    Ok(gossip)
+}
+
+/// Stops a standalone node whose data belongs to a cluster of several.
+async fn check_is_alone(node: &Node) -> Result<(), RunError> {
+    let members = node.membership().members().len();
+    if !node.options().is_standalone || members <= 1 {
+        return Ok(());
+    }
+    node.shutdown().await;
+    Err(RunError::Tls(format!(
+        "this node accepts no peers, but its cluster has {members} members. A cluster needs TLS between its nodes: set \
+         tls-dir or the tls-peer- settings"
+    )))
+}
+
+/// Logs when the node first becomes ready. Programs that launch etcd wait for these words.
+async fn announce_ready(mut readiness: watch::Receiver<Readiness>) {
+    if readiness.wait_for(|now| *now == Readiness::Ready).await.is_ok() {
+        tracing::info!("ready to serve client requests");
+    }
 }
 
 /// Waits until the node's default name conflicts with another node's, then returns a unique name. Never completes if
@@ -308,7 +338,8 @@ async fn added(node: &Node) {
 fn announce(node: &Node, listeners: &Listeners, gossip: Option<&GossipSetup>) {
     let rpc = listeners::shown(&listeners.rpc);
     let is_alone = gossip.is_some_and(|gossip| gossip.options.join_addrs.is_empty());
-    let gossip = gossip.map(|gossip| gossip.listener.local_addr().to_string());
+    let gossip =
+        gossip.filter(|_| !node.options().is_standalone).map(|gossip| gossip.listener.local_addr().to_string());
     tracing::info!(
         name = node.options().name,
         node_id = node.node_id(),
@@ -318,6 +349,7 @@ fn announce(node: &Node, listeners: &Listeners, gossip: Option<&GossipSetup>) {
         metrics = listeners::shown(&listeners.metrics),
         "serving"
     );
+    node.status().warning.inspect(|warning| tracing::warn!("{warning}"));
     if is_alone && node.options().mode == Mode::Join && node.membership().members().is_empty() {
         tracing::warn!(
             "this node is not in a cluster and has no addresses to join. Start it with --bootstrap to form a cluster \

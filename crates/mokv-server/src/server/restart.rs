@@ -28,6 +28,7 @@ use crate::raft::log::LogOptions;
 use crate::raft::network::NetworkOptions;
 use crate::raft::{LeaseOptions, RaftOptions};
 use crate::rpc;
+use crate::types::units::HostPort;
 
 /// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
 const APPEND_TIMEOUT_PART: u32 = 2;
@@ -80,10 +81,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
         if let Some(name) = earlier_name(&tasks, &config, host_name.as_deref()).await {
             config.node_name = name;
         }
-        let tls = match &config.tls {
-            Some(tls) => Some(tls::start(&tasks, tls).await?),
-            None => None,
-        };
+        let tls = tls::start(&tasks, &config).await?;
         let tls_of_pages = tls.as_ref().filter(|_| config.metrics_tls).map(rpc::Tls::server);
         // Wait for the advertised address to resolve, because other nodes cannot reach this node until it does. Serve
         // health probes in the meantime.
@@ -208,6 +206,8 @@ fn restore_source(tasks: &Tasks, config: &Config) -> Option<Arc<dyn Target>> {
 }
 
 fn node_options(config: &Config) -> NodeOptions {
+    let needs_root_user = config.standalone || config.peer_tls.is_some();
+    let advertised_gossip = config.advertise_gossip_addr.parse::<HostPort>().ok();
     NodeOptions {
         mode: config.mode,
         raft: RaftOptions {
@@ -242,7 +242,12 @@ fn node_options(config: &Config) -> NodeOptions {
         audits_writes: config.audit_writes,
         http_origins: config.http_origins.clone(),
         has_console: config.ui,
-        requires_tls: config.tls.as_ref().is_some_and(|tls| !tls.takes_plain),
+        requires_tls: needs_root_user || config.tls.as_ref().is_some_and(|tls| !tls.takes_plain),
+        is_standalone: config.standalone,
+        needs_root_user,
+        clients: config.clients,
+        has_etcd_metrics: config.etcd_metrics,
+        etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
         ..NodeOptions::new(&config.node_name, &config.advertise_addr, &config.data_dir)
     }
 }
@@ -263,15 +268,14 @@ fn policy(config: &Config) -> Policy {
 }
 
 async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
-    let advertise = &config.advertise_gossip_addr;
-    let name = advertise;
+    let name = &config.advertise_gossip_addr;
     let advertise = own_address::look_up_patiently(name).await;
     own_address::warn_of_loopback(name, advertise, &config.retry_join).await;
     let key = gossip_key(config).await?;
-    if key.is_none() && config.tls.is_some() {
+    if key.is_none() && !config.standalone && (config.tls.is_some() || config.peer_tls.is_some()) {
         tracing::warn!(
             "gossip is not encrypted, so an attacker could forge messages to get members removed: put the same \
-             {GOSSIP_KEY} in every node's tls-dir"
+             {GOSSIP_KEY} in every node's tls-dir, or set encrypt-key-file"
         );
     }
     Ok(GossipOptions {

@@ -1,18 +1,21 @@
 //! Loads the server's TLS certificates at startup and reloads them when the files change.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_tls::{ClientTls, Connector, Contents, Fallback, Files, ServerTls, TlsError};
+use mokv_tls::{Audience, ClientTls, Connector, Contents, Fallback, Files, ServerTls, ServerTlsOptions, TlsError};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::RunError;
-use super::config::TlsConfig;
+use super::config::{Config, PeerTlsConfig, TlsConfig};
 use crate::environment::runtime::{Tasks, WallClock};
+use crate::node::Node;
 use crate::rpc::Tls;
 use crate::rpc::peer::GrpcNetwork;
+use crate::types::units::HostPort;
 
 /// Interval for checking the certificate files for changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
@@ -20,38 +23,99 @@ const LOOK_AGAIN: Duration = Duration::from_secs(10);
 /// Interval at which unresolved certificate problems are logged again.
 const TELL_AGAIN: Duration = Duration::from_secs(3600);
 
-/// Loads the certificates and spawns a task that reloads them periodically.
-pub(super) async fn start(tasks: &Tasks, config: &TlsConfig) -> Result<Tls, RunError> {
-    let contents = read(tasks, &config.files).await.map_err(|error| RunError::Tls(error.to_string()))?;
-    let server = ServerTls::new(contents, config.options.clone()).map_err(|error| RunError::Tls(error.to_string()))?;
-    let tls = Tls::new(Arc::new(server), config.takes_plain);
-    tasks.spawn(keep_current(tasks.clone(), tls.clone(), config.files.clone()));
-    Ok(tls)
+/// Interval at which the hosts of the members are added to the peer hosts.
+const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// One set of TLS files, and whom it is for.
+#[derive(Clone)]
+struct Source {
+    files: Files,
+    options: ServerTlsOptions,
+    audience: Audience,
+}
+
+impl Source {
+    /// Returns the files for clients, if any, followed by the separate files for nodes, if any.
+    fn all(config: &Config) -> Vec<Self> {
+        let audience =
+            if config.standalone || config.peer_tls.is_some() { Audience::Clients } else { Audience::Everyone };
+        let main = config.tls.clone().map(|TlsConfig { files, options, .. }| Self { files, options, audience });
+        let of_nodes = config.peer_tls.clone().map(|PeerTlsConfig { files, hosts, options }| Self {
+            files,
+            options,
+            audience: Audience::Nodes { hosts },
+        });
+        main.into_iter().chain(of_nodes).collect()
+    }
+
+    /// Performs blocking I/O.
+    fn load(&self) -> Result<ServerTls, TlsError> {
+        let contents =
+            if self.audience == Audience::Clients { self.files.read_with_optional_ca() } else { self.files.read() };
+        ServerTls::for_audience(contents?, self.options.clone(), self.audience.clone())
+    }
+}
+
+/// Loads the certificates and spawns tasks that reload them periodically. Returns `None` if TLS is off.
+pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>, RunError> {
+    let mut servers = Vec::new();
+    for source in Source::all(config) {
+        let files = source.files.clone();
+        let server = tasks.run_disk("certificates", async move { source.load().map_err(io::Error::other) }).await;
+        let server = Arc::new(server.map_err(|error| RunError::Tls(error.to_string()))?);
+        tasks.spawn(keep_current(tasks.clone(), server.clone(), files));
+        servers.push(server);
+    }
+    let (mut servers, takes_plain) = (servers.into_iter(), config.tls.as_ref().is_some_and(|tls| tls.takes_plain));
+    Ok(servers.next().map(|server| Tls::new(server, takes_plain).with_nodes(servers.next())))
 }
 
 /// Creates the gRPC transport for calls to other nodes, using TLS if it is configured.
 pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
     let Some(tls) = tls else { return GrpcNetwork::default() };
     let fallback = if tls.takes_plain() { Fallback::Plain } else { Fallback::None };
-    let connector = Connector::new(Arc::new(ClientTls::of_node(tls.server())), fallback);
+    let connector = Connector::new(Arc::new(ClientTls::of_node(tls.of_nodes())), fallback);
     GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
 }
 
-/// Validates the TLS files as a node would at startup, and returns any warnings. Performs blocking I/O.
+/// If nodes are recognized by their hosts, also recognizes the hosts of all members. A member that `etcdctl member add`
+/// has announced can then join without a restart of the others.
+pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
+    let Audience::Nodes { hosts: listed } = server.audience() else { return };
+    while !listed.is_empty() {
+        let members = node.membership().members_and_expected();
+        let hosts = members.iter().filter_map(|member| member.rpc_addr.parse().ok()).map(|at: HostPort| at.host);
+        let hosts: BTreeSet<String> = hosts.chain(listed.iter().cloned()).collect();
+        if let Err(error) = server.set_node_hosts(hosts.into_iter().collect()) {
+            tracing::error!(%error, "failed to update the peer hosts");
+        }
+        sleep(HOSTS_INTERVAL).await;
+    }
+}
+
+/// Validates the TLS files of a node that has the same certificate for clients and nodes. See [`check_all`].
 ///
 /// # Errors
 ///
 /// Returns an error if the files would prevent a node from starting.
 pub fn check(config: &TlsConfig) -> Result<Vec<String>, TlsError> {
-    let server = ServerTls::new(config.files.read()?, config.options.clone())?;
-    let now = WallClock::System.now();
-    let warnings = [server.refusal(UnixTime::since_unix_epoch(now)), server.certificate().warning(now.as_secs())];
-    Ok(warnings.into_iter().flatten().chain(server.expired_lists(UnixTime::since_unix_epoch(now))).collect())
+    Ok(warnings(&ServerTls::new(config.files.read()?, config.options.clone())?))
 }
 
-async fn read(tasks: &Tasks, files: &Files) -> io::Result<Contents> {
-    let files = files.clone();
-    tasks.run_disk("certificates", async move { files.read().map_err(io::Error::other) }).await
+/// Validates all TLS files as a node would at startup, and returns any warnings. Performs blocking I/O.
+///
+/// # Errors
+///
+/// Returns an error if the files would prevent a node from starting.
+pub fn check_all(config: &Config) -> Result<Vec<String>, TlsError> {
+    let servers = Source::all(config).iter().map(Source::load).collect::<Result<Vec<_>, _>>()?;
+    Ok(servers.iter().flat_map(warnings).collect())
+}
+
+fn warnings(server: &ServerTls) -> Vec<String> {
+    let now = WallClock::System.now();
+    let warnings = [server.refusal(UnixTime::since_unix_epoch(now)), server.certificate().warning(now.as_secs())];
+    warnings.into_iter().flatten().chain(server.expired_lists(UnixTime::since_unix_epoch(now))).collect()
 }
 
 /// Re-reads the TLS files on a disk thread. See [`Files::read_again`].
@@ -86,10 +150,10 @@ impl LoggedProblems {
     }
 }
 
-async fn keep_current(tasks: Tasks, tls: Tls, files: Files) {
+async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, files: Files) {
     let (began, mut told) = (Instant::now(), LoggedProblems::default());
     loop {
-        let (server, now) = (tls.server(), WallClock::System.now());
+        let now = WallClock::System.now();
         let mut errors = Vec::new();
         let in_use = server.contents();
         let had_node_ca = in_use.node_authorities.is_some();

@@ -242,6 +242,27 @@ impl Loader {
 }
 
 impl Loaded {
+    /// Builds a state from the data of another kind of store. The pairs must be sorted by key, and the cluster time
+    /// starts at 0. Returns `None` if the pairs or leases do not fit together.
+    pub(crate) fn of_other_store(
+        revision: u64,
+        records: impl IntoIterator<Item = internal::Pair>,
+        leases: &[internal::Lease],
+        access: internal::Access,
+    ) -> Option<Self> {
+        let mut pairs = Pairs::empty_at(revision, Leases::load(1, leases).ok()?);
+        records.into_iter().all(|pair| pairs.append(Stored::from(&pair))).then(|| Self {
+            applied: Position { term: 1, index: 0 },
+            pairs,
+            sessions: Sessions::new(1),
+            starts: MemberStarts::default(),
+            access: AccessState::load(Some(access)),
+            membership: Bytes::new(),
+            cluster_time: ClusterTime::default(),
+            feature_level: FEATURE_LEVEL,
+        })
+    }
+
     /// Returns the position of the last log entry included in the snapshot.
     pub fn applied(&self) -> Position {
         self.applied

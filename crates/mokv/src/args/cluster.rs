@@ -146,9 +146,13 @@ impl ClusterArgs {
         let (files, is_https) = (self.tls.files()?, self.endpoints.is_https);
         if files.is_empty() && !is_https {
             let Some(user) = self.tls.user() else { return Ok((None, None)) };
+            if self.endpoints.is_plain {
+                return Ok((None, Some(self.tls.login(user)?)));
+            }
             let name = user.split(':').next().unwrap_or_default();
             return Err(Failure::usage(format!(
-                "logging in as {name} requires TLS: set --tls-dir or --cacert, use https://, or remove --user and MOKV_USER"
+                "logging in as {name} requires TLS: set --tls-dir or --cacert, use https://, or remove --user and MOKV_USER. \
+                 If the node has plain-clients, write its address as plain://HOST:PORT"
             )));
         }
         let tls = if is_https { ClientTls::or_system_roots(files) } else { ClientTls::new(files, NODE_NAME) };
@@ -181,7 +185,8 @@ impl ClusterArgs {
     /// Creates a client for `endpoints` with the configured TLS files, credentials and timeout.
     fn connect(&self, endpoints: &str) -> Result<Client, Failure> {
         let client = match self.credentials()? {
-            (None, _) => Client::connect(endpoints),
+            (None, None) => Client::connect(endpoints),
+            (None, Some((user, password))) => Client::connect_without_tls_as(endpoints, &user, &password),
             (Some(tls), None) => Client::connect_with_tls(endpoints, tls),
             (Some(tls), Some((user, password))) => Client::connect_as(endpoints, tls, &user, &password),
         };

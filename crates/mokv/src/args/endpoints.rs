@@ -6,7 +6,10 @@ use std::fmt;
 const TLS_SCHEMES: [&str; 2] = ["https", "grpcs"];
 
 /// URL schemes that leave the choice to the TLS options.
-const OTHER_SCHEMES: [&str; 5] = ["http", "grpc", "tcp", "etcd", "mokv"];
+const OTHER_SCHEMES: [&str; 6] = ["http", "grpc", "tcp", "etcd", "mokv", PLAIN_SCHEME];
+
+/// The URL scheme that allows sending a password without TLS.
+const PLAIN_SCHEME: &str = "plain";
 
 /// Server addresses without their URL schemes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,12 +18,14 @@ pub(crate) struct Endpoints {
     pub(crate) list: String,
     /// Whether any address had a scheme such as `https://`. If so, all connections use TLS.
     pub(crate) is_https: bool,
+    /// Whether any address had the scheme `plain://`.
+    pub(crate) is_plain: bool,
 }
 
 impl Endpoints {
     /// Parses a comma-separated list. As etcd does, accepts a scheme before each address and a trailing comma.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let (mut addresses, mut is_https) = (Vec::new(), false);
+        let (mut addresses, mut is_https, mut is_plain) = (Vec::new(), false, false);
         for entry in text.split(',').map(str::trim) {
             let (scheme, address) = entry.split_once("://").unwrap_or(("http", entry));
             let is_among = |schemes: &[&str]| schemes.iter().any(|known| scheme.eq_ignore_ascii_case(known));
@@ -28,11 +33,12 @@ impl Endpoints {
                 return Err(format!("{scheme}:// is not supported: use HOST:PORT, or https://HOST:PORT for TLS"));
             }
             is_https |= is_among(&TLS_SCHEMES);
+            is_plain |= is_among(&[PLAIN_SCHEME]);
             addresses.extend(Some(address.trim_end_matches('/')).filter(|address| !address.is_empty()));
         }
         match addresses.is_empty() {
             true => Err("expected at least one HOST:PORT address".into()),
-            false => Ok(Self { list: addresses.join(","), is_https }),
+            false => Ok(Self { list: addresses.join(","), is_https, is_plain }),
         }
     }
 
@@ -53,7 +59,14 @@ impl Endpoints {
 /// Writes text that parses to the same value.
 impl fmt::Display for Endpoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", if self.is_https { "https://" } else { "" }, self.list)
+        let scheme = if self.is_https {
+            "https://"
+        } else if self.is_plain {
+            "plain://"
+        } else {
+            ""
+        };
+        write!(f, "{scheme}{}", self.list)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fmt, fs, io};
 
 use clap::Args;
 use mokv_server::server::config::{Config, Effective, KeySource};
-use mokv_server::server::{check_tls, gossip_key};
+use mokv_server::server::{check_all_tls, gossip_key};
 use serde::Serialize;
 
 use crate::commands::serve::NodeArgs;
@@ -73,17 +73,15 @@ async fn check_files(config: &Config) -> Result<(), Failure> {
         note(format_args!("warning: the certificates and keys were not checked: {}: {error}", path.display()));
         return Ok(());
     }
-    if let Some(tls) = &config.tls {
-        let warnings = check_tls(tls).map_err(|error| refused(&error))?;
-        warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
-    }
+    let warnings = check_all_tls(config).map_err(|error| refused(&error))?;
+    warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
     gossip_key(config).await.map_err(|error| refused(&error))?;
     Ok(())
 }
 
 /// Returns the first configured path that is missing or unreadable, together with the error.
 fn out_of_reach(config: &Config) -> Option<(PathBuf, io::Error)> {
-    let tls = config.tls.iter().map(|tls| &tls.files);
+    let tls = config.tls.iter().map(|tls| &tls.files).chain(config.peer_tls.iter().map(|tls| &tls.files));
     let tls = tls.flat_map(|files| [&files.dir, &files.cert, &files.key, &files.ca, &files.crl]);
     let key =
         config.encrypt_key.iter().filter_map(|key| if let KeySource::File(path) = key { Some(path) } else { None });

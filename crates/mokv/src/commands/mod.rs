@@ -14,6 +14,7 @@ mod dev;
 mod doctor;
 mod edit;
 mod elect;
+pub(crate) mod etcd;
 mod exists;
 mod export;
 mod follow;
@@ -58,6 +59,7 @@ use crate::process::{guard, launch};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Serve(serve::ServeArgs),
+    Etcd(etcd::EtcdArgs),
     Dev(dev::DevArgs),
     Get(get::GetArgs),
     #[command(visible_alias = "put")]
@@ -120,6 +122,7 @@ impl Command {
     pub(crate) async fn run(self, cli: fn() -> clap::Command) -> Result<(), Failure> {
         match self {
             Self::Serve(args) => args.run().await,
+            Self::Etcd(args) => args.run().await,
             Self::Dev(args) => args.run().await,
             Self::Get(args) => args.run().await,
             Self::Set(args) => args.run().await,

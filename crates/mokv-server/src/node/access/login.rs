@@ -158,7 +158,15 @@ fn random<const N: usize>() -> io::Result<[u8; N]> {
     filled.map(|()| bytes).map_err(|_| io::Error::other("failed to get random bytes from the operating system"))
 }
 
+/// Returns whether `hash` is a well-formed bcrypt hash. Users from etcd's snapshots have these.
+pub(crate) fn is_bcrypt(hash: &str) -> bool {
+    hash.parse::<bcrypt::HashParts>().is_ok()
+}
+
 fn is_password(password: &str, hash: &str) -> bool {
+    if is_bcrypt(hash) {
+        return bcrypt::verify(password, hash).unwrap_or(false);
+    }
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 

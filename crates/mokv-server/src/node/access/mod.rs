@@ -39,6 +39,10 @@ const LEVEL_PATIENCE: Duration = Duration::from_secs(2);
 const AUTH_IS_OFF: &str = "auth is true, but permissions are off, so every client may read and write everything. \
                            Switch them on with mokv auth enable, or remove the setting auth";
 
+/// Warning for a node without TLS whose data has permissions enabled, as after a restore.
+const NOBODY_CAN_LOG_IN: &str = "permissions are on, but this node accepts no password without TLS. Set up TLS, \
+                                            or on a single node set plain-clients to all (MOKV_PLAIN_CLIENTS=all)";
+
 /// Enables permissions in a new cluster that is configured with `auth: true`. If the cluster already has data,
 /// permissions stay disabled so that existing clients are not suddenly locked out.
 ///
@@ -99,8 +103,17 @@ impl Node {
         !has_choice && !self.store().stats().is_taken()
     }
 
-    /// Returns a warning for the operator if permissions are off although `auth` is true.
+    /// Refuses to add a member if this node is standalone.
+    pub(crate) fn check_takes_peers(&self) -> Result<(), RequestError> {
+        let reason = "this node accepts no peers: a cluster needs TLS between its nodes. See docs/security.md";
+        if self.options().is_standalone { Err(RequestError::Refused(reason.into())) } else { Ok(()) }
+    }
+
+    /// Returns a warning for the operator if the permissions do not fit this node's settings.
     pub(super) fn access_warning(&self) -> Option<&'static str> {
+        if !self.options().requires_tls && self.store().access().rules().mode() == Mode::On {
+            return Some(NOBODY_CAN_LOG_IN);
+        }
         let is_off = self.options().begins_with_permissions && !self.store().has_permissions();
         (is_off && !self.awaits_permissions()).then_some(AUTH_IS_OFF)
     }
@@ -293,6 +306,10 @@ impl Node {
             if rules.mode() == Mode::On && access.rules().mode() != Mode::On {
                 self.check_all_require_tls(deadline).await?;
             }
+            if self.options().needs_root_user && locks_out(&rules) && !locks_out(access.rules()) {
+                let reason = "nobody could manage this cluster afterwards: give a user the root role first";
+                return Err(RequestError::Refused(reason.into()));
+            }
             if self.replace_access(asker, &access, &rules, access.token_key().clone(), deadline).await? {
                 return Ok(());
             }
@@ -367,7 +384,7 @@ impl Node {
                 Some(false) => {
                     return refused(format!(
                         "{name} accepts connections without TLS, so any client could impersonate a node. Restart it with --tls-dir and \
-                         without tls-mode prefer"
+                         without tls-mode prefer. A single node may instead set plain-clients to all"
                     ));
                 }
                 None => {
@@ -377,6 +394,11 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// Returns whether permissions are enforced although no user has the root role.
+fn locks_out(rules: &Rules) -> bool {
+    rules.mode() == Mode::On && !rules.users().values().any(|user| user.rights.is_root)
 }
 
 fn no_permissions_yet() -> RequestError {

@@ -9,9 +9,10 @@ pub mod observer;
 mod recent;
 mod report;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use mokv_tls::ServerTls;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::journal::Journal;
@@ -25,12 +26,20 @@ pub(super) struct Notes {
     journal: Journal,
     recent: Recent,
     started: Instant,
-    tls: OnceLock<Arc<ServerTls>>,
+    tls: watch::Sender<Vec<Arc<ServerTls>>>,
+    /// What a firewall between the members seems to block.
+    firewall: watch::Sender<Vec<String>>,
 }
 
 impl Default for Notes {
     fn default() -> Self {
-        Self { journal: Journal::default(), recent: Recent::default(), started: Instant::now(), tls: OnceLock::new() }
+        Self {
+            journal: Journal::default(),
+            recent: Recent::default(),
+            started: Instant::now(),
+            tls: watch::Sender::default(),
+            firewall: watch::Sender::default(),
+        }
     }
 }
 
@@ -47,12 +56,20 @@ impl Node {
 
     /// Registers the node's TLS configuration, so that health reports can include the certificate's expiry time.
     pub fn show_certificate(&self, tls: Arc<ServerTls>) {
-        // Ignore the error from `set`, because the TLS configuration is only registered once.
-        drop(self.inner.notes.tls.set(tls));
+        self.inner.notes.tls.send_modify(|all| all.push(tls));
     }
 
-    /// Returns the expiry time of this node's certificate, in seconds since the Unix epoch.
+    /// Returns when the first of this node's certificates expires, in seconds since the Unix epoch.
     fn certificate_expires(&self) -> Option<u64> {
-        Some(self.inner.notes.tls.get()?.certificate().not_after)
+        self.inner.notes.tls.borrow().iter().map(|tls| tls.certificate().not_after).min()
+    }
+
+    /// Sets the warnings about traffic that a firewall blocks.
+    pub(crate) fn set_firewall_warnings(&self, warnings: Vec<String>) {
+        self.inner.notes.firewall.send_replace(warnings);
+    }
+
+    pub(crate) fn firewall_warnings(&self) -> Vec<String> {
+        self.inner.notes.firewall.borrow().clone()
     }
 }

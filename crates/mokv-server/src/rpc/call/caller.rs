@@ -2,9 +2,11 @@
 //! when the operation runs (see [`Needs`]).
 //!
 //! Without TLS, callers cannot be identified. All methods are then open to all clients, unless permissions are enabled.
+//! With the setting `plain-clients`, a client without TLS may log in, but can never act as a node.
 
 use std::net::SocketAddr;
 
+use mokv_proto::internal::access_rules::Mode;
 use mokv_tls::Identity;
 use tonic::Status;
 use tonic::body::Body;
@@ -12,7 +14,7 @@ use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Extensions, HeaderMap, Request};
 
 use super::status;
-use crate::node::Node;
+use crate::node::{ClientCert, Node, PlainClients};
 use crate::rpc::port::open_connections::{ConnectionInfo, Speaker};
 use crate::store::access::{Asker, BACKUP, Needs, ROOT};
 
@@ -26,6 +28,46 @@ pub(in crate::rpc) const STRANGER_REQUEST_BYTES_MAX: usize = 8 << 10;
 pub(in crate::rpc) const PLAIN_REFUSED: &str =
     "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
 
+/// Begins the error message for a client that has no valid certificate although it needs one.
+pub(in crate::rpc) const CERTIFICATE_REQUIRED: &str = "this node requires a client certificate";
+
+/// How a client is connected, in the terms of this node's settings.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::rpc) enum Link<'a> {
+    /// Without TLS, to a node that cannot tell clients from nodes.
+    Unprotected,
+    /// Without TLS, as `plain-clients` allows.
+    PlainClient,
+    /// Without TLS, although the node requires it.
+    PlainRefused,
+    Secure(&'a Identity),
+}
+
+impl<'a> Link<'a> {
+    pub(in crate::rpc) fn of(node: &Node, extensions: &'a Extensions) -> Self {
+        let may_be_plain = || match node.options().clients.plain {
+            PlainClients::None => false,
+            PlainClients::Loopback => address_of(extensions).is_some_and(|from| from.ip().to_canonical().is_loopback()),
+            PlainClients::All => true,
+        };
+        match extensions.get::<ConnectionInfo>().and_then(ConnectionInfo::speaker) {
+            Some(Speaker::Secure(identity)) => Self::Secure(identity),
+            _ if may_be_plain() => Self::PlainClient,
+            Some(Speaker::Plain) => Self::PlainRefused,
+            None => Self::Unprotected,
+        }
+    }
+
+    /// Returns whether the connection alone lets a client in while permissions are off.
+    pub(in crate::rpc) fn suffices(self, node: &Node) -> bool {
+        match self {
+            Self::PlainRefused => false,
+            Self::Secure(Identity::Anonymous(_)) => node.options().clients.certificate == ClientCert::Optional,
+            Self::Unprotected | Self::PlainClient | Self::Secure(_) => true,
+        }
+    }
+}
+
 /// Specifies who may call a gRPC method.
 ///
 /// The server checks this before reading the request body. Unauthenticated clients can only call [`For::Everybody`] and
@@ -34,7 +76,7 @@ pub(in crate::rpc) const PLAIN_REFUSED: &str =
 enum For {
     /// Any client that can connect to the port.
     Everybody,
-    /// Any TLS client, even if it is not authenticated. Used for the login methods.
+    /// Any client that may send a password, even if it is not authenticated. Used for the login methods.
     Strangers,
     /// Any authenticated user or node.
     Known,
@@ -113,25 +155,30 @@ impl Admission {
 /// Authorizes a request using this node's copy of the access rules. `are_newest` is true if the node has just confirmed
 /// that its copy is up to date.
 pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bool) -> Admission {
-    let speaker = request.extensions().get::<ConnectionInfo>().and_then(ConnectionInfo::speaker);
-    let store = node.store();
+    let (link, store) = (Link::of(node, request.extensions()), node.store());
     // Fast path: allow every request when neither TLS nor permissions are in use, as is typical in local development.
-    if speaker.is_none() && !store.has_permissions() && !node.options().begins_with_permissions {
+    if matches!(link, Link::Unprotected) && !store.has_permissions() && !node.options().begins_with_permissions {
         return Admission::Admitted(Asker::Plain);
     }
     let call = For::call(request.uri().path());
-    let (asker, may_be_outdated) = match speaker {
-        None => (Asker::Plain, false),
-        Some(Speaker::Plain) => (Asker::Unknown(PLAIN_REFUSED.into()), false),
-        Some(Speaker::Secure(identity)) => who(node, identity, request.headers(), call),
+    let lacks_certificate = matches!(link, Link::Secure(Identity::Anonymous(_)))
+        && node.options().clients.certificate == ClientCert::Require;
+    let (asker, may_be_outdated) = match link {
+        Link::Unprotected => (Asker::Plain, false),
+        Link::PlainRefused => (Asker::Unknown(PLAIN_REFUSED.into()), false),
+        Link::Secure(Identity::Anonymous(why)) if lacks_certificate => {
+            (Asker::Unknown(format!("{CERTIFICATE_REQUIRED}: {why}").into()), false)
+        }
+        Link::PlainClient | Link::Secure(_) => who(node, link, request.headers(), call),
     };
+    let may_log_in = matches!(link, Link::PlainClient | Link::Secure(_)) && !lacks_certificate;
     let refused = |asker, status| match may_be_outdated && !are_newest {
         true => Admission::AfterNews(asker),
         false => Admission::Refused(asker, status),
     };
     let needs = match (call, &asker) {
         (For::Everybody, _) | (For::Nodes, Asker::Node) => return Admission::Admitted(asker),
-        (For::Strangers, _) if matches!(speaker, Some(Speaker::Secure(_))) => return Admission::Admitted(asker),
+        (For::Strangers, _) if may_log_in => return Admission::Admitted(asker),
         (_, Asker::Unknown(reason)) => {
             let status = status::unauthenticated(reason);
             return refused(asker, status);
@@ -155,15 +202,15 @@ pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bo
     }
 }
 
-/// Identifies the caller on a TLS connection. Also returns whether the result could be wrong if this node's copy of the
+/// Identifies a caller that may log in. Also returns whether the result could be wrong if this node's copy of the
 /// access rules is out of date.
 ///
 /// A token takes precedence over the client certificate. If the token is invalid, the caller is unauthenticated even
 /// with a valid certificate.
-fn who(node: &Node, identity: &Identity, headers: &HeaderMap, call: For) -> (Asker, bool) {
+fn who(node: &Node, link: Link<'_>, headers: &HeaderMap, call: For) -> (Asker, bool) {
     let unknown = |reason: &str| Asker::Unknown(reason.into());
     let token = headers.get(AUTHORIZATION).or_else(|| headers.get(ETCD_TOKEN));
-    let asker = match (identity, token.filter(|_| call != For::Nodes)) {
+    let asker = match (link, token.filter(|_| call != For::Nodes)) {
         (_, Some(token)) => {
             let user =
                 token.to_str().map_err(|_| "the token contains invalid characters".to_owned()).and_then(|token| {
@@ -175,14 +222,23 @@ fn who(node: &Node, identity: &Identity, headers: &HeaderMap, call: For) -> (Ask
                 });
             return user.map_or_else(|reason| (unknown(&reason), true), |user| (user, false));
         }
-        (Identity::Anonymous(reason), None) => Asker::Unknown(reason.clone()),
-        (Identity::User(name), None) => Asker::User { name: name.clone(), password: 0 },
-        (Identity::Node { is_out_of_date: true }, None) if call != For::Nodes => {
+        (Link::Secure(Identity::User(name)), None) if !node.options().clients.ignores_common_name => {
+            Asker::User { name: name.clone(), password: 0 }
+        }
+        (Link::Secure(Identity::Node { is_out_of_date: true }), None) if call != For::Nodes => {
             unknown("your certificate has expired: the grace period applies only to calls between nodes")
         }
-        (Identity::Node { .. }, None) => Asker::Node,
+        (Link::Secure(Identity::Node { .. }), None) => Asker::Node,
+        _ if call != For::Nodes && link.suffices(node) && !enforces_permissions(node) => Asker::Plain,
+        (Link::Secure(Identity::Anonymous(reason)), None) => Asker::Unknown(reason.clone()),
+        _ if call == For::Nodes => unknown("calls between nodes require a node certificate"),
+        _ => unknown("authentication is required: log in with a password"),
     };
     (asker, false)
+}
+
+fn enforces_permissions(node: &Node) -> bool {
+    node.store().has_permissions() && node.store().access().rules().mode() == Mode::On
 }
 
 /// Returns the caller's address, if it is known.

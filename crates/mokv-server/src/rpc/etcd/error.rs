@@ -4,6 +4,7 @@
 use mokv_proto::phrases::ETCD_QUOTA;
 use tonic::{Code, Status};
 
+use crate::rpc::call::caller::CERTIFICATE_REQUIRED;
 use crate::store::command::Rejection;
 use crate::store::{Compacted, ViewError};
 use crate::types::error::RequestError;
@@ -26,6 +27,13 @@ pub(super) fn refused(text: &str) -> Status {
 
 pub(super) fn timed_out() -> Status {
     error(Code::Unavailable, "request timed out")
+}
+
+/// The message with which etcd ends a call at its caller's deadline.
+const CALLER_GAVE_UP: &str = "context deadline exceeded";
+
+pub(super) fn caller_gave_up() -> Status {
+    Status::deadline_exceeded(CALLER_GAVE_UP)
 }
 
 pub(super) fn stopping() -> Status {
@@ -93,6 +101,13 @@ pub(in crate::rpc) fn translated(refusal: &Status) -> Status {
         _ if refusal.message().starts_with(PREFIX) => refusal.clone(),
         // Keep lock and election errors unchanged, because they have their own format.
         Code::Unknown => refusal.clone(),
+        Code::DeadlineExceeded if refusal.message() == CALLER_GAVE_UP => refusal.clone(),
+        // etcd would fail the handshake, so it has no error for this. Keep the cause.
+        Code::Unauthenticated
+            if [CERTIFICATE_REQUIRED, "your certificate"].iter().any(|start| refusal.message().starts_with(start)) =>
+        {
+            error(Code::Unauthenticated, refusal.message())
+        }
         Code::PermissionDenied => error(Code::PermissionDenied, "permission denied"),
         // etcd reports a bad token as "invalid auth token" and a missing token as "user name is empty".
         Code::Unauthenticated if refusal.message().contains("token") => {

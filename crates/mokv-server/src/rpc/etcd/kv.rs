@@ -4,18 +4,18 @@ use mokv_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
-use mokv_proto::internal::{Condition, condition};
-use tokio::time::timeout_at;
+use mokv_proto::internal::{Condition, Txn, TxnOutcome, condition};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
 use super::commands::{delete, set};
+use super::past::{self, Past};
 use super::range::{PAIR_WORK, reserve};
-use super::txn::Past;
 use super::{Etcd, error, pair_of_outcome, range_stream, txn, unexpected};
 use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::{address_of, asker_of};
 use crate::rpc::call::outgoing::{Large, Responses};
-use crate::store::access::Needs;
+use crate::store::access::{Asker, Needs};
 use crate::store::command::{self, Op, OutcomeResult};
 use crate::types::error::RequestError;
 
@@ -83,18 +83,15 @@ impl Etcd {
     pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (deadline, asker) = self.begin(&request).await?;
         let (bill, request) = (Bill::of(request.extensions()), request.into_inner());
-        let mut command = command::of(Op::Txn(txn::check(&request, self.node.limits())?));
+        let command = command::of(Op::Txn(txn::check(&request, self.node.limits())?));
         let result_bytes = self.result_bytes(&asker, &bill, &command)?.unwrap_or(0);
-        let past = match &mut command.op {
-            Some(Op::Txn(txn)) if Past::is_read_by(&request) => {
-                let past_bytes = Box::pin(Past::bytes(self, &asker, &bill, &request, deadline)).await?;
-                reserve(&bill, past_bytes + result_bytes, deadline).await?;
-                Box::pin(Past::read(self, &asker, &bill, &request, txn, deadline)).await?
-            }
-            _ => {
-                timeout_at(deadline, bill.reserve_result(result_bytes)).await.map_err(|_| error::timed_out())?;
-                Past::default()
-            }
+        let past = if Past::is_read_by(&request) {
+            let past_bytes = Box::pin(Past::bytes(self, &asker, &bill, &request, deadline)).await?;
+            reserve(&bill, past_bytes + result_bytes, deadline).await?;
+            Box::pin(Past::read(self, &asker, &bill, &request, deadline)).await?
+        } else {
+            timeout_at(deadline, bill.reserve_result(result_bytes)).await.map_err(|_| error::timed_out())?;
+            Past::default()
         };
         let needs = Needs::of_command(&command);
         let outcome = match &command.op {
@@ -103,17 +100,57 @@ impl Etcd {
                 self.key_barrier(is_local, deadline).await?;
                 let outcome = self.node.store().read_txn(txn);
                 self.let_in(&asker, || needs)?;
-                outcome.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?
+                let outcome = outcome.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?;
+                past.check(&request, txn, &outcome)?;
+                outcome
             }
-            _ => match self.write(&asker, self.node.with_address(command, bill.payer().address()), deadline).await? {
-                OutcomeResult::Txn(outcome) => outcome,
-                _ => return Err(unexpected()),
-            },
+            Some(Op::Txn(txn)) if !past.is_complete() => {
+                self.let_in(&asker, || needs)?;
+                Box::pin(self.write_around(&past, &asker, &bill, &request, txn, deadline)).await?
+            }
+            _ => self.write_txn(&asker, &bill, command, deadline).await?,
         };
-        let past = past.of_list_done(outcome.succeeded)?;
         let header = self.header(outcome.revision);
         let work = txn::pairs(&outcome) * PAIR_WORK;
-        bill.compute(work, move || txn::response(request, outcome, past, header)).await.map(Response::new)
+        bill.compute(work, move || txn::response(request, outcome, past.responses(), header)).await.map(Response::new)
+    }
+
+    async fn write_txn(
+        &self,
+        asker: &Asker,
+        bill: &Bill,
+        txn: command::Command,
+        deadline: Instant,
+    ) -> Result<TxnOutcome, Status> {
+        match self.write(asker, self.node.with_address(txn, bill.payer().address()), deadline).await? {
+            OutcomeResult::Txn(outcome) => Ok(outcome),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Runs a transaction that reads an unavailable revision in some branch. It first finds out which branches are
+    /// taken, and then writes on the condition that they still are.
+    async fn write_around(
+        &self,
+        past: &Past,
+        asker: &Asker,
+        bill: &Bill,
+        request: &TxnRequest,
+        txn: &Txn,
+        deadline: Instant,
+    ) -> Result<TxnOutcome, Status> {
+        while Instant::now() < deadline {
+            self.key_barrier(false, deadline).await?;
+            let taken = self.node.store().read_txn(&past::comparisons(txn));
+            let taken = taken.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?;
+            let guards = past.check(request, txn, &taken)?;
+            let guarded = guards.wrap(txn.clone()).ok_or_else(|| past.first_error())?;
+            let outcome = self.write_txn(asker, bill, command::of(Op::Txn(guarded)), deadline).await?;
+            if let Some(outcome) = guards.unwrap(outcome) {
+                return Ok(outcome);
+            }
+        }
+        Err(error::timed_out())
     }
 
     pub(in crate::rpc) async fn compact(

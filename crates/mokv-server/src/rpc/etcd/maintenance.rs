@@ -15,9 +15,10 @@ use tonic::{Code, Request, Response, Status};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Etcd, Release, error};
+use crate::node::diagnosis::observer;
 use crate::node::{Freshness, Readiness};
 use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
+use crate::rpc::call::caller::{address_of, asker_of};
 use crate::store::access::{Needs, ROOT};
 use crate::store::{KeyRange, Pair, View};
 
@@ -98,7 +99,9 @@ impl Maintenance for Etcd {
         }))
     }
 
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+        let client = address_of(request.extensions()).map_or_else(|| "a client".into(), |from| from.ip().to_string());
+        observer::note_etcd_snapshot(&self.node, &client);
         let reason = "etcd's snapshot format is not supported: use mokv snapshot save FILE";
         Err(error::error(Code::Unimplemented, reason))
     }
@@ -106,8 +109,11 @@ impl Maintenance for Etcd {
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
         let deadline = self.deadline(request.metadata());
         self.barrier(Freshness::LINEARIZABLE, deadline).await?;
-        let member = request.into_inner().target_id.to_string();
-        let moved = self.node.membership().transfer_leader(&member, deadline).await;
+        let (id, members) = (request.into_inner().target_id, self.node.membership().members());
+        if !members.iter().any(|member| member.node_id == id && member.role() == Role::Voter) {
+            return Err(error::refused("bad leader transferee"));
+        }
+        let moved = self.node.membership().transfer_leader(&id.to_string(), deadline).await;
         moved.map_err(|error| error::status(&error))?;
         Ok(Response::new(MoveLeaderResponse { header: self.present_header() }))
     }

@@ -10,6 +10,7 @@ mod kv;
 mod lease;
 mod lock;
 mod maintenance;
+mod past;
 mod queue;
 mod range;
 mod range_stream;
@@ -41,6 +42,9 @@ use crate::store::command::{self, Command, OutcomeResult};
 use crate::store::features::{ETCD, ETCD_3_7};
 use crate::store::{KeyRange, Record, Store};
 
+/// The newest release of etcd whose API mökv serves.
+pub const ETCD_VERSION: &str = "3.7.1";
+
 /// The etcd version that mökv reports. Clients use it to detect features, so every member of the cluster must support
 /// that version's API.
 pub(super) struct Release {
@@ -51,7 +55,7 @@ pub(super) struct Release {
 impl Release {
     pub(super) fn of(store: &Store) -> Self {
         match store.feature_level() >= ETCD_3_7 {
-            true => Self { server: "3.7.1", cluster: "3.7.0" },
+            true => Self { server: ETCD_VERSION, cluster: "3.7.0" },
             false => Self { server: "3.6.6", cluster: "3.6.0" },
         }
     }

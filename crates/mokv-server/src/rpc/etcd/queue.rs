@@ -121,7 +121,7 @@ impl Etcd {
                 biased;
                 refused = reading.ended() => return Err(refused),
                 () = is_gone => {}
-                () = at(deadline) => return Err(error::timed_out()),
+                () = at(deadline) => return Err(error::caller_gave_up()),
                 _ = stopping.wait_for(|stopping| *stopping) => return Err(error::stopping()),
             }
         }

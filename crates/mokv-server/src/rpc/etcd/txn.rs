@@ -14,23 +14,19 @@ use mokv_proto::internal::compare::{Operator, Target};
 use mokv_proto::internal::txn_op::Op as Meant;
 use mokv_proto::internal::txn_result::Result as Outcome;
 use mokv_proto::internal::{self, TxnOutcome, TxnResult};
-use tokio::task::yield_now;
-use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::commands::{delete, set};
-use super::range::{Survey, arrange, collect};
+use super::past::reads_of_past;
+use super::range::arrange;
 use super::walk::looked_at;
-use super::{Etcd, error, pair_of_outcome, range};
+use super::{error, pair_of_outcome, range};
 use crate::node::Limits;
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::held_view::HeldView;
-use crate::store::access::Asker;
 use crate::store::command::Op;
 
 /// Maximum nesting depth of transactions. Protobuf decoders allow only 100 levels of nested messages, and each
 /// transaction uses several levels.
-const DEPTH_MAX: usize = 16;
+pub(super) const DEPTH_MAX: usize = 16;
 
 /// Validates an etcd transaction and converts it to the state machine's format.
 pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::Txn, Status> {
@@ -180,109 +176,6 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Results of a transaction's reads at past revisions. These reads are served locally and do not go through the Raft
-/// log.
-#[derive(Default)]
-pub(super) struct Past {
-    /// The read results of both branches, in request order.
-    found: VecDeque<RangeResponse>,
-    /// The branch that tried to read an unavailable revision, if any, and the resulting error. `true` means the success
-    /// branch. The error is returned only if the transaction takes that branch.
-    missing: Option<(bool, Status)>,
-}
-
-impl Past {
-    pub(super) fn is_read_by(request: &TxnRequest) -> bool {
-        !reads_of_past(&request.success).is_empty() || !reads_of_past(&request.failure).is_empty()
-    }
-
-    /// Returns the memory that [`Past::read`] needs. A read of an unavailable revision needs none.
-    pub(super) async fn bytes(
-        etcd: &Etcd,
-        asker: &Asker,
-        bill: &Bill,
-        request: &TxnRequest,
-        deadline: Instant,
-    ) -> Result<usize, Status> {
-        let mut bytes = 0;
-        for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
-            let keys = range(&request.key, &request.range_end);
-            let view = match etcd.view(asker, bill, &keys, request.revision).await {
-                Err(unavailable) if unavailable.code() == Code::OutOfRange => continue,
-                view => view?,
-            };
-            let mut view = HeldView::new(etcd.node.clone(), view, None);
-            bytes += Survey::bytes_to_collect(&mut view, keys, request, deadline).await?;
-            // The caller will refuse the request, so there is no need to measure the rest.
-            if bytes > etcd.node.account().single_bytes_max() {
-                break;
-            }
-            yield_now().await;
-        }
-        Ok(bytes)
-    }
-
-    /// Performs the transaction's historical reads (those that specify a revision) before the transaction runs.
-    ///
-    /// If a requested revision is unavailable, the branch that reads it must fail without writing anything. That
-    /// branch's operations are therefore removed from `txn`.
-    pub(super) async fn read(
-        etcd: &Etcd,
-        asker: &Asker,
-        bill: &Bill,
-        request: &TxnRequest,
-        txn: &mut internal::Txn,
-        deadline: Instant,
-    ) -> Result<Self, Status> {
-        let (success, failure) = (reads_of_past(&request.success), reads_of_past(&request.failure));
-        let then = read_list(etcd, asker, bill, &success, deadline).await;
-        let otherwise = read_list(etcd, asker, bill, &failure, deadline).await;
-        let nothing = |reads: &[&RangeRequest]| vec![RangeResponse::default(); reads.len()];
-        let (then, otherwise, missing) = match (then, otherwise) {
-            (Ok(then), Ok(otherwise)) => (then, otherwise, None),
-            (Err(error), Ok(otherwise)) if error.code() == Code::OutOfRange => {
-                txn.then.clear();
-                (nothing(&success), otherwise, Some((true, error)))
-            }
-            (Ok(then), Err(error)) if error.code() == Code::OutOfRange => {
-                txn.otherwise.clear();
-                (then, nothing(&failure), Some((false, error)))
-            }
-            (Err(error), _) | (_, Err(error)) => return Err(error),
-        };
-        Ok(Self { found: then.into_iter().chain(otherwise).collect(), missing })
-    }
-
-    /// Returns the results of the transaction's historical reads. Fails if the executed branch requested an unavailable
-    /// revision.
-    pub(super) fn of_list_done(self, succeeded: bool) -> Result<VecDeque<RangeResponse>, Status> {
-        match self.missing {
-            Some((list, error)) if list == succeeded => Err(error),
-            _ => Ok(self.found),
-        }
-    }
-}
-
-async fn read_list(
-    etcd: &Etcd,
-    asker: &Asker,
-    bill: &Bill,
-    reads: &[&RangeRequest],
-    deadline: Instant,
-) -> Result<Vec<RangeResponse>, Status> {
-    let mut found = Vec::new();
-    for request in reads {
-        let keys = range(&request.key, &request.range_end);
-        let mut view = HeldView::new(etcd.node.clone(), etcd.view(asker, bill, &keys, request.revision).await?, None);
-        if Instant::now() >= deadline {
-            return Err(error::timed_out());
-        }
-        found.push(collect(bill, &mut view, keys, request, deadline).await?);
-        yield_now().await;
-    }
-    Ok(found)
-}
-
 /// Returns whether all operations are serializable reads, which this node can serve without contacting other nodes.
 pub(super) fn is_serializable(ops: &[RequestOp]) -> bool {
     ops.iter().all(|op| match &op.request {
@@ -290,15 +183,6 @@ pub(super) fn is_serializable(ops: &[RequestOp]) -> bool {
         Some(Asked::RequestTxn(txn)) => is_serializable(&txn.success) && is_serializable(&txn.failure),
         _ => false,
     })
-}
-
-fn reads_of_past(ops: &[RequestOp]) -> Vec<&RangeRequest> {
-    let reads = ops.iter().map(|op| match &op.request {
-        Some(Asked::RequestRange(range)) if range.revision > 0 => vec![range],
-        Some(Asked::RequestTxn(txn)) => [reads_of_past(&txn.success), reads_of_past(&txn.failure)].concat(),
-        _ => Vec::new(),
-    });
-    reads.flatten().collect()
 }
 
 /// Builds the etcd response for a transaction. Operations before the first write report the old revision, and all

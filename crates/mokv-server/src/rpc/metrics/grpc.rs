@@ -154,7 +154,7 @@ impl GrpcMetrics {
     pub(crate) fn write(&self, page: &mut Page) {
         if let Some(tls) = self.tls.get() {
             let help = "Expiry time of this node's TLS certificate, in seconds since the Unix epoch.";
-            page.gauge("mokv_tls_cert_expiry_timestamp_seconds", help, tls.server().certificate().not_after);
+            page.gauge("mokv_tls_cert_expiry_timestamp_seconds", help, tls.expires());
             let help = "Number of plaintext connections to the gRPC port.";
             page.gauge("mokv_tls_plain_connections", help, tls.plain_connections());
         }

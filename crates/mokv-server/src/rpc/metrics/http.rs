@@ -5,6 +5,7 @@
 //! | `/metrics` | every metric, in Prometheus' text format |
 //! | `/livez` | 200 while the process is up |
 //! | `/readyz` | 200 if the node is ready to serve requests, otherwise 503 with the reason |
+//! | `/health` | etcd's health check |
 //! | `/` | this list |
 //!
 //! HTTP/2 clients receive a gRPC error explaining that they connected to the wrong port.
@@ -22,9 +23,10 @@ use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mokv_tls::ServerTls;
+use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, join, split};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
@@ -66,6 +68,7 @@ mökv
 /metrics  every metric, in Prometheus' text format
 /livez    200 while the process is up
 /readyz   200 if the node is ready to serve requests, otherwise 503 with the reason
+/health   etcd's health check
 ";
 
 /// Handler for the metrics and health probe endpoints.
@@ -145,7 +148,7 @@ async fn answer_all(
     let io = join(Cursor::new(begun).chain(reader), writer);
     if begun == *HTTP2 {
         let answer = service_fn(move |request: Request<Incoming>| {
-            let page = || pages.answer(request.method(), request.uri().path()).map(tonic::body::Body::new);
+            let page = || pages.probe(request.method(), request.uri()).map(tonic::body::Body::new);
             let response = match *request.method() {
                 // This is a gRPC client that has the wrong port.
                 Method::POST => status::metrics_port().into_http(),
@@ -159,7 +162,7 @@ async fn answer_all(
         return;
     }
     let service = service_fn(move |request: Request<Incoming>| {
-        let response = pages.answer(request.method(), request.uri().path());
+        let response = pages.probe(request.method(), request.uri());
         async move { Ok::<_, Infallible>(response) }
     });
     let connection = http1::Builder::new()
@@ -201,6 +204,24 @@ impl Pages {
         Self(Kind::Starting(reason))
     }
 
+    /// Like [`Pages::answer`], but also serves `/health`, which has parameters.
+    pub(in crate::rpc) fn probe(&self, method: &Method, uri: &Uri) -> Response<Full<Bytes>> {
+        let problem = match (method, uri.path(), &self.0) {
+            // HAProxy checks with this method by default, and etcd always answers it with 200.
+            (&Method::OPTIONS, "/health", _) => return page(StatusCode::OK, ""),
+            (&Method::GET | &Method::HEAD, "/health", Kind::Starting(reason)) => Some(reason.clone()),
+            (&Method::GET | &Method::HEAD, "/health", Kind::Started(node)) => {
+                node.sickness(uri.query().unwrap_or_default())
+            }
+            (_, path, _) => return self.answer(method, path),
+        };
+        let status = if problem.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let health = json!({ "health": problem.is_none().to_string(), "reason": problem.unwrap_or_default() });
+        let mut response = page(status, health.to_string());
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response
+    }
+
     pub(in crate::rpc) fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if !matches!(*method, Method::GET | Method::HEAD) {
             let mut refusal = page(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
@@ -221,6 +242,18 @@ impl Pages {
 }
 
 impl Started {
+    /// Returns why `/health` fails, if it does. As in etcd, `serializable=true` asks only whether this node is up, and
+    /// `exclude=NOSPACE` overlooks that it is out of space.
+    fn sickness(&self, query: &str) -> Option<String> {
+        let has = |parameter| query.split('&').any(|part| part.eq_ignore_ascii_case(parameter));
+        match &*self.node.readiness().borrow() {
+            Readiness::NotReady(reason) | Readiness::NoLeader(reason) if !has("serializable=true") => {
+                Some(reason.clone())
+            }
+            _ => self.node.no_space().filter(|_| !has("exclude=NOSPACE")).map(|_| "ALARM NOSPACE".into()),
+        }
+    }
+
     fn readiness(&self) -> Response<Full<Bytes>> {
         match &*self.node.readiness().borrow() {
             // Report ready even if the node is out of space. Otherwise Kubernetes would stop routing requests to it,
@@ -237,7 +270,11 @@ impl Started {
     }
 
     fn metrics(&self) -> Response<Full<Bytes>> {
-        let text = metrics::page(&self.node.status(), &self.node.membership().members(), &self.grpc, self.began);
+        let (status, members) = (self.node.status(), self.node.membership().members());
+        let mut text = metrics::page(&status, &members, &self.grpc, self.began);
+        if self.node.options().has_etcd_metrics {
+            text += &super::etcd::page(&status, &members);
+        }
         let mut response = page(StatusCode::OK, text);
         response.headers_mut().insert(CONTENT_TYPE, METRICS);
         response

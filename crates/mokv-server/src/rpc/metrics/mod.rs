@@ -6,6 +6,7 @@
 //! Names follow the pattern `mokv_<subsystem>_<name>_<unit>`, with seconds and bytes as units. Labels must have low
 //! cardinality, so never use a key as a label value. The prefixes with limits are few, and chosen by the operator.
 
+mod etcd;
 pub mod grpc;
 pub mod http;
 mod text;
@@ -67,11 +68,8 @@ fn write_build(page: &mut Page) {
 fn write_raft(page: &mut Page, status: &NodeStatus) {
     let ready = status.readiness == Readiness::Ready;
     page.gauge("mokv_ready", "1 if the node has a leader and has caught up, otherwise 0.", u8::from(ready));
-    // Check readiness as well as `leader_id`, because a follower keeps a dead leader's ID until a new leader is
-    // elected.
-    let has_leader = status.leader_id.is_some() && !matches!(status.readiness, Readiness::NoLeader(_));
     let help = "1 if the node has a recently confirmed leader. If all nodes report 0, the cluster has no quorum.";
-    page.gauge("mokv_raft_has_leader", help, u8::from(has_leader));
+    page.gauge("mokv_raft_has_leader", help, u8::from(status.has_leader()));
     page.gauge("mokv_raft_is_leader", "1 if this node is the leader, otherwise 0.", u8::from(status.is_leader()));
     page.counter(
         "mokv_raft_leader_changes_total",

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
-use mokv_tls::{Accepted, Accepting, Identity, ServerTls};
+use mokv_tls::{Accepted, Accepting, Hello, Identity, ServerTls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
@@ -23,6 +23,8 @@ const HANDSHAKE: u8 = 0x16;
 #[derive(Debug, Clone)]
 pub struct Tls {
     server: Arc<ServerTls>,
+    /// The certificates for calls between nodes, if clients get other ones.
+    of_nodes: Option<Arc<ServerTls>>,
     /// Whether plaintext connections are accepted in addition to TLS connections.
     takes_plain: bool,
     plain: Arc<AtomicUsize>,
@@ -32,7 +34,23 @@ impl Tls {
     /// Creates a configuration from the server's certificates. If `takes_plain` is true, plaintext connections are also
     /// accepted.
     pub fn new(server: Arc<ServerTls>, takes_plain: bool) -> Self {
-        Self { server, takes_plain, plain: Arc::default() }
+        Self { server, of_nodes: None, takes_plain, plain: Arc::default() }
+    }
+
+    /// Uses separate certificates for calls between nodes, if `of_nodes` is set.
+    #[must_use]
+    pub fn with_nodes(self, of_nodes: Option<Arc<ServerTls>>) -> Self {
+        Self { of_nodes, ..self }
+    }
+
+    /// Returns the certificates for calls between nodes.
+    pub fn of_nodes(&self) -> Arc<ServerTls> {
+        self.of_nodes.as_ref().unwrap_or(&self.server).clone()
+    }
+
+    /// Returns the Unix time in seconds at which the first of this node's certificates expires.
+    pub fn expires(&self) -> u64 {
+        self.server.certificate().not_after.min(self.of_nodes().certificate().not_after)
     }
 
     /// Returns the number of open plaintext connections.
@@ -83,7 +101,9 @@ enum State<I> {
     Bare(I),
     /// Waiting for the client's first byte.
     Silent(I, Tls, ConnectionInfo),
-    Handshake(Box<Accepting<Begun<I>>>, Tls, ConnectionInfo),
+    /// Waiting to learn whether the caller is a client or a node.
+    Hello(Box<Hello<Begun<I>>>, Tls, ConnectionInfo),
+    Handshake(Box<Accepting<Begun<I>>>, Arc<ServerTls>, ConnectionInfo),
     Plain {
         begun: Begun<I>,
         _counted: PlainConnection,
@@ -95,7 +115,9 @@ enum State<I> {
 /// An established TLS connection.
 struct Secure<I> {
     stream: Accepted<Begun<I>>,
-    tls: Tls,
+    server: Arc<ServerTls>,
+    /// Whether the client's certificate was refused at the handshake.
+    is_anonymous: bool,
     /// Number of times the server had reloaded its certificates when it last verified this client. If the count
     /// changes, the client's certificate is verified again.
     reloads: u64,
@@ -103,16 +125,16 @@ struct Secure<I> {
 
 impl<I> Secure<I> {
     /// Returns `true` if the client's certificate is no longer accepted, for example because it was revoked or its CA
-    /// was removed.
+    /// was removed. Also returns `true` if it was refused before, so that the client connects again and gets a new check.
     ///
     /// The check runs only after the server reloads its certificates, so expiry alone does not close a connection.
     fn is_refused_now(&mut self) -> bool {
-        let reloads = self.tls.server.reloads();
-        if std::mem::replace(&mut self.reloads, reloads) == reloads || !self.tls.server.has_certificate(&self.stream) {
+        let reloads = self.server.reloads();
+        if std::mem::replace(&mut self.reloads, reloads) == reloads || !self.server.has_certificate(&self.stream) {
             return false;
         }
         let now = UnixTime::since_unix_epoch(WallClock::System.now());
-        matches!(self.tls.server.identify(&self.stream, now), Identity::Anonymous(_))
+        self.is_anonymous || matches!(self.server.identify(&self.stream, now), Identity::Anonymous(_))
     }
 }
 
@@ -142,7 +164,10 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                     };
                     let begun = Begun { first, io };
                     self.state = match first {
-                        Some(HANDSHAKE) => State::Handshake(Box::new(tls.server.accept(begun)), tls, info),
+                        Some(HANDSHAKE) if tls.of_nodes.is_some() => {
+                            State::Hello(Box::new(Hello::new(begun)), tls, info)
+                        }
+                        Some(HANDSHAKE) => State::Handshake(Box::new(tls.server.accept(begun)), tls.server, info),
                         _ => {
                             if !tls.takes_plain {
                                 info.identify(Speaker::Plain);
@@ -151,12 +176,18 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                         }
                     };
                 }
-                State::Handshake(handshake, tls, info) => {
+                State::Hello(hello, tls, info) => {
+                    let (handshake, server) = ready!(hello.poll_accept(cx, &tls.server, &tls.of_nodes()))?;
+                    self.state = State::Handshake(Box::new(handshake), server, info.clone());
+                }
+                State::Handshake(handshake, server, info) => {
                     let stream = ready!(Pin::new(&mut **handshake).poll(cx))?;
-                    let now = UnixTime::since_unix_epoch(WallClock::System.now());
-                    info.identify(Speaker::Secure(tls.server.identify(&stream, now)));
+                    let reloads = server.reloads();
+                    let identity = server.identify(&stream, UnixTime::since_unix_epoch(WallClock::System.now()));
+                    let is_anonymous = matches!(identity, Identity::Anonymous(_));
+                    info.identify(Speaker::Secure(identity));
                     self.state =
-                        State::Secure(Box::new(Secure { stream, tls: tls.clone(), reloads: tls.server.reloads() }));
+                        State::Secure(Box::new(Secure { stream, server: server.clone(), is_anonymous, reloads }));
                 }
             }
         }
@@ -176,7 +207,7 @@ macro_rules! delegate {
                 let $io = &mut secure.stream;
                 $call
             }
-            State::Silent(..) | State::Handshake(..) | State::Ended => {
+            State::Silent(..) | State::Hello(..) | State::Handshake(..) | State::Ended => {
                 Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
             }
         }
@@ -219,7 +250,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Transport<I> {
             State::Bare(io) | State::Silent(io, ..) => io.is_write_vectored(),
             State::Plain { begun, .. } => begun.io.is_write_vectored(),
             // TLS always supports vectored writes, because it copies the data to encrypt it.
-            State::Handshake(..) | State::Secure(_) | State::Ended => true,
+            State::Hello(..) | State::Handshake(..) | State::Secure(_) | State::Ended => true,
         }
     }
 
@@ -231,7 +262,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Transport<I> {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
             State::Silent(io, ..) => Pin::new(io).poll_shutdown(cx),
-            State::Handshake(..) | State::Ended => Poll::Ready(Ok(())),
+            State::Hello(..) | State::Handshake(..) | State::Ended => Poll::Ready(Ok(())),
             _ => delegate!(self, io => Pin::new(io).poll_shutdown(cx)),
         }
     }

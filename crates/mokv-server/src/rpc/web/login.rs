@@ -16,7 +16,7 @@ use tonic::codegen::http::{Method, Response};
 use super::caller::{Caller, bearer, check_is_json};
 use super::problem::Problem;
 use super::{HttpService, Web, json, not_allowed, respond};
-use crate::node::Node;
+use crate::node::{Node, PlainClients};
 use crate::rpc::call::http::Content;
 
 /// Time to cache a successful password check. Without the cache, every request would spend tens of milliseconds hashing
@@ -112,10 +112,12 @@ pub(super) fn log_out(web: &Web) -> Response<Body> {
     response
 }
 
-/// Sets the session cookie. It is hidden from scripts and is sent only with same-site requests over TLS.
+/// Sets the session cookie. It is hidden from scripts and is sent only with same-site requests. It needs TLS
+/// unless all clients may connect without.
 fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u64) {
     let name = cookie_name(&web.node);
-    let cookie = format!("{name}={token}; Path=/; Max-Age={seconds}; HttpOnly; Secure; SameSite=Strict");
+    let secure = if web.node.options().clients.plain == PlainClients::All { "" } else { "Secure; " };
+    let cookie = format!("{name}={token}; Path=/; Max-Age={seconds}; HttpOnly; {secure}SameSite=Strict");
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         response.headers_mut().insert(SET_COOKIE, cookie);
     }

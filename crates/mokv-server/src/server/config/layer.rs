@@ -72,11 +72,15 @@ pub(super) struct Value {
 impl Layer {
     /// Stores a setting's value, along with its location (`place`) for error messages. Empty values are ignored, except
     /// for the settings in `NEVER_EMPTY`.
-    fn insert(&mut self, setting: &'static Setting, text: String, place: String) {
+    pub(super) fn insert(&mut self, setting: &'static Setting, text: String, place: String) {
         let text = if text.trim().is_empty() { String::new() } else { text };
         if !text.is_empty() || NEVER_EMPTY.contains(&setting.name) {
             self.values.insert(setting.name, Value { text, place });
         }
+    }
+
+    pub(super) fn warn(&mut self, warning: String) {
+        self.warnings.push(warning);
     }
 
     /// Returns warnings about configuration problems that do not prevent startup.
@@ -194,14 +198,14 @@ impl Layer {
 }
 
 /// Returns true if the variable looks like one that Kubernetes injects for a Service (`enableServiceLinks`).
-fn is_service_link(name: &str, text: &str) -> bool {
+pub(super) fn is_service_link(name: &str, text: &str) -> bool {
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| text.starts_with(scheme));
     let of_one_port =
         name.rsplit_once("_PORT_").is_some_and(|(_, port)| port.starts_with(|c: char| c.is_ascii_digit()));
     is_url || of_one_port || name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT")
 }
 
-fn unknown(kind: &'static str, name: &str, place: &str, known: impl Iterator<Item = String>) -> ConfigError {
+pub(super) fn unknown(kind: &'static str, name: &str, place: &str, known: impl Iterator<Item = String>) -> ConfigError {
     // Ignore the common `MOKV_` prefix, which would make all variable names look similar.
     let own_part = |name: &str| name.trim_start_matches("MOKV_").to_owned();
     let near = known.map(|known| (strsim::jaro_winkler(&own_part(name), &own_part(&known)), known));

@@ -5,24 +5,28 @@
 //! setting, where it was set and what is expected. This module does no I/O. The binary reads the sources and passes
 //! them in.
 
+mod etcd;
 mod layer;
 pub(super) mod memory;
+mod security;
 mod settings;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use etcd::EtcdFlags;
 pub use layer::Layer;
 pub use memory::MemoryPlan;
+pub use security::{PeerTlsConfig, TlsConfig};
 pub use settings::{SETTINGS, Setting};
 
-use mokv_tls::{Files, ServerTlsOptions};
 use tonic::codegen::http::Uri;
 
+use self::security::Security;
 use crate::backup::{BackupOptions, place};
 use crate::cluster::bootstrap::core::Mode;
-use crate::node::Limits;
+use crate::node::{ClientPolicy, Limits};
 pub use crate::types::units::EncryptKey;
 use crate::types::units::{self, HostPort, parse_bool};
 pub use crate::types::units::{parse_duration, parse_size};
@@ -82,6 +86,10 @@ pub struct Config {
     pub rpc_port: u16,
     /// Port that serves metrics and health probes.
     pub metrics_port: u16,
+    /// Addresses to listen on for gRPC, as `host:port`.
+    pub rpc_listen: Vec<String>,
+    /// Addresses to listen on for metrics and health probes, as `host:port`.
+    pub metrics_listen: Vec<String>,
     /// The gRPC address advertised to other nodes, as `host:port`.
     pub advertise_addr: String,
     /// The gossip address advertised to other nodes, as `host:port`.
@@ -108,6 +116,16 @@ pub struct Config {
     pub encrypt_key: Option<KeySource>,
     /// TLS settings, or `None` if TLS is disabled.
     pub tls: Option<TlsConfig>,
+    /// TLS settings for calls between nodes, or `None` if `tls` applies to them.
+    pub peer_tls: Option<PeerTlsConfig>,
+    /// What the node asks of its clients' connections.
+    pub clients: ClientPolicy,
+    /// Whether the node refuses to have peers.
+    pub standalone: bool,
+    /// Whether metrics are exported under etcd's names, too.
+    pub etcd_metrics: bool,
+    /// Whether the etcd API uses gossip addresses as peer URLs.
+    pub etcd_peer_urls: bool,
     /// Whether the metrics port uses TLS.
     pub metrics_tls: bool,
     /// Whether a new cluster starts with permissions enabled.
@@ -169,18 +187,6 @@ pub struct Config {
     pub ui: bool,
     /// Configuration warnings to emit once logging has been initialized.
     pub warnings: Vec<String>,
-}
-
-/// The TLS settings of a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsConfig {
-    /// Paths of the certificate and key files.
-    pub files: Files,
-    /// Whether the server accepts plaintext connections as well as TLS (`tls-mode: prefer`). Plaintext clients are
-    /// served as if TLS were disabled.
-    pub takes_plain: bool,
-    /// Options for verifying the certificates of other nodes.
-    pub options: ServerTlsOptions,
 }
 
 /// Source of the gossip encryption key.
@@ -303,17 +309,29 @@ impl Config {
                  run out of memory while installing a snapshot. Unset memory-quota to use a safe default"
             ));
         }
-        let tls = tls(&settings)?;
+        let security = Security::read(&settings)?;
+        warnings.extend(security.warning());
+        let bind_host = if bind.host.is_empty() { "0.0.0.0".into() } else { bind.host };
+        let at_bind_host = |port| vec![HostPort { host: bind_host.clone(), port }.to_string()];
+        let metrics_port = settings.required("metrics-port", units::parse_port)?;
+        let metrics_listen = |text: &str| if text == "none" { Ok(Vec::new()) } else { listen_addrs(text) };
+        let advertise_gossip = settings.optional("advertise-gossip-addr", advertise_gossip_addr)?;
         let config = Self {
             data_dir: data_dir(&settings, host, &node_name)?,
-            advertise_gossip_addr: HostPort { host: advertise.host.clone(), port: bind.port }.to_string(),
+            advertise_gossip_addr: advertise_gossip
+                .unwrap_or(HostPort { host: advertise.host.clone(), port: bind.port })
+                .to_string(),
             advertise_addr: advertise.to_string(),
             node_name,
             has_default_name,
-            bind_host: if bind.host.is_empty() { "0.0.0.0".into() } else { bind.host },
+            rpc_listen: settings.optional("rpc-listen", listen_addrs)?.unwrap_or_else(|| at_bind_host(rpc_port)),
+            metrics_listen: settings
+                .optional("metrics-listen", metrics_listen)?
+                .unwrap_or_else(|| at_bind_host(metrics_port)),
+            bind_host,
             gossip_port: bind.port,
             rpc_port,
-            metrics_port: settings.required("metrics-port", units::parse_port)?,
+            metrics_port,
             retry_join: settings.optional("retry-join", layer::parse_addresses)?.unwrap_or_default(),
             mode,
             rejoin_after_leave: settings.required("rejoin-after-leave", parse_bool)?,
@@ -325,11 +343,16 @@ impl Config {
             failed_grace: Some(settings.duration_up_to(FAILED_GRACE_MAX, "remove-failed-after", Duration::ZERO)?)
                 .filter(|grace| !grace.is_zero()),
             encrypt_key: encrypt_key(&settings)?,
-            auth: auth(&settings, tls.as_ref())?,
-            metrics_tls: metrics_tls(&settings, tls.is_some())?,
+            auth: security.auth,
+            metrics_tls: security.metrics_tls,
             audit_log: settings.optional("audit-log", |text| Ok(PathBuf::from(text)))?,
             audit_writes: settings.required("audit-writes", parse_bool)?,
-            tls,
+            tls: security.tls,
+            peer_tls: security.peer_tls,
+            clients: security.clients,
+            standalone: security.standalone,
+            etcd_metrics: settings.required("etcd-metrics", parse_bool)?,
+            etcd_peer_urls: settings.required("etcd-peer-urls", parse_bool)?,
             log_level: settings.required("log-level", |text| Ok(text.to_owned()))?,
             memory,
             memory_budget,
@@ -388,6 +411,9 @@ impl Config {
             "data-dir" => self.data_dir.display().to_string(),
             "node-name" => self.node_name.clone(),
             "advertise-addr" => self.advertise_addr.clone(),
+            "advertise-gossip-addr" => self.advertise_gossip_addr.clone(),
+            "rpc-listen" => self.rpc_listen.join(","),
+            "metrics-listen" => self.metrics_listen.join(","),
             "memory-budget" => self.memory_budget.map_or_else(String::new, |bytes| bytes.to_string()),
             "memory-quota" => self.memory.quota.unwrap_or(0).to_string(),
             "history-size" => self.memory.history.to_string(),
@@ -417,10 +443,16 @@ impl Config {
         if let Err(reason) = parse_node_name(&self.node_name) {
             return Err(settings.invalid("node-name", reason));
         }
-        if self.rpc_port == self.gossip_port {
+        if self.standalone && (!self.retry_join.is_empty() || matches!(self.mode, Mode::Expect(_))) {
+            let reason = "this node accepts no peers, because it is standalone or has no certificates for them. A \
+                          cluster needs TLS between its nodes: set tls-dir or the tls-peer- settings";
+            let setting = if self.retry_join.is_empty() { "bootstrap-expect" } else { "retry-join" };
+            return Err(settings.invalid(setting, reason.into()));
+        }
+        if settings.get("rpc-listen").is_none() && self.rpc_port == self.gossip_port {
             return Err(settings.invalid("rpc-port", format!("port {} is already used by bind-addr", self.rpc_port)));
         }
-        if [self.rpc_port, self.gossip_port].contains(&self.metrics_port) {
+        if settings.get("metrics-listen").is_none() && [self.rpc_port, self.gossip_port].contains(&self.metrics_port) {
             let reason = format!("port {} is already used by bind-addr or rpc-port", self.metrics_port);
             return Err(settings.invalid("metrics-port", reason));
         }
@@ -556,58 +588,22 @@ fn encrypt_key(settings: &Layers<'_>) -> Result<Option<KeySource>, ConfigError> 
     }
 }
 
-fn auth(settings: &Layers<'_>, tls: Option<&TlsConfig>) -> Result<bool, ConfigError> {
-    let auth = settings.required("auth", parse_bool)?;
-    match auth && tls.is_none_or(|tls| tls.takes_plain) {
-        true => Err(settings.invalid(
-            "auth",
-            "permissions need TLS for all connections: set tls-dir, and set tls-mode to require".into(),
-        )),
-        false => Ok(auth),
-    }
+/// Parses a list of listen addresses. An empty host means all interfaces.
+fn listen_addrs(text: &str) -> Result<Vec<String>, String> {
+    let parse = |item: &str| {
+        let HostPort { host, port } = item.parse()?;
+        Ok(HostPort { host: if host.is_empty() { "0.0.0.0".into() } else { host }, port }.to_string())
+    };
+    let addresses = layer::split_list(text).map(parse).collect::<Result<Vec<_>, String>>()?;
+    if addresses.is_empty() { Err("expected at least one HOST:PORT address".into()) } else { Ok(addresses) }
 }
 
-fn metrics_tls(settings: &Layers<'_>, has_tls: bool) -> Result<bool, ConfigError> {
-    let metrics_tls = settings.required("metrics-tls", parse_bool)?;
-    match metrics_tls && !has_tls {
-        true => Err(settings.invalid("metrics-tls", "no TLS certificates are configured: set tls-dir".into())),
-        false => Ok(metrics_tls),
+fn advertise_gossip_addr(text: &str) -> Result<HostPort, String> {
+    let address: HostPort = text.parse()?;
+    match is_wildcard(&address.host) {
+        true => Err(format!("{text:?} is a wildcard address: use an address that other nodes can connect to")),
+        false => Ok(address),
     }
-}
-
-fn tls(settings: &Layers<'_>) -> Result<Option<TlsConfig>, ConfigError> {
-    let path = |name| settings.optional(name, |text| Ok(PathBuf::from(text)));
-    let files = Files {
-        dir: path("tls-dir")?,
-        cert: path("tls-cert-file")?,
-        key: path("tls-key-file")?,
-        ca: path("tls-ca-file")?,
-        crl: path("tls-crl-file")?,
-    };
-    let takes_plain = settings.required("tls-mode", |mode| match mode {
-        "require" => Ok(false),
-        "prefer" => Ok(true),
-        _ => Err(format!("{mode:?} is not a valid TLS mode: expected require or prefer")),
-    })?;
-    let options = ServerTlsOptions {
-        node_name: settings.required("tls-node-name", |text| {
-            let is_host = |c: char| c.is_ascii_alphanumeric() || "-.".contains(c);
-            if text.chars().all(is_host) {
-                Ok(text.to_owned())
-            } else {
-                Err(format!("{text:?} is not a valid hostname"))
-            }
-        })?,
-        expiry_grace: settings.required("tls-expiry-grace", units::parse_duration)?,
-    };
-    for (name, given) in [("tls-cert-file", &files.cert), ("tls-key-file", &files.key), ("tls-ca-file", &files.ca)] {
-        if files.dir.is_none() && given.is_none() && !files.is_empty() {
-            return Err(
-                settings.invalid(name, "this file is required for TLS: set its path, or set tls-dir".to_owned())
-            );
-        }
-    }
-    Ok(Some(TlsConfig { takes_plain, options, files }).filter(|tls| !tls.files.is_empty()))
 }
 
 fn advertise_addr(settings: &Layers<'_>, bind: &HostPort, rpc_port: u16) -> Result<HostPort, ConfigError> {

@@ -101,11 +101,31 @@ pub const SETTINGS: &[Setting] = &[
     value("rpc-port", "PORT", Some("8400"), "Port for gRPC, used by clients and other nodes"),
     value("metrics-port", "PORT", Some("4000"), "Port for /metrics, /livez and /readyz"),
     value(
+        "rpc-listen",
+        "HOST:PORT,...",
+        None,
+        "Addresses to listen on for gRPC [default: the host from bind-addr, with rpc-port]",
+    )
+    .list(),
+    value(
+        "metrics-listen",
+        "HOST:PORT,...",
+        None,
+        "Addresses to listen on for metrics and probes, or `none` [default: the host from bind-addr, with metrics-port]",
+    )
+    .list(),
+    value(
         "advertise-addr",
         "HOST[:PORT]",
         None,
         "Address to advertise to other nodes. The host applies to gRPC and gossip, and the port only to gRPC. \
          Required if bind-addr is a wildcard such as 0.0.0.0 [default: the host from bind-addr, with rpc-port]",
+    ),
+    value(
+        "advertise-gossip-addr",
+        "HOST:PORT",
+        None,
+        "Gossip address to advertise to other nodes [default: the host from advertise-addr, with the port from bind-addr]",
     ),
     value(
         "retry-join",
@@ -226,6 +246,46 @@ pub const SETTINGS: &[Setting] = &[
         "DNS name that marks a certificate as a node certificate. If several clusters share a CA, use a different \
          name for each",
     ),
+    value(
+        "tls-client-cert",
+        "MODE",
+        Some("or-password"),
+        "`or-password` serves TLS clients that have a certificate or log in. `require` demands a certificate even with \
+         a password. `optional` also serves clients with neither while permissions are off, and needs no CA",
+    ),
+    value(
+        "tls-client-cert-user",
+        "BOOL",
+        Some("true"),
+        "Treat a client as the user that its certificate names. With false, the certificate only lets it connect",
+    )
+    .switch(),
+    value(
+        "tls-peer-hosts",
+        "HOST,...",
+        None,
+        "Recognize a node by a certificate from the peer CA that is valid for one of these hosts or for a member's \
+         host, instead of by tls-node-name",
+    )
+    .list(),
+    value("tls-peer-cert-file", "FILE", None, "Path to a separate certificate for calls between nodes").path(),
+    value("tls-peer-key-file", "FILE", None, "Path to the private key of tls-peer-cert-file").path(),
+    value("tls-peer-ca-file", "FILE", None, "Path to the CA certificates that tls-peer-cert-file chains to").path(),
+    value("tls-peer-crl-file", "FILE", None, "Path to the revocation lists of tls-peer-ca-file").path(),
+    value(
+        "plain-clients",
+        "WHICH",
+        Some("none"),
+        "Serve `all` clients, or `loopback` clients, without TLS, and accept their passwords unencrypted. They can \
+         never act as nodes: a cluster still needs TLS between its nodes, and a node without TLS accepts no peers",
+    ),
+    value(
+        "standalone",
+        "BOOL",
+        Some("false"),
+        "Never accept peers, so that any server certificate will do. Needs TLS or plain-clients",
+    )
+    .switch(),
     value(
         "metrics-tls",
         "BOOL",
@@ -408,6 +468,21 @@ pub const SETTINGS: &[Setting] = &[
          of that size",
     ),
     value("max-txn-ops", "NUMBER", Some("128"), "Maximum number of operations in a transaction"),
+    value(
+        "etcd-metrics",
+        "BOOL",
+        Some("false"),
+        "Also export the metrics that etcd's alerts read. Like etcd, serve /metrics on rpc-port without a login",
+    )
+    .switch(),
+    value(
+        "etcd-peer-urls",
+        "BOOL",
+        Some("false"),
+        "Use gossip addresses as the peer URLs in etcd's member calls, and warn if a firewall lets only etcd's \
+         traffic through",
+    )
+    .switch(),
     value("ui", "BOOL", Some("true"), "Serve the web console at /ui/ on rpc-port").switch(),
     value(
         "http-origins",

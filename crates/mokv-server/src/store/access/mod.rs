@@ -32,7 +32,7 @@ pub const AUDIT: &str = "mokv::audit";
 /// The identity of the caller that made a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Asker {
-    /// An unauthenticated caller on a plaintext (non-TLS) connection.
+    /// A caller that is let in without identifying itself, as on a node without TLS.
     #[default]
     Plain,
     /// A caller with a node certificate. It gets full access, because anyone who holds a node's credentials can also

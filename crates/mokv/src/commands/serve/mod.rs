@@ -70,7 +70,7 @@ pub(crate) struct NodeArgs {
 /// The headings of `mokv serve --help`, each with the beginnings of the names of its settings.
 const GROUPS: [(&str, &[&str]); 8] = [
     ("This node", &["data-dir", "node-name", "log-level", "shutdown-"]),
-    ("Network", &["bind-addr", "advertise-addr", "rpc-port", "metrics-port", "ui", "http-origins"]),
+    ("Network", &["bind-addr", "advertise-", "rpc-", "metrics-port", "metrics-listen", "ui", "http-origins", "etcd-"]),
     (
         "Forming a cluster",
         &[
@@ -85,7 +85,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "remove-failed-",
         ],
     ),
-    ("Security", &["tls-", "metrics-tls", "encrypt-key", "auth", "audit-"]),
+    ("Security", &["tls-", "plain-clients", "standalone", "metrics-tls", "encrypt-key", "auth", "audit-"]),
     ("Backup", &["backup-", "restore-"]),
     ("Memory and disk", &["memory-", "history-size", "snapshot-threshold", "log-segment-size"]),
     ("Limits of requests", &["max-", "request-timeout"]),
@@ -147,48 +147,53 @@ impl ServeArgs {
         let is_repeatable =
             self.node.config_file.as_ref().is_none_or(|file| file.as_os_str().is_empty() || file.is_file());
         let (config, _) = self.node.load()?;
-        let fitted = if is_repeatable { allocator::fit_to(config.memory_budget) } else { Ok(()) };
-        let audit_log = config.audit_log.as_deref().map(AuditLog::open).transpose()?;
-        let logs = logging::start(&config.log_level, audit_log)?;
-        if let Err(error) = fitted {
-            tracing::warn!(target: LOG_TARGET, %error, "large requests may exceed memory-budget: set MIMALLOC_PURGE_DELAY=0 to prevent that");
-        }
-        let telemetry = telemetry::start(&config.node_name);
-        // Install the signal handlers before starting the server, so that no signal is missed.
-        let mut signals = Signals::of(&stopping())?;
-        tokio::spawn(ignore_signals(Signals::of(&[Signal::USR1, Signal::USR2])?));
-        if process::id() == 1 {
-            tokio::spawn(reap_orphans(Signals::of(&[Signal::CHILD])?));
-        }
-        let mut parent = self.exit_with_stdin.then(end_of_stdin);
-        let last = logs.clone();
-        let stop = async move {
-            tokio::select! {
-                biased;
-                _ = signals.next() => {}
-                () = gone(&mut parent) => tracing::info!(target: LOG_TARGET, "the parent process closed standard input, shutting down"),
-            }
-            tokio::spawn(async move {
-                signals.next().await;
-                tracing::warn!(target: LOG_TARGET, "received a second signal, stopping immediately");
-                last.end();
-                process::exit(1);
-            });
-        };
-        let ended = server::run(config, stop).await.map_err(|error| {
-            // The error may contain untrusted text from other nodes, so it is escaped before being logged.
-            let reason = error.to_string();
-            let failure = match error.is_final() {
-                // Exit with code 2 on a permanent error, so that supervisors such as systemd do not restart the node.
-                true => Failure::usage(escaped(&reason)),
-                false => Failure::error(escaped(&reason)),
-            };
-            failure.report_to(&mut logs.node.clone())
-        });
-        drop(telemetry);
-        logs.end();
-        ended
+        serve(config, is_repeatable, self.exit_with_stdin).await
     }
+}
+
+/// Runs a node until a signal stops it. `is_repeatable` tells whether a new process could read the same configuration.
+pub(super) async fn serve(config: Config, is_repeatable: bool, exit_with_stdin: bool) -> Result<(), Failure> {
+    let fitted = if is_repeatable { allocator::fit_to(config.memory_budget) } else { Ok(()) };
+    let audit_log = config.audit_log.as_deref().map(AuditLog::open).transpose()?;
+    let logs = logging::start(&config.log_level, audit_log)?;
+    if let Err(error) = fitted {
+        tracing::warn!(target: LOG_TARGET, %error, "large requests may exceed memory-budget: set MIMALLOC_PURGE_DELAY=0 to prevent that");
+    }
+    let telemetry = telemetry::start(&config.node_name);
+    // Install the signal handlers before starting the server, so that no signal is missed.
+    let mut signals = Signals::of(&stopping())?;
+    tokio::spawn(ignore_signals(Signals::of(&[Signal::USR1, Signal::USR2])?));
+    if process::id() == 1 {
+        tokio::spawn(reap_orphans(Signals::of(&[Signal::CHILD])?));
+    }
+    let mut parent = exit_with_stdin.then(end_of_stdin);
+    let last = logs.clone();
+    let stop = async move {
+        tokio::select! {
+            biased;
+            _ = signals.next() => {}
+            () = gone(&mut parent) => tracing::info!(target: LOG_TARGET, "the parent process closed standard input, shutting down"),
+        }
+        tokio::spawn(async move {
+            signals.next().await;
+            tracing::warn!(target: LOG_TARGET, "received a second signal, stopping immediately");
+            last.end();
+            process::exit(1);
+        });
+    };
+    let ended = server::run(config, stop).await.map_err(|error| {
+        // The error may contain untrusted text from other nodes, so it is escaped before being logged.
+        let reason = error.to_string();
+        let failure = match error.is_final() {
+            // Exit with code 2 on a permanent error, so that supervisors such as systemd do not restart the node.
+            true => Failure::usage(escaped(&reason)),
+            false => Failure::error(escaped(&reason)),
+        };
+        failure.report_to(&mut logs.node.clone())
+    });
+    drop(telemetry);
+    logs.end();
+    ended
 }
 
 impl NodeArgs {
@@ -206,22 +211,31 @@ fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure>
     let (home, here) = (host().home, Path::new(""));
     let with_paths = |layer: Layer, base: &Path| layer.with_paths(base, home.as_deref(), find);
     let mut layers = vec![with_paths(Layer::from_flags(flags.0), here)];
-    let text = |value: std::ffi::OsString| value.to_string_lossy().into_owned();
-    let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));
-    layers.push(with_paths(Layer::from_env(variables).map_err(Failure::usage)?, here));
+    layers.push(with_paths(Layer::from_env(variables()).map_err(Failure::usage)?, here));
     // Treat an empty `MOKV_CONFIG_FILE` as unset, like all other environment variables.
     if let Some(file) = config_file.filter(|file| !file.as_os_str().is_empty()) {
         let name = file.display().to_string();
-        let yaml = fs::File::open(file)
-            .and_then(text::read_to_string)
-            .map_err(|error| Failure::usage(format!("can't read {name}: {error}")))?;
-        if let Some((line, hint)) = yaml.lines().enumerate().find_map(|(line, text)| Some((line, yaml_hint(text)?))) {
-            return Err(Failure::usage(format!("{name} line {}: {hint}", line + 1)));
-        }
-        let layer = Layer::from_yaml(&yaml, &name).map_err(Failure::usage)?;
+        let layer = Layer::from_yaml(&read_yaml(file)?, &name).map_err(Failure::usage)?;
         layers.push(with_paths(layer, file.parent().unwrap_or(here)));
     }
     Ok(layers)
+}
+
+pub(super) fn variables() -> impl Iterator<Item = (String, String)> {
+    let text = |value: std::ffi::OsString| value.to_string_lossy().into_owned();
+    env::vars_os().map(move |(name, value)| (text(name), text(value)))
+}
+
+/// Reads the text of a configuration file, and refuses characters that only look like YAML's.
+pub(super) fn read_yaml(file: &Path) -> Result<String, Failure> {
+    let name = file.display();
+    let yaml = fs::File::open(file)
+        .and_then(text::read_to_string)
+        .map_err(|error| Failure::usage(format!("can't read {name}: {error}")))?;
+    match yaml.lines().enumerate().find_map(|(line, text)| Some((line, yaml_hint(text)?))) {
+        Some((line, hint)) => Err(Failure::usage(format!("{name} line {}: {hint}", line + 1))),
+        None => Ok(yaml),
+    }
 }
 
 /// Returns the canonical form of `path`, or `None` if the path does not exist.

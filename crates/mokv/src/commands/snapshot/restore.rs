@@ -41,8 +41,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
-    /// Backup to restore: a backup file, a snapshot from a data directory, or the --backup-to location of a continuous
-    /// backup
+    /// Backup to restore: a backup file, a snapshot from a data directory, a file from `etcdctl snapshot save`, or the
+    /// --backup-to location of a continuous backup
     #[arg(value_name = "FILE|DIR|URL")]
     file: PathBuf,
 
@@ -156,6 +156,7 @@ impl RestoreArgs {
             facts = facts.fact("last_write", moment(time_ms));
         }
         founded(facts, &made).print(self.output.format)?;
+        made.notes.iter().for_each(|note| output::note(format_args!("warning: {note}")));
         output::note(format_args!(
             "{}\nThe other nodes copy the data from this one: do not restore the backup on them.",
             next_commands(&self.data_dir, &initial_member.name)

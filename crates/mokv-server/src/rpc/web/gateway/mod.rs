@@ -5,6 +5,7 @@
 //! body is read only after the caller has been authorized. `web` checks the request's origin and adds its credentials.
 
 mod json;
+mod lenient;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,9 +25,9 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
 use self::json::Object;
-use crate::node::{Limits, Node, Readiness};
+use crate::node::{Limits, Node};
 use crate::rpc::call::bill::{Bill, PARSE_SLOWDOWN};
-use crate::rpc::call::caller;
+use crate::rpc::call::caller::{self, Link};
 use crate::rpc::call::http::{
     BodyError, Content, Fields, Reply, exactly, framed, grpc_call, has_too_many_values, read_body, text,
 };
@@ -125,8 +126,17 @@ where
             let Release { server, cluster } = Release::of(node.store());
             return page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster }));
         }
-        (&Method::GET | &Method::HEAD, "/health") => return health(node, request.uri().query().unwrap_or_default()),
-        (&Method::GET | &Method::HEAD, "/metrics") => return metrics(grpc, pages).await,
+        (_, "/health") => return pages.probe(request.method(), request.uri()).map(Body::new),
+        (&Method::OPTIONS, _) => return text(StatusCode::OK, JSON, ""),
+        (&Method::GET | &Method::HEAD, "/metrics") => {
+            // etcd shows its metrics without a login, so the scrapers that were set up for it have no password.
+            let is_open = node.options().has_etcd_metrics && Link::of(node, request.extensions()).suffices(node);
+            return if is_open {
+                pages.answer(&Method::GET, "/metrics").map(Body::new)
+            } else {
+                metrics(grpc, pages).await
+            };
+        }
         _ => {}
     }
     let method = ["/v3/", "/v3beta/"].iter().find_map(|version| METHODS.get(path.strip_prefix(version)?));
@@ -223,6 +233,12 @@ async fn only_message(
 
 /// Parses one JSON value and encodes it as a length-prefixed gRPC message.
 fn read(text: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
+    read_strictly(text, kind.clone())
+        .or_else(|error| lenient::repair(text, &kind).map_or(Err(error), |text| read_strictly(&text, kind)))
+}
+
+/// Like [`read`], but accepts only protobuf's own JSON mapping.
+fn read_strictly(text: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> {
     let (mut values, options) = (serde_json::Deserializer::from_slice(text), DeserializeOptions::new());
     let message = DynamicMessage::deserialize_with_options(kind, &mut values, &options.deny_unknown_fields(false));
     let message = message.and_then(|message| values.end().map(|()| message));
@@ -326,20 +342,6 @@ impl Answers {
     }
 }
 
-/// Serves `/health`. As in etcd, a node that is out of space is unhealthy unless the query contains `exclude=NOSPACE`.
-fn health(node: &Node, query: &str) -> Response<Body> {
-    let counts_space = !query.split('&').any(|part| part.eq_ignore_ascii_case("exclude=NOSPACE"));
-    match &*node.readiness().borrow() {
-        Readiness::Ready if counts_space && node.no_space().is_some() => {
-            page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": "ALARM NOSPACE" }))
-        }
-        Readiness::Ready => page(StatusCode::OK, &json!({ "health": "true", "reason": "" })),
-        Readiness::NotReady(reason) | Readiness::NoLeader(reason) => {
-            page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": reason }))
-        }
-    }
-}
-
 /// Builds a JSON error response. It has both `error` and `message` fields, because etcd versions differ in which one
 /// they use.
 pub(in crate::rpc) fn failed(status: &Status) -> Response<Body> {
@@ -382,7 +384,9 @@ fn page(status: StatusCode, value: &Value) -> Response<Body> {
 pub fn fuzz_gateway_json(data: &[u8]) {
     let Some((path, text)) = data.split_first() else { return };
     let end = JsonShape::default().read(text);
-    if read(text, METHODS[PATHS[usize::from(*path) % PATHS.len()].0].input()).is_ok() {
+    let kind = METHODS[PATHS[usize::from(*path) % PATHS.len()].0].input();
+    drop(read(text, kind.clone()));
+    if read_strictly(text, kind).is_ok() {
         assert_eq!(end, Some(text.trim_ascii_end().len()));
     }
 }

@@ -1,0 +1,120 @@
+//! Reads a file from `etcdctl snapshot save`, of etcd 3.4 to 3.7. The file is only read, and is held in memory whole.
+//!
+//! The file is etcd's database followed by its SHA-256 hash. The bucket `key` has every change since the last
+//! compaction, ordered by revision.
+
+mod access;
+mod bolt;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use mokv_proto::etcd::mvccpb::KeyValue;
+use mokv_proto::internal;
+use mokv_proto::internal::access_rules::Mode;
+use prost::Message;
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+
+use self::bolt::Bolt;
+pub(super) use self::bolt::has_magic as is_snapshot;
+use crate::store::Loaded;
+use crate::store::access::Rules;
+
+/// A database is a multiple of this size, which tells whether a hash follows it.
+const SECTOR_BYTES: usize = 512;
+
+/// Length of a change's key in the bucket `key`: its revision, `_`, and its number within the revision.
+const CHANGE_KEY_BYTES: usize = 17;
+
+#[derive(Message)]
+struct Lease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl_seconds: i64,
+}
+
+/// The contents of etcd's snapshot.
+pub(super) struct Converted {
+    pub(super) state: Loaded,
+    /// What differs from etcd, and what the operator has to do about it.
+    pub(super) notes: Vec<String>,
+}
+
+/// Converts a snapshot. The error completes a sentence that begins with the file's name.
+pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
+    if file.len() % SECTOR_BYTES != SHA256_OUTPUT_LEN {
+        return Err(
+            "is etcd's database without its checksum. It was cut short, or copied from a data directory, where \
+                    it can lack the latest writes. Create it with `etcdctl snapshot save`"
+                .into(),
+        );
+    }
+    let (database, hash) = file.split_at(file.len() - SHA256_OUTPUT_LEN);
+    let damaged = |why: &str| format!("is a damaged snapshot of etcd, because {why}: use another one");
+    if digest(&SHA256, database).as_ref() != hash {
+        return Err(damaged("its checksum is wrong"));
+    }
+    let mut notes = Vec::new();
+    let Contents { revision, pairs, leases, rules } =
+        Contents::read(database, &mut notes).ok_or_else(|| damaged("its pages cannot be read"))?;
+    let encoded = rules.encode().map_err(|error| format!("cannot be restored, because {error}"))?;
+    let access =
+        internal::Access { version: 1, enforced: rules.mode() == Mode::On, rules: encoded, token_key: Bytes::new() };
+    let state = Loaded::of_other_store(revision, pairs.into_values(), &leases, access);
+    Ok(Converted { state: state.ok_or_else(|| damaged("its leases are invalid"))?, notes })
+}
+
+struct Contents {
+    revision: u64,
+    pairs: BTreeMap<Bytes, internal::Pair>,
+    leases: Vec<internal::Lease>,
+    rules: Rules,
+}
+
+impl Contents {
+    fn read(database: &[u8], notes: &mut Vec<String>) -> Option<Self> {
+        let bolt = Bolt::open(database)?;
+        let revision_of = |key: &[u8]| key.first_chunk().copied().map(u64::from_be_bytes);
+        let (mut revision, mut pairs) = (1, BTreeMap::new());
+        for (change, value) in bolt.bucket("key")? {
+            revision = revision.max(revision_of(change)?);
+            let pair = pair(KeyValue::decode(value).ok()?);
+            // The key of a deletion has one more byte.
+            match change.len() > CHANGE_KEY_BYTES {
+                true => pairs.remove(&pair.key),
+                false => pairs.insert(pair.key.clone(), pair),
+            };
+        }
+        // If the latest changes were deletions, a compaction may have removed every trace of their revisions.
+        for (name, value) in bolt.bucket("meta")? {
+            if name.ends_with(b"CompactRev") {
+                revision = revision.max(revision_of(value)?);
+            }
+        }
+        let leases: Vec<_> = decode_all(&bolt, "lease")?.iter().map(lease).collect();
+        let ids: BTreeSet<u64> = leases.iter().map(|lease| lease.lease_id).chain([0]).collect();
+        let orphans =
+            pairs.values_mut().filter(|pair| !ids.contains(&pair.lease_id)).map(|pair| pair.lease_id = 0).count();
+        if orphans > 0 {
+            notes.push(format!("{orphans} keys name a lease that does not exist. As in etcd, they never expire"));
+        }
+        Some(Self { revision, pairs, leases, rules: access::read(&bolt, notes)? })
+    }
+}
+
+fn decode_all<M: Message + Default>(bolt: &Bolt<'_>, bucket: &str) -> Option<Vec<M>> {
+    bolt.bucket(bucket)?.into_iter().map(|(_, value)| M::decode(value).ok()).collect()
+}
+
+fn pair(KeyValue { key, create_revision, mod_revision, version, value, lease }: KeyValue) -> internal::Pair {
+    let [create_revision, mod_revision, version, lease_id] =
+        [create_revision, mod_revision, version, lease].map(i64::cast_unsigned);
+    internal::Pair { key, value, create_revision, mod_revision, version, lease_id, ..internal::Pair::default() }
+}
+
+/// Converts a lease. It gets its full TTL, as after a restart of etcd.
+fn lease(lease: &Lease) -> internal::Lease {
+    let ttl_ms = lease.ttl_seconds.unsigned_abs().saturating_mul(1000);
+    internal::Lease { lease_id: lease.id.cast_unsigned(), ttl_ms, deadline_ms: ttl_ms, ..internal::Lease::default() }
+}

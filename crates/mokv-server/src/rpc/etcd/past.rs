@@ -1,0 +1,195 @@
+//! Serves a transaction's reads at past revisions. They are served locally and do not go through the Raft log.
+//!
+//! A read of an unavailable revision fails the transaction, with no effect, but only if its branch is taken.
+
+use std::collections::VecDeque;
+
+use mokv_proto::etcd::etcdserverpb::request_op::Request as Asked;
+use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest};
+use mokv_proto::internal::{Txn, TxnOp, TxnOutcome, txn_op, txn_result};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::range::{Survey, collect};
+use super::txn::DEPTH_MAX;
+use super::{Etcd, error, range};
+use crate::rpc::call::bill::Bill;
+use crate::rpc::call::held_view::HeldView;
+use crate::store::access::Asker;
+
+/// The results of the reads in all branches, in request order. An error means that the revision is unavailable.
+#[derive(Default)]
+pub(super) struct Past(Vec<Result<RangeResponse, Status>>);
+
+/// The nested transactions whose comparisons kept a transaction away from an unavailable revision, outermost first.
+/// Each has only its comparisons, and comes with their result.
+pub(super) struct Guards(Vec<(Txn, bool)>);
+
+impl Past {
+    pub(super) fn is_read_by(request: &TxnRequest) -> bool {
+        !reads_of_past(&request.success).is_empty() || !reads_of_past(&request.failure).is_empty()
+    }
+
+    /// Returns the memory that [`Past::read`] needs. A read of an unavailable revision needs none.
+    pub(super) async fn bytes(
+        etcd: &Etcd,
+        asker: &Asker,
+        bill: &Bill,
+        request: &TxnRequest,
+        deadline: Instant,
+    ) -> Result<usize, Status> {
+        let mut bytes = 0;
+        for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
+            let keys = range(&request.key, &request.range_end);
+            let view = match etcd.view(asker, bill, &keys, request.revision).await {
+                Err(unavailable) if unavailable.code() == Code::OutOfRange => continue,
+                view => view?,
+            };
+            let mut view = HeldView::new(etcd.node.clone(), view, None);
+            bytes += Survey::bytes_to_collect(&mut view, keys, request, deadline).await?;
+            // The caller will refuse the request, so there is no need to measure the rest.
+            if bytes > etcd.node.account().single_bytes_max() {
+                break;
+            }
+            yield_now().await;
+        }
+        Ok(bytes)
+    }
+
+    /// Performs the reads, before the transaction runs.
+    pub(super) async fn read(
+        etcd: &Etcd,
+        asker: &Asker,
+        bill: &Bill,
+        request: &TxnRequest,
+        deadline: Instant,
+    ) -> Result<Self, Status> {
+        let mut found = Vec::new();
+        for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
+            let keys = range(&request.key, &request.range_end);
+            let view = match etcd.view(asker, bill, &keys, request.revision).await {
+                Err(unavailable) if unavailable.code() == Code::OutOfRange => {
+                    found.push(Err(unavailable));
+                    continue;
+                }
+                view => view?,
+            };
+            if Instant::now() >= deadline {
+                return Err(error::timed_out());
+            }
+            let mut view = HeldView::new(etcd.node.clone(), view, None);
+            found.push(Ok(collect(bill, &mut view, keys, request, deadline).await?));
+            yield_now().await;
+        }
+        Ok(Self(found))
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.iter().all(Result::is_ok)
+    }
+
+    /// Fails if the branches that `outcome` took read an unavailable revision. Otherwise returns what has to stay the
+    /// same for that to hold. `outcome` is that of `txn`, or of its [`comparisons`].
+    pub(super) fn check(&self, request: &TxnRequest, txn: &Txn, outcome: &TxnOutcome) -> Result<Guards, Status> {
+        let mut guards = Guards(Vec::new());
+        follow(&self.0, request, txn, outcome, &mut guards)?;
+        Ok(guards)
+    }
+
+    /// Returns one response for each read. That of an unavailable revision is empty.
+    pub(super) fn responses(self) -> VecDeque<RangeResponse> {
+        self.0.into_iter().map(Result::unwrap_or_default).collect()
+    }
+
+    /// Returns the error of the first unavailable revision.
+    pub(super) fn first_error(&self) -> Status {
+        self.0.iter().find_map(|read| read.clone().err()).unwrap_or_else(super::unexpected)
+    }
+}
+
+/// Follows the branches that were taken. `reads` are those of `request`.
+fn follow(
+    reads: &[Result<RangeResponse, Status>],
+    request: &TxnRequest,
+    txn: &Txn,
+    outcome: &TxnOutcome,
+    guards: &mut Guards,
+) -> Result<(), Status> {
+    if reads.iter().all(Result::is_ok) {
+        return Ok(());
+    }
+    guards.0.push((Txn { compare: txn.compare.clone(), ..Txn::default() }, outcome.succeeded));
+    let (of_success, of_failure) = reads.split_at(reads_of_past(&request.success).len());
+    let (ops, meant, mut reads) = match outcome.succeeded {
+        true => (&request.success, &txn.then, of_success),
+        false => (&request.failure, &txn.otherwise, of_failure),
+    };
+    let mut nested = outcome.results.iter().filter_map(|done| match &done.result {
+        Some(txn_result::Result::Txn(nested)) => Some(nested),
+        _ => None,
+    });
+    for (op, meant) in ops.iter().zip(meant) {
+        let own;
+        (own, reads) = reads.split_at(reads_of_past(std::slice::from_ref(op)).len());
+        match (&op.request, &meant.op, own) {
+            (Some(Asked::RequestTxn(request)), Some(txn_op::Op::Txn(txn)), _) => {
+                follow(own, request, txn, nested.next().ok_or_else(super::unexpected)?, guards)?;
+            }
+            (_, _, [Err(unavailable)]) => return Err(unavailable.clone()),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns `txn` without its reads and writes. Running it shows which branches `txn` would take.
+pub(super) fn comparisons(txn: &Txn) -> Txn {
+    let only_nested = |ops: &[TxnOp]| {
+        let nested = ops.iter().filter_map(|op| match &op.op {
+            Some(txn_op::Op::Txn(nested)) => Some(as_op(comparisons(nested))),
+            _ => None,
+        });
+        nested.collect()
+    };
+    Txn {
+        compare: txn.compare.clone(),
+        then: only_nested(&txn.then),
+        otherwise: only_nested(&txn.otherwise),
+        planned: txn.planned,
+    }
+}
+
+fn as_op(txn: Txn) -> TxnOp {
+    TxnOp { op: Some(txn_op::Op::Txn(txn)) }
+}
+
+impl Guards {
+    /// Nests `txn` in one transaction for each guard, so that it runs only if all comparisons have the same results
+    /// again. Returns `None` if that would be nested too deeply to decode.
+    pub(super) fn wrap(&self, txn: Txn) -> Option<Txn> {
+        let wrapped = self.0.iter().rev().fold(txn, |inner, (guard, holds)| {
+            let inner = vec![as_op(Txn { planned: false, ..inner })];
+            let (then, otherwise) = if *holds { (inner, Vec::new()) } else { (Vec::new(), inner) };
+            Txn { compare: guard.compare.clone(), then, otherwise, planned: true }
+        });
+        (self.0.len() <= DEPTH_MAX).then_some(wrapped)
+    }
+
+    /// Returns the outcome of the wrapped transaction, or `None` if a guard kept it from running.
+    pub(super) fn unwrap(&self, outcome: TxnOutcome) -> Option<TxnOutcome> {
+        self.0.iter().try_fold(outcome, |mut outer, _| match outer.results.pop()?.result? {
+            txn_result::Result::Txn(inner) => Some(TxnOutcome { revision: outer.revision, ..inner }),
+            _ => None,
+        })
+    }
+}
+
+pub(super) fn reads_of_past(ops: &[RequestOp]) -> Vec<&RangeRequest> {
+    let reads = ops.iter().map(|op| match &op.request {
+        Some(Asked::RequestRange(range)) if range.revision > 0 => vec![range],
+        Some(Asked::RequestTxn(txn)) => [reads_of_past(&txn.success), reads_of_past(&txn.failure)].concat(),
+        _ => Vec::new(),
+    });
+    reads.flatten().collect()
+}

@@ -1,0 +1,90 @@
+use super::*;
+use crate::cluster::bootstrap::core::Mode;
+use crate::node::{ClientCert, ClientPolicy, PlainClients};
+use crate::server::config::Config;
+
+fn of_flags(flags: EtcdFlags) -> Result<Config, String> {
+    let host = Host::default();
+    let config = flags.translate(&host).and_then(|layer| Config::from_layers(&[layer], &host));
+    config.map_err(|error| error.to_string())
+}
+
+/// Translates words that are either arguments or, if they begin with a capital letter, variables.
+fn config(words: &str) -> Result<Config, String> {
+    let (variables, args): (Vec<&str>, Vec<&str>) =
+        words.split_whitespace().partition(|word| word.starts_with(char::is_uppercase));
+    let variables =
+        variables.iter().filter_map(|word| word.split_once('=')).map(|(name, text)| (name.into(), text.into()));
+    let args: Vec<String> = args.into_iter().map(str::to_owned).collect();
+    of_flags(EtcdFlags::new(&args, variables).map_err(|error| error.to_string())?)
+}
+
+const CLUSTER: &str = "--name a --initial-cluster a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,c=https://c:2380";
+const HTTPS: &str = "--listen-client-urls https://0.0.0.0:2379 --cert-file c --key-file k";
+
+#[test]
+fn the_flags_of_milvus_become_a_single_node() {
+    let config = config(
+        "-advertise-client-urls=http://127.0.0.1:2379 -listen-client-urls http://0.0.0.0:2379 --data-dir /etcd \
+         ETCD_AUTO_COMPACTION_MODE=revision ETCD_QUOTA_BACKEND_BYTES=4294967296 ETCD_SNAPSHOT_COUNT=50000 \
+         ETCD_DATA_DIR=/other ETCD_PORT=tcp://10.0.0.9:2379",
+    )
+    .expect("valid");
+    assert_eq!((config.mode, config.memory.quota, config.data_dir), (Mode::Alone, Some(4 << 30), "/etcd".into()));
+    assert_eq!((config.rpc_listen, config.metrics_listen), (vec!["0.0.0.0:2379".to_owned()], Vec::new()));
+    assert_eq!(config.warnings.len(), 2, "{:?}", config.warnings);
+}
+
+#[test]
+fn the_variables_of_apisix_use_the_volume_of_bitnami() {
+    let config = config(
+        "ETCD_ENABLE_V2=true ALLOW_NONE_AUTHENTICATION=yes ETCD_ADVERTISE_CLIENT_URLS=http://0.0.0.0:2379 \
+         ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379",
+    )
+    .expect("valid");
+    assert_eq!((config.data_dir, config.advertise_addr), ("/bitnami/etcd/data".into(), "localhost:2379".into()));
+}
+
+#[test]
+fn members_recognize_each_other_by_the_listed_hosts() {
+    let peers = "--peer-cert-file pc --peer-key-file pk --peer-trusted-ca-file pa --peer-client-cert-auth";
+    let config = config(&format!("{CLUSTER} {HTTPS} {peers} --trusted-ca-file a")).expect("valid");
+    assert_eq!((config.mode, config.advertise_addr), (Mode::Expect(3), "10.0.0.1:2379".into()));
+    assert_eq!(config.retry_join, ["10.0.0.2:2380", "c:2380"]);
+    assert_eq!(config.peer_tls.expect("TLS").hosts, ["10.0.0.1", "10.0.0.2", "c"]);
+    let expected =
+        ClientPolicy { plain: PlainClients::None, certificate: ClientCert::Require, ignores_common_name: true };
+    assert_eq!(config.clients, expected);
+}
+
+#[test]
+fn the_configuration_file_means_the_same_as_the_flags() {
+    let yaml = "name: 'a'\nwal-dir:\nlisten-client-urls: https://0.0.0.0:2379\nlog-level: debug\n\
+                client-transport-security:\n  cert-file: c\n  key-file: k\n  client-cert-auth: false\n\
+                peer-transport-security:\n  cert-file:\ncors: [http://a, http://b]\n";
+    let of_file = of_flags(EtcdFlags::from_yaml(yaml, "f").expect("valid")).expect("valid");
+    assert!(of_file.standalone);
+    assert_eq!(Ok(of_file), config(&format!("--name a {HTTPS} --debug --cors http://a,http://b")));
+    assert!(EtcdFlags::from_yaml("client-transport-security:\n  client-cert-aut: true", "f").is_err());
+}
+
+#[test]
+fn what_would_weaken_security_or_split_the_cluster_is_refused() {
+    for (words, advice) in [
+        (format!("{CLUSTER} {HTTPS} --peer-auto-tls"), "--peer-trusted-ca-file"),
+        (format!("{HTTPS} --client-cert-auth"), "--trusted-ca-file"),
+        (format!("{HTTPS} --listen-client-http-urls http://10.0.0.1:2381"), "only on loopback"),
+        (format!("{HTTPS} --trusted-ca-file a --listen-metrics-urls https://0.0.0.0:2381"), "scrape the client URL"),
+        (CLUSTER.into(), "also carries Raft"),
+        ("--name d --initial-cluster a=http://a:2380".into(), "check --name"),
+        ("--peer-cert-allowed-cn x".into(), "remove this flag"),
+        ("--tls-min-version=TLS1.3".into(), "TLS 1.2"),
+        ("--discovery-srv example.com".into(), "its own cluster"),
+        ("ETCD_ROOT_PASSWORD=x".into(), "auth enable"),
+        ("--client-cert-aut".into(), "did you mean `client-cert-auth`"),
+        ("--name".into(), "needs a value"),
+    ] {
+        let refusal = config(&words).expect_err(&words);
+        assert!(refusal.contains(advice), "{words}: {refusal}");
+    }
+}

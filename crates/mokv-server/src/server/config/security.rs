@@ -1,0 +1,211 @@
+//! Validates three decisions: how nodes recognize each other, whether clients must encrypt, and whether clients need a
+//! certificate. No combination of the settings here lets a client act as a node, except no TLS at all and `tls-mode:
+//! prefer`.
+
+use std::path::PathBuf;
+
+use mokv_tls::{Files, ServerTlsOptions};
+
+use super::{ConfigError, Layers, layer};
+use crate::node::{ClientCert, ClientPolicy, PlainClients};
+use crate::types::units::{self, parse_bool};
+
+/// The TLS settings of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// Paths of the certificate and key files.
+    pub files: Files,
+    /// Whether the server accepts plaintext connections as well as TLS (`tls-mode: prefer`). Plaintext clients are
+    /// served as if TLS were disabled.
+    pub takes_plain: bool,
+    /// Options for verifying the certificates of other nodes.
+    pub options: ServerTlsOptions,
+}
+
+/// The TLS settings for calls between nodes, if they differ from those for clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerTlsConfig {
+    /// Paths of the certificate and key files.
+    pub files: Files,
+    /// A node's certificate is valid for one of these hosts. If there are none, it has the name in `options`.
+    pub hosts: Vec<String>,
+    /// Options for verifying the certificates of other nodes.
+    pub options: ServerTlsOptions,
+}
+
+/// The fields of [`Config`](super::Config) that protect a node.
+pub(super) struct Security {
+    pub(super) tls: Option<TlsConfig>,
+    pub(super) peer_tls: Option<PeerTlsConfig>,
+    pub(super) clients: ClientPolicy,
+    pub(super) standalone: bool,
+    pub(super) auth: bool,
+    pub(super) metrics_tls: bool,
+}
+
+impl Security {
+    pub(super) fn read(settings: &Layers<'_>) -> Result<Self, ConfigError> {
+        let (clients, tls) = (clients(settings)?, tls(settings)?);
+        let peer_tls = peer_tls(settings, &tls)?;
+        let has_no_ca = tls.files.dir.is_none() && tls.files.ca.is_none();
+        // Without a CA, no other node could be verified.
+        let has_no_node_ca = peer_tls.is_none() && has_no_ca;
+        let is_open = clients.plain == PlainClients::All || clients.certificate == ClientCert::Optional;
+        let security = Self {
+            tls: Some(tls).filter(|tls| !tls.files.is_empty()),
+            standalone: settings.required("standalone", parse_bool)? || (has_no_node_ca && is_open),
+            auth: settings.required("auth", parse_bool)?,
+            metrics_tls: settings.required("metrics-tls", parse_bool)?,
+            peer_tls,
+            clients,
+        };
+        match security.conflict(has_no_ca) {
+            Some((setting, reason)) => Err(settings.invalid(setting, reason.to_owned())),
+            None => Ok(security),
+        }
+    }
+
+    /// Returns the first setting that does not fit the others, and why.
+    fn conflict(&self, has_no_ca: bool) -> Option<(&'static str, &'static str)> {
+        let (has_tls, has_peer_tls, clients) = (self.tls.is_some(), self.peer_tls.is_some(), self.clients);
+        let (is_migrating, is_plain) =
+            (self.tls.as_ref().is_some_and(|tls| tls.takes_plain), clients.plain == PlainClients::All);
+        let is_usual = !has_peer_tls && !self.standalone;
+        let no_tls = "no TLS certificates are configured: set tls-dir";
+        let conflicts = [
+            (
+                has_tls && has_no_ca && clients.certificate != ClientCert::Optional,
+                "tls-ca-file",
+                "this file is required for TLS: set its path, or set tls-dir. To serve clients without a certificate, set \
+                 tls-client-cert to optional",
+            ),
+            (!has_tls && clients.certificate != ClientCert::OrPassword, "tls-client-cert", no_tls),
+            (!has_tls && clients.plain == PlainClients::Loopback, "plain-clients", no_tls),
+            (!has_tls && self.metrics_tls, "metrics-tls", no_tls),
+            (
+                is_plain && clients.certificate == ClientCert::Require,
+                "tls-client-cert",
+                "a client could avoid the certificate by connecting without TLS: set plain-clients to none or loopback",
+            ),
+            (
+                self.standalone && has_peer_tls,
+                "standalone",
+                "a node without peers needs no tls-peer- settings: remove them",
+            ),
+            (
+                !has_tls && !is_plain && !is_usual,
+                if has_peer_tls { "tls-peer-cert-file" } else { "standalone" },
+                "clients have no way in: set tls-cert-file and tls-key-file, or set plain-clients to all",
+            ),
+            (
+                is_migrating && !(is_usual && clients == ClientPolicy::default()),
+                "tls-mode",
+                "prefer lets any client act as a node, so it cannot be combined with standalone, plain-clients, \
+                 tls-client-cert or the tls-peer- settings",
+            ),
+            (
+                self.auth && !is_usual,
+                "auth",
+                "only a client with a node certificate could add the first user, and this node takes none from clients: \
+                 remove auth, add a user with the root role, and run `mokv auth enable`",
+            ),
+            (
+                self.auth && (!has_tls || is_migrating),
+                "auth",
+                "permissions need TLS for all connections: set tls-dir, and set tls-mode to require",
+            ),
+        ];
+        conflicts.into_iter().find_map(|(applies, setting, reason)| applies.then_some((setting, reason)))
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        let warning = "plain-clients is all, so anyone who can read the network traffic can read passwords and data";
+        (self.clients.plain == PlainClients::All).then(|| warning.to_owned())
+    }
+}
+
+fn clients(settings: &Layers<'_>) -> Result<ClientPolicy, ConfigError> {
+    Ok(ClientPolicy {
+        plain: settings.required("plain-clients", |text| match text {
+            "none" => Ok(PlainClients::None),
+            "loopback" => Ok(PlainClients::Loopback),
+            "all" => Ok(PlainClients::All),
+            _ => Err(format!("{text:?} is not valid: expected none, loopback or all")),
+        })?,
+        certificate: settings.required("tls-client-cert", |text| match text {
+            "or-password" => Ok(ClientCert::OrPassword),
+            "require" => Ok(ClientCert::Require),
+            "optional" => Ok(ClientCert::Optional),
+            _ => Err(format!("{text:?} is not valid: expected or-password, require or optional")),
+        })?,
+        ignores_common_name: !settings.required("tls-client-cert-user", parse_bool)?,
+    })
+}
+
+fn path(settings: &Layers<'_>, name: &str) -> Result<Option<PathBuf>, ConfigError> {
+    settings.optional(name, |text| Ok(PathBuf::from(text)))
+}
+
+/// Reads the main TLS settings. The files are empty if TLS is off.
+fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
+    let files = Files {
+        dir: path(settings, "tls-dir")?,
+        cert: path(settings, "tls-cert-file")?,
+        key: path(settings, "tls-key-file")?,
+        ca: path(settings, "tls-ca-file")?,
+        crl: path(settings, "tls-crl-file")?,
+    };
+    let takes_plain = settings.required("tls-mode", |mode| match mode {
+        "require" => Ok(false),
+        "prefer" => Ok(true),
+        _ => Err(format!("{mode:?} is not a valid TLS mode: expected require or prefer")),
+    })?;
+    let options = ServerTlsOptions {
+        node_name: settings.required("tls-node-name", |text| {
+            let is_host = |c: char| c.is_ascii_alphanumeric() || "-.".contains(c);
+            if text.chars().all(is_host) {
+                Ok(text.to_owned())
+            } else {
+                Err(format!("{text:?} is not a valid hostname"))
+            }
+        })?,
+        expiry_grace: settings.required("tls-expiry-grace", units::parse_duration)?,
+    };
+    for (name, given) in [("tls-cert-file", &files.cert), ("tls-key-file", &files.key)] {
+        if files.dir.is_none() && given.is_none() && !files.is_empty() {
+            return Err(
+                settings.invalid(name, "this file is required for TLS: set its path, or set tls-dir".to_owned())
+            );
+        }
+    }
+    Ok(TlsConfig { takes_plain, options, files })
+}
+
+fn peer_tls(settings: &Layers<'_>, tls: &TlsConfig) -> Result<Option<PeerTlsConfig>, ConfigError> {
+    let host = |item| match units::parse_host(item).filter(|host| !super::is_wildcard(host)) {
+        Some(host) => Ok(host.to_owned()),
+        None => Err(format!("{item:?} is not a host: expected a name or an IP address, without a port")),
+    };
+    let hosts = settings.get("tls-peer-hosts").map(|given| layer::split_list(&given.text).map(host).collect());
+    let hosts: Vec<String> =
+        hosts.transpose().map_err(|reason| settings.invalid("tls-peer-hosts", reason))?.unwrap_or_default();
+    let own = Files {
+        dir: None,
+        cert: path(settings, "tls-peer-cert-file")?,
+        key: path(settings, "tls-peer-key-file")?,
+        ca: path(settings, "tls-peer-ca-file")?,
+        crl: path(settings, "tls-peer-crl-file")?,
+    };
+    if own.is_empty() && hosts.is_empty() {
+        return Ok(None);
+    }
+    let files = if own.is_empty() { tls.files.clone() } else { own };
+    let needed =
+        [("tls-peer-cert-file", &files.cert), ("tls-peer-key-file", &files.key), ("tls-peer-ca-file", &files.ca)];
+    match needed.iter().find(|(_, given)| files.dir.is_none() && given.is_none()) {
+        Some((name, _)) => {
+            Err(settings.invalid(name, "this file is required for TLS between nodes: set its path".into()))
+        }
+        None => Ok(Some(PeerTlsConfig { files, hosts, options: tls.options.clone() })),
+    }
+}
