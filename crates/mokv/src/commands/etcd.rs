@@ -45,6 +45,9 @@ impl EtcdArgs {
         }
         let (prints, mut is_repeatable) = (self.print || flags.is_on("print"), true);
         if let Some(file) = flags.config_file() {
+            for place in flags.overridden() {
+                note(format_args!("warning: {place} is ignored: as in etcd, only the configuration file counts"));
+            }
             is_repeatable = Path::new(file).is_file();
             flags = EtcdFlags::from_yaml(&read_yaml(Path::new(file))?, file).map_err(Failure::usage)?;
         }

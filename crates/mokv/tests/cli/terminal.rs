@@ -52,7 +52,7 @@ fn control_characters_are_escaped_on_terminal() {
     let escaped = "\\u{1b}[2Jone\ntwo\\u{7}\n";
     assert_eq!(shown(&shell, &["get", "k"]), escaped);
     assert_eq!(shown(&shell, &["list"]), format!("k\t{escaped}"));
-    assert_eq!(shown(&shell, &["history", "k"]).split('\t').next_back(), Some(escaped));
+    assert!(shown(&shell, &["history", "k"]).contains("  \\u{1b}[2Jone\\ntwo\\u{7}\n"));
     assert_eq!(shown(&shell, &["txn", "--then", "get k"]), format!("SUCCESS\nk\t{escaped}"));
     assert_eq!(shown(&shell, &["set", "k", value, "--previous"]), format!("OK\n{escaped}"));
     shell.expect(&["get", "k"], 0, value);

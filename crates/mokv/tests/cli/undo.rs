@@ -238,20 +238,21 @@ fn a_missing_log_object_fails_the_restore_and_names_the_last_good_revision() {
     let keep = ["--bootstrap", "--backup-to", backups.to_str().expect("UTF-8"), "--backup-interval", "2s"];
     let server = Server::start_at(free_ports(3), &dir.path().join("data"), &keep, &[]);
     wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).code == 0);
+    let paths =
+        |dir: &std::path::Path| fs::read_dir(dir).into_iter().flatten().map(|entry| entry.expect("an entry").path());
+    let objects_of = |revision: &str| {
+        let ends_there = |path: &std::path::PathBuf| {
+            path.file_name().and_then(|name| name.to_str()?.split('-').nth(2)) == Some(revision)
+        };
+        paths(&backups).flat_map(|cluster| paths(&cluster.join("log"))).filter(ends_there).collect::<Vec<_>>()
+    };
     for revision in ["1", "2", "3"] {
         assert_eq!(server.ask(&["set", revision, "v"]).code, 0);
-        // The restore waits for the upload, so each revision gets an object of its own.
-        let preview = server.ask(&["restore", "--prefix", "", "--revision", revision, "--dry-run"]);
-        assert_eq!(preview.code, 0, "{}", preview.err);
+        wait_until("the revision has an object of its own", || !objects_of(revision).is_empty());
     }
     server.stop();
 
-    let paths =
-        |dir: &std::path::Path| fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
-    let is_of_revision_2 =
-        |path: &std::path::PathBuf| path.file_name().and_then(|name| name.to_str()?.split('-').nth(2)) == Some("2");
-    let log = paths(&backups).map(|cluster| cluster.join("log")).find(|log| log.exists()).expect("a log");
-    paths(&log).filter(is_of_revision_2).for_each(|object| fs::remove_file(object).expect("removed"));
+    objects_of("2").into_iter().for_each(|object| fs::remove_file(object).expect("removed"));
     let new = dir.path().join("new");
     let restore = |more: &[&str]| {
         run(&[&["snapshot", "restore", keep[2], "--data-dir", new.to_str().expect("UTF-8")], more].concat())

@@ -307,6 +307,7 @@ mod tests {
             "/mokv.cluster.v1.Cluster/AddMember",
             "/mokv.cluster.v1.Cluster/Leave",
             "/mokv.cluster.v1.Cluster/PromoteMember",
+            "/mokv.cluster.v1.Cluster/PurgeVersions",
             "/mokv.cluster.v1.Cluster/RemoveMember",
             "/mokv.cluster.v1.Cluster/RemovePrefix",
             "/mokv.cluster.v1.Cluster/SetPrefix",

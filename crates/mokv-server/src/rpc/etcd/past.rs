@@ -12,11 +12,13 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::range::{Survey, collect};
-use super::txn::DEPTH_MAX;
 use super::{Etcd, error, range};
 use crate::rpc::call::bill::Bill;
 use crate::rpc::call::held_view::HeldView;
 use crate::store::access::Asker;
+
+/// Maximum number of guards. Each nests the transaction one level deeper, and protobuf decoders limit the depth.
+const GUARDS_MAX: usize = 16;
 
 /// The results of the reads in all branches, in request order. An error means that the revision is unavailable.
 #[derive(Default)]
@@ -173,7 +175,7 @@ impl Guards {
             let (then, otherwise) = if *holds { (inner, Vec::new()) } else { (Vec::new(), inner) };
             Txn { compare: guard.compare.clone(), then, otherwise, planned: true }
         });
-        (self.0.len() <= DEPTH_MAX).then_some(wrapped)
+        (self.0.len() <= GUARDS_MAX).then_some(wrapped)
     }
 
     /// Returns the outcome of the wrapped transaction, or `None` if a guard kept it from running.

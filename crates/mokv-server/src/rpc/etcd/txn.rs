@@ -26,7 +26,7 @@ use crate::store::command::Op;
 
 /// Maximum nesting depth of transactions. Protobuf decoders allow only 100 levels of nested messages, and each
 /// transaction uses several levels.
-pub(super) const DEPTH_MAX: usize = 16;
+const DEPTH_MAX: usize = 16;
 
 /// Validates an etcd transaction and converts it to the state machine's format.
 pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::Txn, Status> {

@@ -60,6 +60,12 @@ impl EtcdFlags {
         self.given.get("config-file").map(|file| file.text.as_str()).filter(|file| !file.is_empty())
     }
 
+    /// Returns where the flags were set that `--config-file` overrides.
+    pub fn overridden(&self) -> Vec<&str> {
+        let others = self.given.iter().filter(|(name, _)| !["config-file", "print"].contains(&name.as_str()));
+        others.map(|(_, value)| value.place.as_str()).collect()
+    }
+
     /// Returns whether a switch such as `--version` is on.
     pub fn is_on(&self, name: &str) -> bool {
         self.given.get(name).is_some_and(|value| !known::is_off(&value.text))

@@ -1,5 +1,7 @@
 //! The flags of etcd 3.4 to 3.7, and what happens to those that have no equal setting.
 
+use crate::types::units::parse_duration;
+
 /// Stands for `ALLOW_NONE_AUTHENTICATION`, which the start script of Bitnami's image reads.
 pub(super) const BITNAMI_IS_OPEN: &str = "allow-none-authentication";
 
@@ -92,6 +94,11 @@ pub(super) fn is_off(text: &str) -> bool {
     ["", "0", "f", "false", "no"].contains(&text.to_ascii_lowercase().as_str())
 }
 
+/// Returns whether an option of `--auth-token` sets a lifetime that is not known to be as long as that of mökv's tokens.
+fn is_short_lifetime(option: &str) -> bool {
+    option.strip_prefix("ttl=").is_some_and(|ttl| !parse_duration(ttl).is_ok_and(|ttl| ttl.as_secs() >= TOKEN_SECONDS))
+}
+
 /// Returns why a flag can be ignored.
 ///
 /// # Errors
@@ -112,13 +119,20 @@ pub(super) fn ignore(name: &str, text: &str) -> Result<&'static str, &'static st
         ),
         "tls-min-version" if text != "TLS1.2" => Err("mökv also accepts TLS 1.2. If you accept that, remove this flag"),
         "auth-token-ttl" if text.parse().is_ok_and(|seconds: u64| seconds < TOKEN_SECONDS) => Err(short_tokens),
-        "auth-token" if text.contains("ttl=") => Err(short_tokens),
+        "auth-token" if text.split(',').any(is_short_lifetime) => Err(short_tokens),
         "host-whitelist" if text != "*" => {
             Err("mökv checks the host name only in requests from browsers: set MOKV_HTTP_ORIGINS, and remove this flag")
         }
         "root-password" | "root-password-file" => Err(
-            "mökv creates no user at startup: remove this, then run `etcdctl user add root` and `etcdctl auth enable`",
+            "mökv creates no user at startup: replace this by ETCD_DATA_DIR=/bitnami/etcd/data. Then restore etcd's \
+             snapshot, or run `etcdctl user add root` and `etcdctl auth enable`",
         ),
+        "cert-file" | "key-file" | "trusted-ca-file" | "client-cert-auth" | "client-crl-file" => {
+            Ok("no client URL uses https")
+        }
+        "peer-cert-file" | "peer-key-file" | "peer-trusted-ca-file" | "peer-client-cert-auth" | "peer-crl-file" => {
+            Ok("TLS between members needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
+        }
         "force-new-cluster" if !is_off(text) => Err("use `mokv recover` to rebuild a cluster from one member"),
         "proxy" if text != "off" => Err("mökv has no proxy mode: point the clients at the members"),
         "discovery" | "discovery-srv" | "discovery-token" | "discovery-endpoints" => {

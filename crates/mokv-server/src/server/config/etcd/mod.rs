@@ -64,6 +64,8 @@ struct Network {
     own: Url,
     /// The peer URLs of the other members.
     others: Vec<Url>,
+    /// Whether any peer URL uses https.
+    has_peer_tls: bool,
 }
 
 /// A translation in progress. Each step takes the flags that it uses, so the rest have no equal setting.
@@ -148,7 +150,7 @@ impl Translation {
         let default_dir = match self.take(known::BITNAMI_IS_OPEN) {
             None => format!("{name}.etcd"),
             Some(text) if known::is_off(&text) => {
-                let reason = "mökv starts with permissions off: remove this, and run `etcdctl auth enable`";
+                let reason = "mökv starts with permissions off: set this to yes, and run `etcdctl auth enable`";
                 return Err(self.invalid(known::BITNAMI_IS_OPEN, reason));
             }
             // Bitnami's image sets this directory itself. Any other would leave the volume with etcd's data unnoticed.
@@ -198,7 +200,8 @@ impl Translation {
                  for gossip"
             ));
         }
-        Ok(Network { clients, own, others })
+        let has_peer_tls = listen.iter().chain(&others).chain([&own]).any(|url| url.is_tls);
+        Ok(Network { clients, own, others, has_peer_tls })
     }
 
     /// Sets how the cluster forms. Returns this member's URL in `--initial-cluster`, and those of the others.
@@ -226,7 +229,7 @@ impl Translation {
         Ok((own.first().map(|(_, url)| url.clone()), others))
     }
 
-    fn security(&mut self, Network { clients, own, others }: &Network) -> Result<(), ConfigError> {
+    fn security(&mut self, Network { clients, own, others, has_peer_tls }: &Network) -> Result<(), ConfigError> {
         let has_tls = clients.iter().any(|url| url.is_tls);
         let needs_certificate = has_tls && self.client_tls(clients)?;
         let peer_files = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];
@@ -239,7 +242,7 @@ impl Translation {
             self.take("peer-client-cert-auth");
             let hosts: BTreeSet<&str> = others.iter().chain([own]).map(|url| url.address.host.as_str()).collect();
             self.set("tls-peer-hosts", Vec::from_iter(hosts).join(","), "initial-cluster");
-        } else if !has_tls && !own.is_tls {
+        } else if !has_tls && !has_peer_tls {
             return self.metrics(false);
         } else if others.is_empty() {
             self.set("standalone", true, "initial-cluster");

@@ -75,6 +75,11 @@ fn what_would_weaken_security_or_split_the_cluster_is_refused() {
         (format!("{HTTPS} --client-cert-auth"), "--trusted-ca-file"),
         (format!("{HTTPS} --listen-client-http-urls http://10.0.0.1:2381"), "only on loopback"),
         (format!("{HTTPS} --trusted-ca-file a --listen-metrics-urls https://0.0.0.0:2381"), "scrape the client URL"),
+        (
+            "--name a --initial-cluster a=http://localhost:1,b=http://localhost:2 --listen-peer-urls https://localhost:1".into(),
+            "must verify each other",
+        ),
+        ("--auth-token jwt,ttl=10m".into(), "12 hours"),
         (CLUSTER.into(), "also carries Raft"),
         ("--name d --initial-cluster a=http://a:2380".into(), "check --name"),
         ("--peer-cert-allowed-cn x".into(), "remove this flag"),
