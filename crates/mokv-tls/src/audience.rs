@@ -2,8 +2,8 @@
 
 use crate::certificate::Certificate;
 
-/// The server name that a node asks for if nodes have their own certificates. It tells nodes from clients on one port,
-/// and proves nothing.
+/// The TLS server name that a node sends to get the peer certificate instead of the one for clients. Sending it grants
+/// no rights.
 pub(crate) const PEER_SERVER_NAME: &str = "peer.mokv.internal";
 
 /// The callers that one set of TLS files is for.

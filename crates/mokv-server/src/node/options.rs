@@ -49,14 +49,14 @@ pub enum ClientCert {
     Optional,
 }
 
-/// What a node asks of its clients' connections.
+/// Says whether clients need TLS and a certificate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClientPolicy {
     /// Who may connect without TLS.
     pub plain: PlainClients,
     /// Whether a client that uses TLS needs a certificate.
     pub certificate: ClientCert,
-    /// Whether a certificate only admits a client, without making it the user that the certificate names.
+    /// If true, a certificate's common name is not used as the client's user name.
     pub ignores_common_name: bool,
 }
 

@@ -48,7 +48,7 @@ pub struct ConsensusMetrics {
     commits: Histogram,
     applies: Histogram,
     snapshots: Histogram,
-    /// The latest round-trip time to each member, and all of them.
+    /// For each member, the latest round-trip time and a histogram of round-trip times.
     round_trips: Mutex<BTreeMap<NodeId, (Duration, Histogram)>>,
     /// Shortest recent heartbeat round-trip time in nanoseconds, or 0 before the first response.
     nearest: AtomicU64,

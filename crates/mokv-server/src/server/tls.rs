@@ -78,7 +78,7 @@ pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
     GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
 }
 
-/// If nodes are recognized by their hosts, also recognizes the hosts of all members. A member that `etcdctl member add`
+/// Keeps adding the members' hosts to `tls-peer-hosts`, if that setting is in use. A member that `etcdctl member add`
 /// has announced can then join without a restart of the others.
 pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
     let Audience::Nodes { hosts: listed } = server.audience() else { return };

@@ -56,6 +56,9 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// that are still starting.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+/// Why a restored node does not serve clients yet.
+const LOOKING_FOR_COPIES: &str = "this restored node is checking that no other node was restored from the same backup";
+
 /// Channels through which a node observes the gossip state.
 #[derive(Debug, Clone)]
 pub struct GossipView {
@@ -110,6 +113,12 @@ impl Bootstrap {
         bootstrap.finish_founding().await?;
         match bootstrap.inner.gossip.clone() {
             Some(gossip) => {
+                // If the backup was restored on every node, as is usual with etcd, each would accept its own writes.
+                let is_restored_alone =
+                    bootstrap.inner.parts.data_dir.identity().origin.is_some_and(|origin| !origin.has_grown);
+                if is_restored_alone && matches!(bootstrap.inner.me.mode, Mode::Expect(_)) {
+                    bootstrap.tell(|outlook| outlook.halted = Some(LOOKING_FOR_COPIES.into()));
+                }
                 bootstrap.inner.parts.tasks.spawn(bootstrap.clone().run(gossip));
             }
             None if bootstrap.inner.me.mode == Mode::Alone => bootstrap.form_alone().await?,
@@ -258,7 +267,9 @@ impl Bootstrap {
             gossip.peers.borrow_and_update();
             gossip.namesake.borrow_and_update();
             let has_joined = *gossip.has_joined.borrow_and_update();
-            let pause = if is_in {
+            let pause = if self.is_looking_for_copies() && !has_joined && began.elapsed() < PATIENCE {
+                TICK_MIN
+            } else if is_in {
                 self.check_other_clusters().await;
                 CONFLICT_CHECK_INTERVAL
             } else {
@@ -392,9 +403,13 @@ impl Bootstrap {
         });
         // Resume serving only if every node responded, because an unresponsive node may be the one that caused the
         // halt.
-        if halted.is_some() || answers.len() == known.len() {
+        if halted.is_some() || answers.len() == known.len() || self.is_looking_for_copies() {
             self.halt(halted);
         }
+    }
+
+    fn is_looking_for_copies(&self) -> bool {
+        self.inner.outlook.borrow().halted.as_deref() == Some(LOOKING_FOR_COPIES)
     }
 
     /// Records on disk that a restored cluster has grown beyond its first member.

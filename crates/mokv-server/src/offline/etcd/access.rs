@@ -82,7 +82,7 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
     Some(rules)
 }
 
-/// Returns a free name for a role. A role named like mökv's built-in one must not get its right to read all data.
+/// Returns a free name for a role. `backup` is renamed, because mökv's role of that name may read all data.
 fn role_name(old: &str, all: &[Role], rules: &Rules) -> String {
     let mut name = old.replace(|c: char| c.is_control() || c.is_whitespace() || c == ':', "-");
     let is_taken = |name: &str| rules.roles().contains_key(name) || all.iter().any(|role| role.name == name.as_bytes());

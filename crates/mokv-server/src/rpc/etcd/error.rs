@@ -102,7 +102,7 @@ pub(in crate::rpc) fn translated(refusal: &Status) -> Status {
         // Keep lock and election errors unchanged, because they have their own format.
         Code::Unknown => refusal.clone(),
         Code::DeadlineExceeded if refusal.message() == CALLER_GAVE_UP => refusal.clone(),
-        // etcd would fail the handshake, so it has no error for this. Keep the cause.
+        // etcd has no error for a refused certificate, so keep our message, which names the cause.
         Code::Unauthenticated
             if [CERTIFICATE_REQUIRED, "your certificate"].iter().any(|start| refusal.message().starts_with(start)) =>
         {

@@ -23,7 +23,7 @@ const HANDSHAKE: u8 = 0x16;
 #[derive(Debug, Clone)]
 pub struct Tls {
     server: Arc<ServerTls>,
-    /// The certificates for calls between nodes, if clients get other ones.
+    /// Separate certificates for calls between nodes. If `None`, nodes use `server` too.
     of_nodes: Option<Arc<ServerTls>>,
     /// Whether plaintext connections are accepted in addition to TLS connections.
     takes_plain: bool,

@@ -5,12 +5,12 @@ use base64::engine::general_purpose::STANDARD;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value};
 
-/// The fields of a comparison that hold its operand, in the order of its `target` enum.
+/// For each value of `Compare.target`, the field that holds the value to compare with.
 const OPERANDS: [&str; 5] = ["version", "create_revision", "mod_revision", "value", "lease"];
 
 /// Returns the repaired text of a request, or `None` if it does not begin with JSON.
 ///
-/// Text after the request is dropped, as etcd does. A second request is not, because it would silently be lost.
+/// Text after the request is dropped, as etcd does. If it may hold a second request, `None` is returned.
 pub(super) fn repair(text: &[u8], kind: &MessageDescriptor) -> Option<Vec<u8>> {
     let mut values = serde_json::Deserializer::from_slice(text).into_iter::<Value>();
     let mut request = values.next()?.ok()?;

@@ -60,7 +60,7 @@ impl EtcdFlags {
         self.given.get("config-file").map(|file| file.text.as_str()).filter(|file| !file.is_empty())
     }
 
-    /// Returns where the flags were set that `--config-file` overrides.
+    /// Returns the flags and variables that are ignored because of `--config-file`.
     pub fn overridden(&self) -> Vec<&str> {
         let others = self.given.iter().filter(|(name, _)| !["config-file", "print"].contains(&name.as_str()));
         others.map(|(_, value)| value.place.as_str()).collect()

@@ -2,7 +2,7 @@
 
 use crate::types::units::parse_duration;
 
-/// Stands for `ALLOW_NONE_AUTHENTICATION`, which the start script of Bitnami's image reads.
+/// The flag name that we give to `ALLOW_NONE_AUTHENTICATION`, a variable of Bitnami's etcd image.
 pub(super) const BITNAMI_IS_OPEN: &str = "allow-none-authentication";
 
 /// The flags that become settings, or that the command itself handles.
