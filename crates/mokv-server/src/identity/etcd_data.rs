@@ -15,7 +15,7 @@ const MEMBER: &str = "member";
 pub(super) const HOW_TO_MOVE: &str = "To move the data, start etcd on it again and run `etcdctl snapshot save etcd.db`. \
                                       Then stop etcd, move its data directory away on every member, and on one member \
                                       run `mokv snapshot restore etcd.db --data-dir DIR --name NAME`. To copy the keys \
-                                      while etcd runs, use `mokv import --from-etcd`. See docs/etcd.md";
+                                      while etcd runs, use `mokv import --from-etcd`. See docs/replace-etcd.md";
 
 /// Checks that a new node would not start on etcd's data. Writes nothing.
 ///

@@ -23,6 +23,13 @@ pub(super) async fn watch(node: Node, agent: Agent) {
     let (mut suspected, mut earlier) = (BTreeSet::new(), (0, 0));
     while let Ok(counters) = agent.counters().await {
         let mut found = closed_client_ports(&node).await;
+        let expected = node.options().mode.expects();
+        if expected > 1 && node.membership().members().len() == 1 {
+            found.insert(format!(
+                "this is the only one of {expected} members, so there is one copy of the data: start the others, and \
+                 check that they reach the peer port"
+            ));
+        }
         let now = (counters.gossip.probes, counters.gossip.probes_by_stream);
         if 2 * (now.1 - earlier.1) > now.0 - earlier.0 {
             let warning = "other members answer gossip over TCP but not over UDP, so failures are noticed late: allow \

@@ -25,6 +25,7 @@ mod tls;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_proto::internal::access_rules;
 use mokv_serf::agent::Transport;
 use mokv_tls::ServerTls;
 use tokio::sync::watch;
@@ -155,7 +156,7 @@ impl Server {
         };
         node.journal().keep_in(&tasks, disk, node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
-        check_is_alone(&node).await?;
+        check_data_fits(&node).await?;
         if let Some(tls) = &self.tls {
             [tls.server(), tls.of_nodes()].into_iter().for_each(|server| node.show_certificate(server));
             tasks.spawn(tls::follow_members(node.clone(), tls.of_nodes()));
@@ -297,17 +298,24 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
     Ok(gossip)
 }
 
-/// Stops a standalone node whose data belongs to a cluster of several.
-async fn check_is_alone(node: &Node) -> Result<(), RunError> {
-    let members = node.membership().members().len();
-    if !node.options().is_standalone || members <= 1 {
+/// Stops a node that could serve nobody, because its data needs TLS settings that it lacks.
+async fn check_data_fits(node: &Node) -> Result<(), RunError> {
+    let (options, members) = (node.options(), node.membership().members().len());
+    let has_permissions = node.store().access().rules().mode() == access_rules::Mode::On;
+    let problem = if options.is_standalone && members > 1 {
+        format!(
+            "this node accepts no peers, but its cluster has {members} members. A cluster needs TLS between its nodes: \
+             set tls-dir or the tls-peer- settings"
+        )
+    } else if options.etcd_peer_port.is_some() && !options.requires_tls && has_permissions {
+        "permissions are on, so the members must verify each other: set --peer-cert-file, --peer-key-file and \
+         --peer-trusted-ca-file. A single member may set MOKV_PLAIN_CLIENTS=all instead"
+            .to_owned()
+    } else {
         return Ok(());
-    }
+    };
     node.shutdown().await;
-    Err(RunError::Tls(format!(
-        "this node accepts no peers, but its cluster has {members} members. A cluster needs TLS between its nodes: set \
-         tls-dir or the tls-peer- settings"
-    )))
+    Err(RunError::Tls(problem))
 }
 
 /// Logs when the node first becomes ready. Programs that launch etcd wait for these words.

@@ -390,6 +390,7 @@ impl Bootstrap {
                 format!("{}. Restart that node with a different --node-name", named_like(&me.name, &namesake))
             }),
         });
+        let running = alive.len();
         let asked = alive.into_values().map(|peer| self.ask(peer.node.rpc_addr, BootstrapRequest::Ask));
         let answers: Vec<BootstrapState> = join_all(asked).await.into_iter().flatten().collect();
         let fates: Vec<(Fate, &BootstrapState)> = answers.iter().map(|there| (Fate::of(&here, there), there)).collect();
@@ -403,7 +404,10 @@ impl Bootstrap {
         });
         // Resume serving only if every node responded, because an unresponsive node may be the one that caused the
         // halt.
-        if halted.is_some() || answers.len() == known.len() || self.is_looking_for_copies() {
+        if halted.is_some()
+            || answers.len() == known.len()
+            || (self.is_looking_for_copies() && answers.len() == running)
+        {
             self.halt(halted);
         }
     }
