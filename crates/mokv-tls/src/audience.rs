@@ -15,7 +15,8 @@ pub enum Audience {
     Clients,
     /// Only nodes. No certificate identifies a user.
     Nodes {
-        /// A node's certificate is valid for one of these hosts. If there are none, it has the shared name.
+        /// A certificate counts as a node's if it names one of these hosts. With an empty list, it must have the name
+        /// that all nodes share.
         hosts: Vec<String>,
     },
 }

@@ -31,7 +31,7 @@ use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::environment::disk::{self, Disk, Lock};
+use crate::environment::disk::{self, Disk, Lock, OpenMode};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::types::{IncarnationHistory, NodeId};
@@ -47,6 +47,8 @@ const LEFT_HEADER: &str = "# mökv: this node has left its cluster and does not 
 /// Prefix of the line that holds the pod UID in the `left` marker file.
 const POD_UID: &str = "pod-uid = ";
 const LOCK: &str = "LOCK";
+/// Name of the marker file that is present while a restore runs, and after one has failed.
+const RESTORING: &str = "restoring";
 /// Interval between attempts to lock a data directory that another process is using.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 const LOG: &str = "log";
@@ -105,6 +107,13 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
+    /// A restore into the directory failed or was interrupted.
+    #[error(
+        "a restore into {} did not finish, so this node would start without its keys. Run `mokv snapshot restore` \
+         again, or remove the directory to start empty",
+        .0.display()
+    )]
+    Unrestored(PathBuf),
     /// A new node's directory overlaps with etcd's data directory. Contains the path of etcd's directory.
     #[error(
         "{} holds etcd's data, which mökv cannot read, so this node would start without its keys. {}",
@@ -216,8 +225,8 @@ impl DataDir {
 
     /// Opens and locks an empty or missing directory as the destination of a restore.
     ///
-    /// The new identity is not persisted until it is first updated, for example by [`DataDir::set_cluster_id`]. An
-    /// interrupted restore therefore leaves a log without an identity, which prevents a node from starting.
+    /// The new identity is not persisted until it is first updated, for example by [`DataDir::set_cluster_id`]. Until
+    /// then, a marker file prevents a node from starting in the directory.
     ///
     /// # Errors
     ///
@@ -236,6 +245,14 @@ impl DataDir {
         let opened = tasks.run_disk("identity", opening).await;
         let lock = opened.map_err(|source| IdentityError::Io { path: path.clone(), source })??;
         Ok(Self::of(tasks, disk, path, identity, lock))
+    }
+
+    /// Removes the marker of [`DataDir::open_empty`] and releases the directory's lock.
+    pub(crate) async fn close_restored(&self) {
+        let (disk, marker) = (self.inner.disk.clone(), self.inner.path.join(RESTORING));
+        // Ignore errors, because the marker has no effect once the identity is written.
+        drop(self.inner.tasks.run_disk("identity", async move { disk.remove(&marker).await }).await);
+        self.close();
     }
 
     /// Opens and locks the data directory of an existing node without changing the node's name.
@@ -527,14 +544,14 @@ async fn is_empty(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Creates the directory if needed, checks that it is empty, and locks it.
+/// Creates the directory if needed, checks that it is empty, locks it, and marks it as being restored.
 async fn lock_empty(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Lock>, IdentityError> {
     let failed = |source| IdentityError::Io { path: path.to_owned(), source };
     disk.create_dir(path).await.map_err(failed)?;
     // Check the contents before locking, to avoid leaving a lock file in an unrelated directory.
     for name in disk.list(path).await.map_err(failed)? {
         let is_harmless = match name.as_str() {
-            LOCK | LOST_AND_FOUND => true,
+            LOCK | LOST_AND_FOUND | RESTORING => true,
             // Allow empty log and snapshot directories, which a failed restore may have left behind.
             LOG | SNAPSHOTS => is_empty(disk, &path.join(&name)).await.map_err(failed)?,
             _ => false,
@@ -543,10 +560,16 @@ async fn lock_empty(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Lock>, Ident
             return Err(IdentityError::NotEmpty(path.to_owned()));
         }
     }
-    match disk.lock(&path.join(LOCK)).await {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(IdentityError::InUse(path.to_owned())),
-        lock => lock.map_err(failed),
+    let lock = match disk.lock(&path.join(LOCK)).await {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(IdentityError::InUse(path.to_owned())),
+        lock => lock.map_err(failed)?,
+    };
+    let marker = path.join(RESTORING);
+    if !exists(disk, &marker).await.map_err(failed)? {
+        disk.open(&marker, OpenMode::CreateNew).await.map_err(failed)?;
+        disk.sync_dir(path).await.map_err(failed)?;
     }
+    Ok(lock)
 }
 
 /// Appends the number `generation` to a directory name, so that `log` becomes `log-2`. For generation 1, the name is
@@ -616,6 +639,9 @@ async fn open(
             identity
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            if exists(&*disk, &path.join(RESTORING)).await.map_err(failed(&path))? {
+                return Err(IdentityError::Unrestored(path));
+            }
             // A node writes its identity before its log, so a log without an identity means that the directory is
             // incomplete.
             let has_log = disk.list(&path.join(LOG)).await.is_ok_and(|names| !names.is_empty());
@@ -698,6 +724,21 @@ mod tests {
         data_dir.close();
         let refused = open_on(&disk.crash(|_| false)).await.err().expect("it has left");
         assert!(matches!(refused, IdentityError::Left(_)), "{refused}");
+    }
+
+    #[tokio::test]
+    async fn a_failed_restore_blocks_the_start_until_one_succeeds() {
+        let (disk, tasks) = (SimDisk::default(), Tasks::new(1, DiskTasks::Inline));
+        let begin = async |disk: &SimDisk| {
+            DataDir::open_empty(&tasks, Arc::new(disk.clone()), "/data".into(), "a").await.expect("an empty directory")
+        };
+        begin(&disk).await.close();
+        let disk = disk.crash(|_| false);
+        assert!(matches!(open_on(&disk).await, Err(IdentityError::Unrestored(_))));
+        let again = begin(&disk).await;
+        again.set_cluster_id("c1").await.expect("an identity");
+        again.close_restored().await;
+        assert_eq!(open_on(&disk).await.expect("restored").identity().cluster_id.as_deref(), Some("c1"));
     }
 
     #[tokio::test]

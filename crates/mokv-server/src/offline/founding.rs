@@ -92,6 +92,7 @@ impl Founding<'_> {
             sessions: stats.sessions,
             state_hash: stats.state_hash,
             notes: Vec::new(),
+            is_from_etcd: false,
         })
     }
 }

@@ -80,6 +80,8 @@ pub struct Founded {
     pub state_hash: StateHash,
     /// What the operator should know about data that came from etcd.
     pub notes: Vec<String>,
+    /// True if the data came from etcd's snapshot.
+    pub is_from_etcd: bool,
 }
 
 /// An error from an offline inspection, restore or recovery. Existing data is left unchanged.

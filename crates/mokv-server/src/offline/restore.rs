@@ -19,8 +19,8 @@ use crate::store::Store;
 ///
 /// # Errors
 ///
-/// On an [`OfflineError`], no data is left in the directory. A crash, however, may leave a log without an identity.
-/// Such a directory must be removed before trying again.
+/// On an [`OfflineError`], no data is left in the directory, and no node starts in it. A crash may leave a log
+/// without an identity. Such a directory must be removed before trying again.
 pub async fn restore(
     tasks: &Tasks,
     disk: Arc<dyn Disk>,
@@ -35,7 +35,12 @@ pub async fn restore(
     };
     let store = Store::new();
     store.replace(state);
-    Ok(Founded { notes, ..found_in(tasks, disk, data_dir, &store, source_cluster_id, initial_member).await? })
+    let is_from_etcd = source_cluster_id == ETCD_CLUSTER;
+    Ok(Founded {
+        notes,
+        is_from_etcd,
+        ..found_in(tasks, disk, data_dir, &store, source_cluster_id, initial_member).await?
+    })
 }
 
 /// Restores a continuous backup, as of `moment`, into `data_dir` as the first member of a new cluster. Also returns the
@@ -92,6 +97,6 @@ async fn found_in(
         identity.origin = Some(Origin { source_cluster_id, has_grown: false });
     };
     data_dir.amend(begin).await?;
-    data_dir.close();
+    data_dir.close_restored().await;
     Ok(founded)
 }

@@ -1,5 +1,6 @@
 //! Detects a firewall that lets only etcd's traffic through. Between members, etcd needs only TCP on the peer port. mökv
-//! also needs UDP on that port, and TCP on the client port.
+//! also needs UDP on that port, and TCP on the client port. If the whole peer port is blocked, a restored member stays
+//! alone, which is reported too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -298,7 +298,7 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
     Ok(gossip)
 }
 
-/// Stops a node that could serve nobody, because its data needs TLS settings that it lacks.
+/// Stops the node if its stored members or permissions require TLS settings that it does not have.
 async fn check_data_fits(node: &Node) -> Result<(), RunError> {
     let (options, members) = (node.options(), node.membership().members().len());
     let has_permissions = node.store().access().rules().mode() == access_rules::Mode::On;

@@ -176,7 +176,7 @@ async fn json_of_unknown_callers_is_refused_before_it_is_read() {
     plain.write_all(head.as_bytes()).await.expect("written");
     let mut answer = [0; 12];
     timeout(AT_ONCE, plain.read_exact(&mut answer)).await.expect("at once").expect("an answer");
-    assert_eq!(&answer, b"HTTP/1.1 400", "etcd says that the user name is empty");
+    assert_eq!(&answer, b"HTTP/1.1 401");
 }
 
 async fn post(channel: &mut Channel, path: &str, body: &Value, origin: Option<&str>) -> (StatusCode, Value) {

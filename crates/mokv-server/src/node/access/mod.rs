@@ -307,7 +307,7 @@ impl Node {
                 self.check_all_require_tls(deadline).await?;
             }
             if self.options().needs_root_user && locks_out(&rules) && !locks_out(access.rules()) {
-                let reason = "nobody could manage this cluster afterwards: give a user the root role first";
+                let reason = "this change would leave no user with the root role, so nobody could manage the cluster: give another user that role first";
                 return Err(RequestError::Refused(reason.into()));
             }
             if self.replace_access(asker, &access, &rules, access.token_key().clone(), deadline).await? {

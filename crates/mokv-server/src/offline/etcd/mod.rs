@@ -55,8 +55,7 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
     if digest(&SHA256, database).as_ref() != hash {
         return Err(damaged("its checksum is wrong"));
     }
-    let mut notes =
-        vec!["to keep etcd's flags, start each member with `mokv etcd` instead of the commands below".into()];
+    let mut notes = Vec::new();
     let Contents { revision, pairs, leases, rules } =
         Contents::read(database, &mut notes).ok_or_else(|| damaged("its pages cannot be read"))?;
     let encoded = rules.encode().map_err(|error| format!("cannot be restored, because {error}"))?;

@@ -4,7 +4,7 @@
 use mokv_proto::phrases::ETCD_QUOTA;
 use tonic::{Code, Status};
 
-use crate::rpc::call::caller::CERTIFICATE_REQUIRED;
+use crate::rpc::call::caller::{CERTIFICATE_REQUIRED, PLAIN_REFUSED};
 use crate::store::command::Rejection;
 use crate::store::{Compacted, ViewError};
 use crate::types::error::RequestError;
@@ -102,9 +102,11 @@ pub(in crate::rpc) fn translated(refusal: &Status) -> Status {
         // Keep lock and election errors unchanged, because they have their own format.
         Code::Unknown => refusal.clone(),
         Code::DeadlineExceeded if refusal.message() == CALLER_GAVE_UP => refusal.clone(),
-        // etcd has no error for a refused certificate, so keep our message, which names the cause.
+        // etcd has no error for a refused certificate or missing TLS, so keep our message, which names the cause.
         Code::Unauthenticated
-            if [CERTIFICATE_REQUIRED, "your certificate"].iter().any(|start| refusal.message().starts_with(start)) =>
+            if [CERTIFICATE_REQUIRED, PLAIN_REFUSED, "your certificate"]
+                .iter()
+                .any(|start| refusal.message().starts_with(start)) =>
         {
             error(Code::Unauthenticated, refusal.message())
         }

@@ -50,7 +50,7 @@ impl Past {
             };
             let mut view = HeldView::new(etcd.node.clone(), view, None);
             bytes += Survey::bytes_to_collect(&mut view, keys, request, deadline).await?;
-            // The caller will refuse the request, so there is no need to measure the rest.
+            // Stop measuring, because the response is already too large to be sent.
             if bytes > etcd.node.account().single_bytes_max() {
                 break;
             }

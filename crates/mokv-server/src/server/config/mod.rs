@@ -428,14 +428,14 @@ impl Config {
         HostPort { host: self.bind_host.clone(), port: self.gossip_port }.to_string()
     }
 
-    /// Returns the listen address for gRPC, as `host:port`.
+    /// Returns the first listen address for gRPC, as `host:port`.
     pub fn rpc_listen_addr(&self) -> String {
-        HostPort { host: self.bind_host.clone(), port: self.rpc_port }.to_string()
+        self.rpc_listen.first().cloned().unwrap_or_default()
     }
 
-    /// Returns the listen address for metrics and health probes, as `host:port`.
+    /// Returns the first listen address for metrics and health probes, as `host:port`. It is empty if there is none.
     pub fn metrics_listen_addr(&self) -> String {
-        HostPort { host: self.bind_host.clone(), port: self.metrics_port }.to_string()
+        self.metrics_listen.first().cloned().unwrap_or_default()
     }
 
     /// Validates the node name and checks for conflicts between settings.

@@ -27,7 +27,7 @@ pub struct TlsConfig {
 pub struct PeerTlsConfig {
     /// Paths of the certificate and key files.
     pub files: Files,
-    /// A node's certificate is valid for one of these hosts. If there are none, it has the name in `options`.
+    /// A certificate counts as a node's if it names one of these hosts. With an empty list, it must name `tls-node-name`.
     pub hosts: Vec<String>,
     /// Options for verifying the certificates of other nodes.
     pub options: ServerTlsOptions,

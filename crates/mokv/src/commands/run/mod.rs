@@ -123,7 +123,7 @@ impl RunArgs {
         while let Some(following) = follower {
             if let Err(failure) = following.next().await {
                 note(format_args!(
-                    "error: changes are no longer followed, and the program keeps its values: {failure}"
+                    "error: cannot watch the keys any longer, so the program keeps running with its old values: {failure}"
                 ));
                 *follower = None;
                 break;

@@ -157,9 +157,14 @@ impl RestoreArgs {
         }
         founded(facts, &made).print(self.output.format)?;
         made.notes.iter().for_each(|note| output::note(format_args!("warning: {note}")));
+        let next = match made.is_from_etcd {
+            true => {
+                "Start this member with `mokv etcd` and etcd's flags, then the others with empty directories.".into()
+            }
+            false => next_commands(&self.data_dir, &initial_member.name),
+        };
         output::note(format_args!(
-            "{}\nThe other nodes copy the data from this one: do not restore the backup on them.",
-            next_commands(&self.data_dir, &initial_member.name)
+            "{next}\nThe other nodes copy the data from this one: do not restore the backup on them."
         ));
         Ok(())
     }
