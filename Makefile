@@ -1,6 +1,6 @@
 # Development commands. `make verify` checks that a change is ready to commit, without modifying files.
 
-.PHONY: help verify test lint lint-scripts docs reference fix compat readme openapi etcd-clients sim soak mutants faults interop upgrade bench compare compare-all hostile fuzz console \
+.PHONY: help verify test lint lint-scripts docs reference fix compat readme openapi redis-clients etcd-clients sim soak mutants faults interop upgrade bench compare compare-all failover hostile fuzz console \
 	kind docker-build kind-load deploy redeploy undeploy logs status smoke chart monitoring container pods context compose \
 	oldest-rust deny try-install try-package try-embedding release tag-matches release-files release-chart checksums \
 	docker-push docker-manifest
@@ -87,6 +87,10 @@ mutants: ## Inject deliberate bugs and show which test catches each one, or how 
 	$(planted) cargo test --locked -p mokv-server -p mokv-sim planted
 	$(planted) cargo run --locked -p mokv-sim -- mutants --seeds 3000
 
+redis-clients: ## Test Redis clients in three languages, and compare replies with Redis (needs redis-server, python3, go and npm)
+	cargo build --locked
+	tests/redis/run target/debug/mokv
+
 etcd-clients: ## Test etcdctl and etcd clients in four languages (apt-get install etcd-client; some need go, npm or mvn)
 	cargo build --locked
 	tests/etcd/run target/debug/mokv all
@@ -120,6 +124,11 @@ bench: ## Run the benchmarks
 compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/performance.md (OLD=path also prints another mökv)
 	cargo build --locked --profile production
 	$(compare) $(if $(OLD),--beside $(OLD))
+
+failover: ## Count the acknowledged writes that Redis with Sentinel and mökv lose in failovers, and update docs/redis.md
+	$(call need,redis-server,apt-get install redis-server)
+	cargo build --locked --release --bin mokv --bin mokv-check --workspace
+	tests/compare/lost_writes.py target/release/mokv --write docs/redis.md
 
 compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs root), read leases and 10 million pairs
 	$(compare) --seconds 1 --nodes 5 --only '^(Put|Range)/64'

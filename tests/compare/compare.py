@@ -18,7 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import network
-from page import replace, table
+import redis_port
+from page import publish, replace, table
 from plot import bar_chart
 from stores import PORT, Store, report_of, start_bench, start_etcd, start_mokv, start_redis
 
@@ -168,7 +169,7 @@ def is_headline(options: argparse.Namespace) -> bool:
 def start_stores(options: argparse.Namespace, work: Path, hosts: list[network.Host]) -> Iterator[Store]:
     """Starts the stores one after the other."""
     leases = [f"--read-lease={options.read_lease}", "--read-lease-reads=all"] if options.read_lease else []
-    yield start_mokv(options.mokv, "mökv", PORT, work, hosts, leases)
+    yield start_mokv(options.mokv, "mökv", PORT, work, hosts, leases, has_redis=True)
     for number, binary in enumerate(options.beside):
         yield start_mokv(binary, binary.name, PORT + 300 + 100 * number, work, hosts)
     if shutil.which("etcd"):
@@ -216,7 +217,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=2, help="length of a run (2)")
     parser.add_argument("--delay", type=float, default=0, help="round-trip time between nodes in ms; needs root")
     parser.add_argument("--read-lease", help="let mökv's leader serve all reads from a lease of this length: 20ms")
-    parser.add_argument("--only", default="", help="regular expression that selects rows by NAME/CALLERS")
+    parser.add_argument(
+        "--only", default="", help="regular expression that selects rows: NAME/CALLERS, or 'Redis port'"
+    )
     parser.add_argument("--write", type=Path, help="page whose tables are replaced: docs/performance.md")
     options = parser.parse_args()
     if len({binary.name for binary in options.beside}) < len(options.beside):
@@ -227,7 +230,12 @@ def main() -> None:
         hosts = cleanup.enter_context(network.hosts(options.nodes, options.delay))
         stores = [cleanup.enter_context(contextlib.closing(store)) for store in start_stores(options, work, hosts)]
         comparison = compare(stores, options)
-    report(comparison, [store.name for store in stores], options)
+        has_redis = stores[-1].apis == ["redis"]
+        of_port = redis_port.compare(stores[0], stores[-1], options.rounds, options.only) if has_redis else None
+    if comparison.results:
+        report(comparison, [store.name for store in stores], options)
+    if of_port:
+        publish(of_port, options.write, "Redis port")
 
 
 if __name__ == "__main__":

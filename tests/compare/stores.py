@@ -17,6 +17,8 @@ T = TypeVar("T")
 
 # The first port used. It is below the range that the system assigns to outgoing connections.
 PORT = 23_000
+# A mökv node's port for Redis clients is this far above its gRPC port.
+REDIS_OFFSET = 50
 
 
 def wait_for(what: str, check: Callable[[], T | None]) -> T:
@@ -36,6 +38,7 @@ class Server:
     def __init__(self, host: Host, port: int, directory: Path, command: list[str]) -> None:
         self.host, self.port, self.directory = host, port, directory
         self.address = f"{host.address}:{port}"
+        self.redis_address = f"{host.address}:{port + REDIS_OFFSET}"
         self.command = [*host.enter, *command]
         self.log = directory.with_suffix(".log")
         self.start()
@@ -106,7 +109,16 @@ class Store:
         return sum(server.cpu_seconds() for server in self.servers)
 
 
-def start_mokv(binary: Path, name: str, port: int, work: Path, hosts: list[Host], flags: Sequence[str] = ()) -> Store:
+def start_mokv(
+    binary: Path,
+    name: str,
+    port: int,
+    work: Path,
+    hosts: list[Host],
+    flags: Sequence[str] = (),
+    *,
+    has_redis: bool = False,
+) -> Store:
     """Starts a mökv cluster with default settings, apart from `flags`."""
     servers = []
     seeds = ",".join(f"{host.address}:{port + 3 * number}" for number, host in enumerate(hosts))
@@ -116,6 +128,7 @@ def start_mokv(binary: Path, name: str, port: int, work: Path, hosts: list[Host]
         command = [str(binary), "serve", f"--node-name=n{number}", f"--data-dir={directory}"]
         command += [f"--bind-addr={host.address}:{gossip}", f"--rpc-port={rpc}", f"--metrics-port={metrics}"]
         command += [f"--start-join-addrs={seeds}", f"--bootstrap-expect={len(hosts)}", *flags]
+        command += [f"--redis-port={rpc + REDIS_OFFSET}"] if has_redis else []
         servers.append(Server(host, rpc, directory, command))
     return Store(name, ["etcd", "mokv"], servers)
 
@@ -141,8 +154,13 @@ def start_redis(port: int, work: Path) -> Store:
     directory.mkdir()
     command = ["redis-server", "--port", str(port), "--dir", str(directory), "--save", "", "--bind", host.address]
     command += ["--appendonly", "yes", "--appendfsync", "always"]
-    version = subprocess.check_output(["redis-server", "--version"], text=True).split()[2].removeprefix("v=")
-    return Store(f"Redis {version}", ["redis"], [Server(host, port, directory, command)])
+    return Store(redis_version(), ["redis"], [Server(host, port, directory, command)])
+
+
+def redis_version() -> str:
+    """Returns the name and version of `redis-server`, which may be Valkey."""
+    name, _, version, *_ = subprocess.check_output(["redis-server", "--version"], text=True).split()
+    return f"{name} {version.removeprefix('v=')}"
 
 
 def start_bench(binary: Path, endpoint: str, arguments: str) -> subprocess.Popen[str]:

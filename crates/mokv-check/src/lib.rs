@@ -5,6 +5,7 @@
 
 mod answer;
 mod calls;
+mod counters;
 mod history;
 mod op;
 mod revisions;
@@ -14,9 +15,10 @@ mod watch;
 
 pub use answer::{Answer, Outcome, Pair, TxnDone, TxnResult};
 pub use calls::Malformed;
+pub use counters::{CounterViolation, check_counters};
 pub use history::{Change, Event, History, ReadError};
 pub use op::{Compare, Comparison, Condition, Consistency, Delete, List, Op, Range, Read, Set, Target, Txn, TxnOp};
 pub use revisions::{Fact, RevisionReport, Violation, check_revisions};
 pub use values::{Limits, ValueReport, ValueViolation, check_values};
-pub use verdict::{Ruling, Verdict, check};
+pub use verdict::{Ruling, Verdict, check, check_without_revisions};
 pub use watch::{Seen, Watch, WatchEvent, Watched};

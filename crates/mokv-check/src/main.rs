@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use mokv_check::{
     Event, History, Limits, ReadError, RevisionReport, Ruling, ValueReport, ValueViolation, Verdict, Violation, check,
+    check_without_revisions,
 };
 
 /// Help text that lists the exit codes. The codes are a stable interface and must not change.
@@ -43,6 +44,10 @@ struct CheckArgs {
     /// Maximum number of search states to explore per key before giving up
     #[arg(long, value_name = "N", default_value_t = Limits::default().steps_max)]
     steps_max: u64,
+
+    /// Ignore revisions, and check only values and counters. For clients of Redis' protocol, which learn no revisions
+    #[arg(long)]
+    without_revisions: bool,
 }
 
 fn main() -> ExitCode {
@@ -55,10 +60,18 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let verdict = check(&history, Limits { steps_max: args.steps_max });
+    let (limits, out) = (Limits { steps_max: args.steps_max }, &mut io::stdout().lock());
     // Ignore write errors such as a closed pipe, so that the exit code still reflects the verdict.
-    drop(report(&mut io::stdout().lock(), &history, &verdict));
-    ExitCode::from(match verdict.ruling() {
+    let ruling = if args.without_revisions {
+        let (ruling, findings) = check_without_revisions(&history, limits);
+        drop(writeln!(out, "{}\n{findings}", word(ruling)));
+        ruling
+    } else {
+        let verdict = check(&history, limits);
+        drop(report(out, &history, &verdict));
+        verdict.ruling()
+    };
+    ExitCode::from(match ruling {
         Ruling::Legal => 0,
         Ruling::Illegal => 1,
         Ruling::Malformed => 2,
@@ -75,14 +88,17 @@ fn read(file: &Path) -> Result<History, ReadError> {
     History::read(BufReader::new(input))
 }
 
-fn report(out: &mut impl Write, history: &History, verdict: &Verdict) -> io::Result<()> {
-    let word = match verdict.ruling() {
+fn word(ruling: Ruling) -> &'static str {
+    match ruling {
         Ruling::Legal => "legal",
         Ruling::Illegal => "ILLEGAL",
         Ruling::GaveUp => "undecided",
         Ruling::Malformed => "no history",
-    };
-    writeln!(out, "{word}")?;
+    }
+}
+
+fn report(out: &mut impl Write, history: &History, verdict: &Verdict) -> io::Result<()> {
+    writeln!(out, "{}", word(verdict.ruling()))?;
     match &verdict.revisions {
         Ok(report) => writeln!(out, "by revisions: {}", of_revisions(report))?,
         Err(violation) => {

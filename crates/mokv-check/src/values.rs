@@ -227,7 +227,7 @@ fn step<'a>(call: &Call<'a>) -> Option<(&'a str, Step<'a>)> {
 }
 
 /// Returns `true` if the read must observe every write acknowledged before it started.
-fn is_fresh(read: Read) -> bool {
+pub(crate) fn is_fresh(read: Read) -> bool {
     read.consistency != Consistency::Local && read.at_revision == 0
 }
 

@@ -1,5 +1,6 @@
 //! Runs the revision checker and the value checker, and combines their results.
 
+use crate::counters::check_counters;
 use crate::history::History;
 use crate::revisions::{RevisionReport, Violation, check_revisions};
 use crate::values::{Limits, ValueReport, ValueViolation, check_values};
@@ -41,4 +42,18 @@ impl Verdict {
 /// Checks a history with both the revision checker and the value checker.
 pub fn check(history: &History, limits: Limits) -> Verdict {
     Verdict { revisions: check_revisions(history), values: check_values(history, limits) }
+}
+
+/// Checks a history whose revisions are unknown, with the value checker and the counter checker. Also returns what they
+/// found, in words.
+pub fn check_without_revisions(history: &History, limits: Limits) -> (Ruling, String) {
+    match (check_values(history, limits), check_counters(history)) {
+        (Err(ValueViolation::Malformed(malformed)), _) => (Ruling::Malformed, malformed.to_string()),
+        (Err(violation), _) => (Ruling::Illegal, violation.to_string()),
+        (_, Err(violation)) => (Ruling::Illegal, violation.to_string()),
+        (Ok(values), _) if !values.gave_up.is_empty() => (Ruling::GaveUp, format!("gave up on {:?}", values.gave_up)),
+        (Ok(ValueReport { calls, keys, .. }), Ok(counted)) => {
+            (Ruling::Legal, format!("{calls} calls on {keys} plain keys, and {counted} calls on counters"))
+        }
+    }
 }

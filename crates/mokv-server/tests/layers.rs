@@ -37,7 +37,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "environment",
         ],
     ),
-    ("mokv-server/src/rpc", &["web", "etcd", "inspect", "kv", "metrics", "call", "port"]),
+    ("mokv-server/src/rpc", &["web", "redis", "etcd", "inspect", "kv", "metrics", "call", "port"]),
     ("mokv-server/src/store", &["read", "versions", "access", "history", "map", "record"]),
 ];
 

@@ -24,6 +24,7 @@ use crate::cluster::{Cluster, Running};
 use crate::messages::{self, brief};
 use crate::plan::Load;
 use crate::recorder::Recorder;
+use crate::redis_client;
 use crate::seed;
 use crate::watcher;
 
@@ -78,7 +79,8 @@ pub fn start(cluster: &Cluster, recorder: &Recorder, stop: &watch::Receiver<bool
         }
         let mut client = Client::new(number as u64, cluster, recorder, session.clone());
         let (mut stop, over) = (stop.clone(), over.clone());
-        if load.whole && number < cluster.len() {
+        let mut of_redis = load.redis.then(|| redis_client::Client::new(number as u64, cluster, recorder));
+        if load.whole && !load.redis && number < cluster.len() {
             watcher::start(cluster, recorder, &stop, over.clone(), number);
         }
         crate::net::harness(async move {
@@ -88,7 +90,10 @@ pub fn start(cluster: &Cluster, recorder: &Recorder, stop: &watch::Receiver<bool
                     _ = stop.changed() => break,
                     () = client.think() => {}
                 }
-                client.step().await;
+                match &mut of_redis {
+                    Some(client) => client.step().await,
+                    None => client.step().await,
+                }
             }
             drop(over);
         });

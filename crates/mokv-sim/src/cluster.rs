@@ -137,6 +137,8 @@ pub struct Running {
     pub node: Node,
     /// The node's gRPC services.
     pub service: Service,
+    /// The node's Redis port.
+    pub redis: Arc<rpc::Redis>,
     watchers: Vec<AbortHandle>,
 }
 
@@ -396,7 +398,9 @@ impl Cluster {
         if let Some(disk) = self.begins_with() {
             node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk))), None));
         }
-        let service = Service::new(rpc::Server::new(node.clone()).into_service());
+        let server = rpc::Server::new(node.clone());
+        let (redis, service) =
+            (Arc::new(server.redis(rpc::RedisOptions::default())), Service::new(server.into_service()));
         let mut watchers = vec![
             harness(tap(self.clone(), node.clone())),
             harness(watch_failure(self.clone(), host, start, node.clone())),
@@ -413,7 +417,7 @@ impl Cluster {
             );
             watchers.push(harness(watch_departure(self.clone(), host, node.clone(), gossip)));
         }
-        slot.state = State::On(Running { node, service, watchers });
+        slot.state = State::On(Running { node, service, redis, watchers });
         drop(hosts);
         self.notify();
     }

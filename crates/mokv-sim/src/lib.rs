@@ -30,6 +30,7 @@ pub mod net;
 pub mod observer;
 pub mod plan;
 pub mod recorder;
+pub mod redis_client;
 pub mod run;
 pub mod seed;
 mod share;

@@ -210,6 +210,8 @@ pub struct Load {
     pub at_home: u32,
     /// If `true`, clients use the full API, including watches. If `false`, they only set, delete, get and list.
     pub whole: bool,
+    /// If `true`, clients use Redis' protocol instead. Only `clients`, `keys` and `think_max` apply to them.
+    pub redis: bool,
 }
 
 impl Plan {
@@ -331,6 +333,7 @@ impl Plan {
                 lives_ms: LIVES_MS,
                 at_home: 30,
                 whole: false,
+                redis: false,
             },
         }
     }
@@ -423,5 +426,6 @@ fn load(rng: &mut SmallRng) -> Load {
         lives_ms: LIVES_MS,
         at_home: 30,
         whole: true,
+        redis: false,
     }
 }

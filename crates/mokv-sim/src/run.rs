@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
-use mokv_check::{Event, History, Op, Outcome, Read};
+use mokv_check::{Event, History, Op, Outcome, Read, Ruling};
 use mokv_server::node::Readiness;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::sync::watch;
@@ -201,7 +201,17 @@ impl World {
             self.trace.count("judged without commits");
             history.events.retain(|event| !matches!(event, Event::Commit { .. }));
         }
-        let verdict = mokv_check::check(&history, mokv_check::Limits { steps_max: VALUE_STEPS_MAX });
+        let limits = mokv_check::Limits { steps_max: VALUE_STEPS_MAX };
+        if self.cluster.plan().load.redis {
+            return match mokv_check::check_without_revisions(&history, limits) {
+                (Ruling::Legal, _) => {}
+                (Ruling::GaveUp, _) => self.trace.count("values not judged to the end"),
+                (Ruling::Illegal | Ruling::Malformed, why) => {
+                    self.trace.violate(format_args!("the history is illegal: {why}"))
+                }
+            };
+        }
+        let verdict = mokv_check::check(&history, limits);
         if let Err(violation) = verdict.revisions {
             self.trace.violate(format_args!("the history failed the revision check: {violation}"));
         }

@@ -309,6 +309,8 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $why = printf "the Services use port %s. Set metricsPort instead" .own -}}
 {{- else if and (eq .name "bind-addr") (not (hasSuffix (printf ":%d" (int .root.Values.serfPort)) .value)) -}}
 {{- $why = printf "the Services use port %d. Set serfPort instead" (int .root.Values.serfPort) -}}
+{{- else if and (eq .name "redis-port") (ne .value (toString .root.Values.redisPort)) -}}
+{{- $why = "the port needs a Service. Set redisPort instead" -}}
 {{- else if eq .name "node-name" -}}
 {{- $why = "each node is named after its pod. Set fullnameOverride instead" -}}
 {{- else if eq .name "voter" -}}
@@ -337,6 +339,9 @@ advertise-addr: "$(MOKV_NODE_NAME).{{ include "mokv.peersDomain" . }}"
 bind-addr: {{ printf "0.0.0.0:%d" (int .Values.serfPort) | quote }}
 rpc-port: {{ .Values.rpcPort | toString | quote }}
 metrics-port: {{ .Values.metricsPort | toString | quote }}
+{{- with .Values.redisPort }}
+redis-port: {{ . | toString | quote }}
+{{- end }}
 start-join-addrs: {{ printf "%s:%d" (include "mokv.peersDomain" .) (int .Values.serfPort) | quote }}
 bootstrap-expect: {{ include "mokv.bootstrapExpect" . | quote }}
 bootstrap-nodes: {{ include "mokv.bootstrapNodes" . | quote }}

@@ -132,6 +132,10 @@ spec:
               protocol: UDP
             - name: metrics
               containerPort: {{ .Values.metricsPort }}
+            {{- with .Values.redisPort }}
+            - name: redis
+              containerPort: {{ . }}
+            {{- end }}
           # Alive as soon as it has opened its data; whether there is a cluster is the readiness probe's business.
           startupProbe:
             grpc:

@@ -18,6 +18,9 @@ spec:
     - {{ printf "*.%s" (include "mokv.peersDomain" .) | quote }}
     {{- range $domain := list "" (printf ".%s" .Release.Namespace) (printf ".%s.svc" .Release.Namespace) (printf ".%s.svc.%s" .Release.Namespace .Values.clusterDomain) }}
     - {{ $name }}{{ $domain }}
+    {{- if $.Values.redisPort }}
+    - {{ $name }}-redis{{ $domain }}
+    {{- end }}
     {{- if $.Values.readReplicas.enabled }}
     - {{ include "mokv.setName" (merge (dict "IsReplica" true) $) }}{{ $domain }}
     {{- end }}

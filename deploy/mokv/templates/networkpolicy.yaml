@@ -25,6 +25,9 @@ spec:
           protocol: UDP
     - ports:
         - port: {{ .Values.rpcPort }}
+        {{- with .Values.redisPort }}
+        - port: {{ . }}
+        {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from:
         {{- toYaml . | nindent 8 }}

@@ -29,3 +29,22 @@ spec:
 ---
 # Clients: every node that is ready takes every request.
 {{ include "mokv.clientService" . }}
+{{- if .Values.redisPort }}
+---
+# Redis clients. Each stays with one node, because only that node knows its scripts and its cursors of SCAN.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "mokv.fullname" . }}-redis
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "mokv.labels" . | nindent 4 }}
+spec:
+  sessionAffinity: ClientIP
+  selector:
+    {{- include "mokv.selectorLabels" . | nindent 4 }}
+  ports:
+    - name: redis
+      port: {{ .Values.redisPort }}
+      targetPort: redis
+{{- end }}

@@ -7,6 +7,7 @@ mod access;
 pub mod account;
 mod audited_write;
 pub(crate) mod backup_link;
+mod claims;
 mod compaction;
 pub mod diagnosis;
 pub mod forward;
@@ -42,6 +43,7 @@ use tokio::time::{Instant, timeout_at};
 use self::access::login::Logins;
 use self::account::Account;
 use self::backup_link::BackupLink;
+use self::claims::Claims;
 use self::diagnosis::Notes;
 pub use self::freshness::{Consistency, Freshness};
 use self::leases::cluster_clock::SharedClusterClock;
@@ -135,6 +137,7 @@ struct Inner {
     read_lease: Option<ReadLease>,
     leader: LeaderClient,
     logins: Logins,
+    claims: Claims,
     rejoin_check: RejoinCheck,
     failover: Failover,
     readiness: watch::Receiver<Readiness>,

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use super::access::login::Logins;
 use super::account::Account;
 use super::backup_link::BackupLink;
+use super::claims::Claims;
 use super::diagnosis::Notes;
 use super::forward::Forwarder;
 use super::leases::cluster_clock::SharedClusterClock;
@@ -127,6 +128,7 @@ impl Node {
             rounds,
             leader,
             logins: Logins::default(),
+            claims: Claims::default(),
             rejoin_check,
             failover,
             readiness,

@@ -51,7 +51,8 @@ impl Node {
         // Batch the commands only if all of them are cheap and pass the leader's checks. Otherwise, submit them
         // separately so that one rejection does not fail the rest.
         let is_cheap = |command: &Command| self.store().cost(command).is_ok_and(|cost| cost.work() <= CHEAP_VISITS_MAX);
-        let is_taken = self.inner.raft.is_leader() && self.refusal().is_none() && commands.iter().all(is_cheap);
+        let may_propose = self.inner.raft.is_leader() && self.refusal().is_none() && self.inner.claims.is_empty();
+        let is_taken = may_propose && commands.iter().all(is_cheap);
         let complete = |command| self.complete(asker, command).ok();
         let completed = is_taken.then(|| commands.iter().map(complete).collect::<Option<Vec<_>>>()).flatten();
         let one = |failed, command: &Command| self.write_after(failed, asker, command.clone(), deadline);
@@ -138,6 +139,9 @@ impl Node {
         // The leader writes the audit record when it applies the command, which must happen before the acknowledgement.
         let mut placed = placed
             .filter(|_| changes_only_keys(command) && !self.options().audits_writes && self.raft().announces_syncs());
+        if !self.inner.claims.is_empty() {
+            Box::pin(self.inner.claims.wait_for_turn(command)).await;
+        }
         loop {
             match self.refusal() {
                 Some(RequestError::QuotaExceeded { .. }) if !grows(command) => {}
@@ -165,7 +169,10 @@ impl Node {
                     audited.cancel();
                     continue;
                 }
-                Ok(outcome) => audited.end(outcome),
+                Ok(outcome) => {
+                    self.inner.claims.note(command, outcome);
+                    audited.end(outcome);
+                }
                 Err(_) => drop(audited),
             }
             return outcome;

@@ -14,7 +14,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::call::audit::Client;
-use super::call::caller::{Link, asker_of};
+use super::call::caller::{Link, PASSWORD_NEEDS_TLS, asker_of};
 use super::call::{deadline, status};
 use super::kv::convert;
 use crate::node::Node;
@@ -66,8 +66,7 @@ impl AuthService {
 impl Auth for AuthService {
     async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
         if matches!(Link::of(&self.node, request.extensions()), Link::Unprotected) {
-            let reason = "logging in with a password requires a TLS connection, or the setting plain-clients";
-            return Err(failed(RequestError::Refused(reason.into())));
+            return Err(failed(RequestError::Refused(PASSWORD_NEEDS_TLS.into())));
         }
         convert::check_size("user", request.get_ref().user.len(), NAME_BYTES_MAX)?;
         let deadline = self.deadline(request.metadata());

@@ -1,4 +1,4 @@
-//! The network API layer, which serves the gRPC port and the metrics port.
+//! The network API layer, which serves the gRPC port, the Redis port and the metrics port.
 //!
 //! This is the only layer that handles gRPC and the public message types. It rejects malformed, oversized and excess
 //! requests with a specific status before they can affect other connections. All decisions about the data are made by
@@ -15,6 +15,7 @@ mod kv;
 pub mod metrics;
 pub mod peer;
 mod port;
+mod redis;
 mod refused_nodes;
 mod routes;
 mod web;
@@ -46,11 +47,12 @@ pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 use self::port::protocol;
 pub use self::port::tls::Tls;
+pub use self::redis::{REDIS_CONNECTIONS_MAX, Redis, RedisOptions};
 use self::routes::Services;
 #[cfg(fuzzing)]
 pub use self::{
-    call::shape::fuzz_request_shape, port::authority::fuzz_headers, web::gateway::fuzz_gateway_json,
-    web::txn::fuzz_txn_json,
+    call::shape::fuzz_request_shape, port::authority::fuzz_headers, redis::fuzz_redis_requests,
+    web::gateway::fuzz_gateway_json, web::txn::fuzz_txn_json,
 };
 use crate::backup::Backup;
 use crate::environment::runtime::WallClock;
@@ -177,6 +179,11 @@ impl Server {
             drop(self.backup.set(backup));
         }
         self
+    }
+
+    /// Creates the server of the Redis port. It has this server's TLS, metrics and [`Server::clients_gone`].
+    pub fn redis(&self, options: RedisOptions) -> Redis {
+        Redis::new(self.node.clone(), options, self.tls.get().cloned(), self.connections.clone(), &self.metrics)
     }
 
     /// Returns the server's gRPC call metrics.

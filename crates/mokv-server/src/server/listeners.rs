@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use bytes::Bytes;
 use futures_util::future::select_all;
 use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
@@ -18,16 +19,24 @@ use crate::cluster::join_addrs;
 /// Interval between attempts to bind a port that is still in use after an in-process restart.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 
+/// Idle time after which TCP checks whether a client still exists. Redis has the same.
+const KEEPALIVE_IDLE: std::time::Duration = std::time::Duration::from_secs(300);
+
+/// Number of connections that may wait to be accepted. Clients open whole pools at once.
+const POOL_BACKLOG: i32 = 1024;
+
 /// The server's bound TCP listeners. Tests construct this directly so that they can use port 0.
 pub struct Listeners {
     /// Listeners for gRPC calls from clients and other nodes.
     pub rpc: Vec<TcpListener>,
     /// Listeners for metrics and health probes.
     pub metrics: Vec<TcpListener>,
+    /// Listeners for Redis clients. Empty if the Redis port is off.
+    pub redis: Vec<TcpListener>,
 }
 
 impl Listeners {
-    /// Binds the gRPC and metrics ports specified in `config`.
+    /// Binds the gRPC, metrics and Redis ports specified in `config`.
     ///
     /// # Errors
     ///
@@ -36,11 +45,15 @@ impl Listeners {
         Ok(Self {
             rpc: listen("gRPC", &config.rpc_listen).await?,
             metrics: listen("metrics", &config.metrics_listen).await?,
+            redis: match config.redis_listen_addr() {
+                Some(address) => open("Redis", &address, bind_with_keepalive).await?,
+                None => Vec::new(),
+            },
         })
     }
 }
 
-/// Binds the gossip, gRPC and metrics ports. If a port is in use, retries until the deadline, because old sockets may
+/// Binds all ports. If a port is in use, retries until the deadline, because old sockets may
 /// still be closing after an in-process restart.
 pub(super) async fn open_ports(config: &Config, until: Instant) -> Result<(GossipPort, Listeners), RunError> {
     loop {
@@ -62,6 +75,15 @@ async fn listen(what: &'static str, addresses: &[String]) -> Result<Vec<TcpListe
         listeners.extend(open(what, address, TcpListener::bind).await?);
     }
     Ok(listeners)
+}
+
+/// Binds a port for a protocol that has no pings. Its connections inherit TCP's keepalive, which finds dead clients.
+async fn bind_with_keepalive(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    let socket = SockRef::from(&listener);
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
+    socket.listen(POOL_BACKLOG)?;
+    Ok(listener)
 }
 
 async fn listen_to_gossip(config: &Config) -> Result<GossipPort, RunError> {

@@ -118,7 +118,7 @@ pub struct Server {
     /// The hostname, if the node is named after its host by default. Such a node picks a new name if another node
     /// already uses this one.
     pub host_name: Option<String>,
-    /// The bound gRPC and metrics listeners.
+    /// The bound listeners.
     pub listeners: Listeners,
     /// TLS configuration of the gRPC port, or `None` for plaintext.
     pub tls: Option<rpc::Tls>,
@@ -126,6 +126,8 @@ pub struct Server {
     pub tls_of_pages: Option<Arc<ServerTls>>,
     /// Maximum number of concurrent client connections.
     pub connections_max: usize,
+    /// The settings of the Redis port, which apply if it has a listener.
+    pub redis: rpc::RedisOptions,
     /// Configuration of the continuous backup, or `None` if backups are disabled.
     pub backup: Option<BackupSetup>,
     /// The backup to initialize a new cluster from, if any.
@@ -175,6 +177,9 @@ impl Server {
         let (metrics, clients_gone) = (grpc.metrics(), grpc.clients_gone());
         announce(&node, &self.listeners, self.gossip.as_ref());
         let gossip = self.gossip.map(|gossip| start_gossip(&tasks, &node, gossip)).transpose()?;
+        if !self.listeners.redis.is_empty() {
+            tasks.spawn(grpc.redis(self.redis).serve(self.listeners.redis, reached(stopping.clone(), Stop::Drain)));
+        }
         let mut serving = tasks.spawn(grpc.serve(self.listeners.rpc, reached(stopping.clone(), Stop::Drain)));
         let pages = rpc::http::Pages::of_node(node.clone(), metrics, WallClock::System);
         let (listener, tls, page_tasks) = (self.listeners.metrics, self.tls_of_pages, tasks.clone());
@@ -355,6 +360,7 @@ fn announce(node: &Node, listeners: &Listeners, gossip: Option<&GossipSetup>) {
         rpc,
         gossip = gossip.unwrap_or_default(),
         metrics = listeners::shown(&listeners.metrics),
+        redis = (!listeners.redis.is_empty()).then(|| listeners::shown(&listeners.redis)),
         "serving"
     );
     node.status().warning.inspect(|warning| tracing::warn!("{warning}"));

@@ -48,7 +48,7 @@ impl KeyRange {
     }
 
     /// Returns the range from `first` to `last`, including both.
-    pub(super) fn spanning(first: &[u8], last: &[u8]) -> Self {
+    pub(crate) fn spanning(first: &[u8], last: &[u8]) -> Self {
         Self { start: Bytes::copy_from_slice(first), ..Self::key(Bytes::copy_from_slice(last)) }
     }
 

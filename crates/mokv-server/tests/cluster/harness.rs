@@ -126,6 +126,7 @@ impl Cluster {
         let listeners = Listeners {
             rpc: vec![TcpListener::bind(node.addr).await.expect("rpc port")],
             metrics: vec![TcpListener::bind(node.metrics).await.expect("metrics port")],
+            redis: Vec::new(),
         };
         let connections_max = rpc::CONNECTIONS_MAX;
         let (host_name, tls_of_pages, delay) = (None, None, Duration::ZERO);
@@ -140,6 +141,7 @@ impl Cluster {
             tls,
             tls_of_pages,
             connections_max,
+            redis: rpc::RedisOptions::default(),
             delay,
             grace: GRACE,
         };

@@ -19,6 +19,7 @@ mod lives;
 mod permissions;
 mod read_leases;
 mod reads;
+mod redis;
 mod repeatable;
 mod restarts;
 mod round_trips;

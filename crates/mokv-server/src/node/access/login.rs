@@ -3,9 +3,10 @@
 //! A token contains a user name and an expiry time, and is signed with a key that all nodes share. Any node can verify
 //! a token without storing it, and tokens stay valid across restarts.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -47,11 +48,37 @@ const WRONG_PAUSE: Duration = Duration::from_millis(500);
 pub(in crate::node) struct Logins {
     checks: Arc<Semaphore>,
     turns: LoginTurns,
+    remembered: Arc<RightPasswords>,
+}
+
+/// For each user, a digest of the password that was last found right. A digest includes the stored hash, so it stops
+/// matching when the password is changed.
+#[derive(Debug, Default)]
+struct RightPasswords {
+    /// A random key that never leaves this process. `None` if the operating system gave no random bytes.
+    key: OnceLock<Option<hmac::Key>>,
+    digests: Mutex<BTreeMap<String, Vec<u8>>>,
+}
+
+impl RightPasswords {
+    fn digest(&self, hash: &str, password: &str) -> Option<Vec<u8>> {
+        let key =
+            self.key.get_or_init(|| hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok()).as_ref()?;
+        Some(hmac::sign(key, format!("{hash} {password}").as_bytes()).as_ref().to_vec())
+    }
+
+    fn contains(&self, name: &str, digest: Option<&Vec<u8>>) -> bool {
+        digest.is_some() && self.lock().get(name) == digest
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
+        self.digests.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Default for Logins {
     fn default() -> Self {
-        Self { checks: Arc::new(Semaphore::new(CHECKS_MAX)), turns: LoginTurns::default() }
+        Self { checks: Arc::new(Semaphore::new(CHECKS_MAX)), turns: LoginTurns::default(), remembered: Arc::default() }
     }
 }
 
@@ -69,29 +96,62 @@ impl Node {
         from: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<(String, Duration), RequestError> {
-        let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
-        let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
-        let (turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
-        let mut access = self.newest_access(deadline).await?;
-        let hash = access.rules().user(name).and_then(|user| user.password.clone());
-        // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
-        let against = hash.clone().unwrap_or_else(|| DUMMY_HASH.to_owned());
-        let is_right = self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
-        drop(turn_of_address);
-        let Some(hash) = hash.filter(|_| is_right) else {
-            sleep(WRONG_PAUSE).await;
-            return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
-        };
-        drop(turn_of_user);
+        let mark = self.check_password(name, password, from, None, deadline).await?;
+        let mut access = self.store().access();
         while access.token_key().is_empty() {
             let key = Bytes::from_owner(random::<KEY_BYTES>().map_err(unavailable)?);
             self.replace_access(&Asker::Node, &access, access.rules(), key, deadline).await?;
             access = self.newest_access(deadline).await?;
         }
         let now = self.cluster_clock().now();
-        let token =
-            Token { user: name.to_owned(), expires_ms: (now + TOKEN_TTL).as_millis(), password: password_mark(&hash) };
+        let token = Token { user: name.to_owned(), expires_ms: (now + TOKEN_TTL).as_millis(), password: mark };
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
+    }
+
+    /// Like [`Node::log_in`], for a protocol without tokens. Its clients send the password on each of their many
+    /// connections, so the node remembers a right one instead of hashing it again.
+    ///
+    /// # Errors
+    ///
+    /// See [`Node::log_in`].
+    pub async fn log_in_connection(
+        &self,
+        name: &str,
+        password: String,
+        from: Option<IpAddr>,
+        deadline: Instant,
+    ) -> Result<Asker, RequestError> {
+        let mark = self.check_password(name, password, from, Some(&self.inner.logins.remembered), deadline).await?;
+        Ok(Asker::User { name: name.into(), password: mark })
+    }
+
+    /// Verifies a user's password, and returns its fingerprint.
+    async fn check_password(
+        &self,
+        name: &str,
+        password: String,
+        from: Option<IpAddr>,
+        remembered: Option<&RightPasswords>,
+        deadline: Instant,
+    ) -> Result<u64, RequestError> {
+        let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
+        let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
+        let (_turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
+        let hash = self.newest_access(deadline).await?.rules().user(name).and_then(|user| user.password.clone());
+        // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
+        let against = hash.clone().unwrap_or_else(|| DUMMY_HASH.to_owned());
+        let digest = remembered.and_then(|remembered| remembered.digest(&against, &password));
+        let is_right = remembered.is_some_and(|remembered| remembered.contains(name, digest.as_ref()))
+            || self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
+        drop(turn_of_address);
+        let Some(hash) = hash.filter(|_| is_right) else {
+            sleep(WRONG_PAUSE).await;
+            return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
+        };
+        if let Some((remembered, digest)) = remembered.zip(digest) {
+            remembered.lock().insert(name.to_owned(), digest);
+        }
+        Ok(password_mark(&hash))
     }
 
     /// Verifies a token and returns the user that it was issued to.

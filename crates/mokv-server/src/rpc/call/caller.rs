@@ -4,6 +4,7 @@
 //! Without TLS, callers cannot be identified. All methods are then open to all clients, unless permissions are enabled.
 //! With the setting `plain-clients`, a client without TLS may log in, but can never act as a node.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use mokv_proto::internal::access_rules::Mode;
@@ -28,6 +29,10 @@ pub(in crate::rpc) const STRANGER_REQUEST_BYTES_MAX: usize = 8 << 10;
 pub(in crate::rpc) const PLAIN_REFUSED: &str =
     "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
 
+/// Error message for a password on a node without TLS.
+pub(in crate::rpc) const PASSWORD_NEEDS_TLS: &str =
+    "logging in with a password requires a TLS connection, or the setting plain-clients";
+
 /// Begins the error message for a client that has no valid certificate although it needs one.
 pub(in crate::rpc) const CERTIFICATE_REQUIRED: &str = "this node requires a client certificate";
 
@@ -45,16 +50,33 @@ pub(in crate::rpc) enum Link<'a> {
 
 impl<'a> Link<'a> {
     pub(in crate::rpc) fn of(node: &Node, extensions: &'a Extensions) -> Self {
+        Self::of_connection(node, extensions.get())
+    }
+
+    pub(in crate::rpc) fn of_connection(node: &Node, connection: Option<&'a ConnectionInfo>) -> Self {
+        let address = connection.and_then(ConnectionInfo::address);
         let may_be_plain = || match node.options().clients.plain {
             PlainClients::None => false,
-            PlainClients::Loopback => address_of(extensions).is_some_and(|from| from.ip().to_canonical().is_loopback()),
+            PlainClients::Loopback => address.is_some_and(|from| from.ip().to_canonical().is_loopback()),
             PlainClients::All => true,
         };
-        match extensions.get::<ConnectionInfo>().and_then(ConnectionInfo::speaker) {
+        match connection.and_then(ConnectionInfo::speaker) {
             Some(Speaker::Secure(identity)) => Self::Secure(identity),
             _ if may_be_plain() => Self::PlainClient,
             Some(Speaker::Plain) => Self::PlainRefused,
             None => Self::Unprotected,
+        }
+    }
+
+    /// Returns why a client may not send a password over this link, or `None` if it may.
+    pub(in crate::rpc) fn refusal_of_password(self, node: &Node) -> Option<Cow<'static, str>> {
+        match self {
+            Self::Unprotected => Some(PASSWORD_NEEDS_TLS.into()),
+            Self::PlainRefused => Some(PLAIN_REFUSED.into()),
+            Self::Secure(Identity::Anonymous(why)) if node.options().clients.certificate == ClientCert::Require => {
+                Some(format!("{CERTIFICATE_REQUIRED}: {why}").into())
+            }
+            Self::PlainClient | Self::Secure(_) => None,
         }
     }
 
@@ -161,17 +183,8 @@ pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bo
         return Admission::Admitted(Asker::Plain);
     }
     let call = For::call(request.uri().path());
-    let lacks_certificate = matches!(link, Link::Secure(Identity::Anonymous(_)))
-        && node.options().clients.certificate == ClientCert::Require;
-    let (asker, may_be_outdated) = match link {
-        Link::Unprotected => (Asker::Plain, false),
-        Link::PlainRefused => (Asker::Unknown(PLAIN_REFUSED.into()), false),
-        Link::Secure(Identity::Anonymous(why)) if lacks_certificate => {
-            (Asker::Unknown(format!("{CERTIFICATE_REQUIRED}: {why}").into()), false)
-        }
-        Link::PlainClient | Link::Secure(_) => who(node, link, request.headers(), call),
-    };
-    let may_log_in = matches!(link, Link::PlainClient | Link::Secure(_)) && !lacks_certificate;
+    let (asker, may_be_outdated) = identify(node, link, request.headers(), call);
+    let may_log_in = link.refusal_of_password(node).is_none();
     let refused = |asker, status| match may_be_outdated && !are_newest {
         true => Admission::AfterNews(asker),
         false => Admission::Refused(asker, status),
@@ -199,6 +212,20 @@ pub(in crate::rpc) fn admit(node: &Node, request: &Request<Body>, are_newest: bo
         Ok(_) => Admission::Admitted(asker),
         Err(_) if !are_newest && asker.user().is_some() => Admission::AfterNews(asker),
         Err(error) => Admission::Refused(asker, status::from_error(&error)),
+    }
+}
+
+/// Identifies a client that has not logged in, by its connection alone.
+pub(in crate::rpc) fn of_connection(node: &Node, connection: &ConnectionInfo) -> Asker {
+    identify(node, Link::of_connection(node, Some(connection)), &HeaderMap::new(), For::Known).0
+}
+
+/// Identifies a caller. See [`who`].
+fn identify(node: &Node, link: Link<'_>, headers: &HeaderMap, call: For) -> (Asker, bool) {
+    match link.refusal_of_password(node) {
+        _ if matches!(link, Link::Unprotected) => (Asker::Plain, false),
+        Some(reason) => (Asker::Unknown(reason.into()), false),
+        None => who(node, link, headers, call),
     }
 }
 

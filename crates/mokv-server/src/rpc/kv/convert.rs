@@ -17,7 +17,7 @@ use crate::store::{ClusterTime, KeyRange, Pair, Record};
 use crate::types::units::millis;
 
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
-const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
+pub(in crate::rpc) const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 
 /// Minimum lease TTL. It leaves time for a leader election between two keep-alives.
 const LEASE_TTL_MIN: Duration = Duration::from_secs(1);

@@ -15,6 +15,7 @@ use prost_types::FileDescriptorSet;
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::redis::RedisMetrics;
 use super::text::{Kind, Label, Page};
 use crate::backup::Backup;
 use crate::environment::histogram::{Histogram, latencies};
@@ -55,6 +56,7 @@ pub struct GrpcMetrics {
     connections: OnceLock<Places>,
     tls: OnceLock<Tls>,
     backup: OnceLock<Backup>,
+    redis: OnceLock<Arc<RedisMetrics>>,
 }
 
 #[derive(Debug)]
@@ -109,7 +111,8 @@ impl GrpcMetrics {
         methods.sort_by(|a, b| a.path.cmp(&b.path));
         methods.dedup_by(|a, b| a.path == b.path);
         let other = MethodMetrics::new(OTHER, OTHER, CallType::Unknown);
-        Self { methods, other, connections: OnceLock::new(), tls: OnceLock::new(), backup: OnceLock::new() }
+        let (connections, tls, backup, redis) = Default::default();
+        Self { methods, other, connections, tls, backup, redis }
     }
 
     /// Enables the TLS metrics: certificate expiry time and number of plaintext connections.
@@ -120,6 +123,11 @@ impl GrpcMetrics {
     /// Enables the metrics that report the age of the continuous backup.
     pub(in crate::rpc) fn show_backup(&self, backup: Backup) {
         self.backup.get_or_init(|| backup);
+    }
+
+    /// Enables the metrics of the Redis port, and returns the handle that updates them.
+    pub(in crate::rpc) fn show_redis(&self, redis: RedisMetrics) -> Arc<RedisMetrics> {
+        self.redis.get_or_init(|| Arc::new(redis)).clone()
     }
 
     /// Enables the metrics for the current and maximum number of connections.
@@ -172,6 +180,7 @@ impl GrpcMetrics {
             let help = "Maximum number of client connections. May be reduced by the open file limit.";
             page.gauge("mokv_connections_max", help, places.max as u64);
         }
+        self.redis.get().inspect(|redis| redis.write(page));
         let mut started =
             page.family(Kind::Counter, "grpc_server_started_total", "Total number of gRPC calls started.");
         for (method, labels) in self.rows() {

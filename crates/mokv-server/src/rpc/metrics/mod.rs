@@ -9,6 +9,7 @@
 mod etcd;
 pub mod grpc;
 pub mod http;
+pub(super) mod redis;
 mod text;
 
 use std::time::Duration;

@@ -7,7 +7,7 @@ pub(super) mod incoming;
 pub(super) mod joined_writes;
 pub(super) mod open_connections;
 pub(super) mod protocol;
-mod strangers;
+pub(super) mod strangers;
 pub(super) mod tls;
 
 use std::convert::Infallible;

@@ -21,7 +21,7 @@ pub(in crate::rpc) struct OpenConnections(Arc<watch::Sender<usize>>);
 
 impl OpenConnections {
     /// Registers a connection. It counts as open until the returned [`OpenConnection`] is dropped.
-    pub(super) fn open(&self, address: Option<SocketAddr>, stranger: Option<Stranger>) -> OpenConnection {
+    pub(in crate::rpc) fn open(&self, address: Option<SocketAddr>, stranger: Option<Stranger>) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
         let (is_for_nodes, speaker, payer) = Default::default();
@@ -38,7 +38,7 @@ impl OpenConnections {
 
 /// Guard that counts a connection as open until it is dropped.
 #[derive(Debug)]
-pub(super) struct OpenConnection(ConnectionInfo);
+pub(in crate::rpc) struct OpenConnection(ConnectionInfo);
 
 impl OpenConnection {
     pub(in crate::rpc) fn info(&self) -> ConnectionInfo {
@@ -94,7 +94,7 @@ impl ConnectionInfo {
     }
 
     /// Registers the connection with the node's account.
-    pub(super) fn open_account(&self, account: &Account) -> Payer {
+    pub(in crate::rpc) fn open_account(&self, account: &Account) -> Payer {
         self.0.payer.get_or_init(|| account.open(self.0.address)).clone()
     }
 

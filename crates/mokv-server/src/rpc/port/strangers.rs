@@ -24,7 +24,7 @@ struct Registry {
 
 /// Registration of an unauthenticated connection. Dropping it removes the connection from the registry.
 #[derive(Debug)]
-pub(super) struct Stranger {
+pub(in crate::rpc) struct Stranger {
     registry: Strangers,
     number: u64,
     is_known: AtomicBool,

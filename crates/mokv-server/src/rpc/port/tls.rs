@@ -92,7 +92,7 @@ impl Drop for PlainConnection {
 }
 
 /// An incoming connection that may use either TLS or plaintext.
-pub(super) struct Transport<I> {
+pub(in crate::rpc) struct Transport<I> {
     state: State<I>,
 }
 

@@ -86,6 +86,12 @@ pub struct Config {
     pub rpc_port: u16,
     /// Port that serves metrics and health probes.
     pub metrics_port: u16,
+    /// Port for Redis clients, or `None` if they are not served.
+    pub redis_port: Option<u16>,
+    /// Whether Redis clients may run Lua scripts.
+    pub redis_scripts: bool,
+    /// Whether Redis clients may delete all keys with one command.
+    pub redis_flush_all: bool,
     /// Addresses to listen on for gRPC, as `host:port`.
     pub rpc_listen: Vec<String>,
     /// Addresses to listen on for metrics and health probes, as `host:port`.
@@ -332,6 +338,9 @@ impl Config {
             gossip_port: bind.port,
             rpc_port,
             metrics_port,
+            redis_port: settings.optional("redis-port", units::parse_port)?,
+            redis_scripts: settings.required("redis-scripts", parse_bool)?,
+            redis_flush_all: settings.required("redis-flush-all", parse_bool)?,
             retry_join: settings.optional("retry-join", layer::parse_addresses)?.unwrap_or_default(),
             mode,
             rejoin_after_leave: settings.required("rejoin-after-leave", parse_bool)?,
@@ -438,6 +447,11 @@ impl Config {
         self.metrics_listen.first().cloned().unwrap_or_default()
     }
 
+    /// Returns the listen address for Redis clients, as `host:port`.
+    pub fn redis_listen_addr(&self) -> Option<String> {
+        self.redis_port.map(|port| HostPort { host: self.bind_host.clone(), port }.to_string())
+    }
+
     /// Validates the node name and checks for conflicts between settings.
     fn check(&self, settings: &Layers<'_>) -> Result<(), ConfigError> {
         if let Err(reason) = parse_node_name(&self.node_name) {
@@ -455,6 +469,12 @@ impl Config {
         if settings.get("metrics-listen").is_none() && [self.rpc_port, self.gossip_port].contains(&self.metrics_port) {
             let reason = format!("port {} is already used by bind-addr or rpc-port", self.metrics_port);
             return Err(settings.invalid("metrics-port", reason));
+        }
+        if let Some(port) =
+            self.redis_port.filter(|port| [self.rpc_port, self.gossip_port, self.metrics_port].contains(port))
+        {
+            let reason = format!("port {port} is already used by bind-addr, rpc-port or metrics-port");
+            return Err(settings.invalid("redis-port", reason));
         }
         if self.election_timeout_min < 2 * self.heartbeat_interval {
             let reason = format!(

@@ -468,6 +468,15 @@ pub const SETTINGS: &[Setting] = &[
          of that size",
     ),
     value("max-txn-ops", "NUMBER", Some("128"), "Maximum number of operations in a transaction"),
+    value("redis-port", "PORT", None, "Port for Redis clients, on the host from bind-addr. Usually 6379 [default: off]"),
+    value("redis-scripts", "BOOL", Some("true"), "Let Redis clients run Lua scripts. Most locks and rate limiters need them").switch(),
+    value(
+        "redis-flush-all",
+        "BOOL",
+        Some("false"),
+        "Allow FLUSHALL, and FLUSHDB in database 0. They delete every key, also those written through other APIs",
+    )
+    .switch(),
     value(
         "etcd-metrics",
         "BOOL",

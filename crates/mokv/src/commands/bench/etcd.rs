@@ -23,9 +23,9 @@ use tonic::codegen::http::header::{CONTENT_TYPE, TE};
 use tonic::codegen::http::uri::{Authority, PathAndQuery, Scheme};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri};
 
-use super::stream;
 use crate::args::cluster::Login;
 use crate::exit::Failure;
+use crate::transfer::stream;
 
 /// Size of the HTTP/2 flow control window, in bytes.
 const WINDOW: u32 = 4 << 20;

@@ -8,7 +8,6 @@ mod pace;
 mod plot;
 mod redis;
 mod report;
-mod stream;
 mod tally;
 mod target;
 mod watchers;

@@ -58,12 +58,17 @@ pub(crate) struct DevArgs {
     data_dir: Option<PathBuf>,
 
     /// gRPC port of the first node. The port increases by 10 for each additional node
-    #[arg(long, value_name = "PORT", default_value = "8400", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = plan::DEFAULT_RPC_PORT, value_parser = clap::value_parser!(u16).range(1..))]
     rpc_port: u16,
 
     /// Metrics port of the first node. The port increases by 10 for each additional node
     #[arg(long, value_name = "PORT", default_value = "4000", value_parser = clap::value_parser!(u16).range(1..))]
     metrics_port: u16,
+
+    /// Port of the first node for Redis clients. The port increases by 10 for each additional node [default: 6379. If
+    /// that is taken or --rpc-port is changed, the gRPC port plus 2]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    redis_port: Option<u16>,
 
     /// Enable TLS and access control. Creates certificates in the data directory and prints the environment variables
     /// that clients need. The cluster remembers this setting across restarts
@@ -82,6 +87,7 @@ impl DevArgs {
         let dir = std::path::absolute(dir).map_err(Failure::usage)?;
         let mut plan = plan::plan(self.nodes, self.rpc_port, self.metrics_port, &dir)?;
         plan::check_ports(&plan, &dir, self.secure)?;
+        plan::add_redis_ports(&mut plan, self.redis_port)?;
         let is_secure = plan::claim(&dir, &plan, self.secure)?;
         let user_dir = if is_secure { Some(make_certificates(&plan::certs_dir(&dir), &mut plan)?) } else { None };
         let mut signals = Signals::new()?;
@@ -166,6 +172,7 @@ impl Cluster {
             name: &node.name,
             rpc_addr: node.rpc_addr(),
             metrics_addr: node.metrics_addr(),
+            redis_addr: node.redis_port.map(|port| format!("127.0.0.1:{port}")),
             pid: *pid.borrow(),
             is_leader: members.iter().any(|member| member.is_leader && member.name == node.name),
             data_dir: node.data_dir.display().to_string(),
@@ -197,12 +204,23 @@ impl Cluster {
             if self.user_dir.is_some() { "  (to log in, first run: mokv user add NAME --role root)" } else { "" };
         output::line(format_args!("\nConsole: {scheme}://{}/ui/{password}", ready.nodes[0].rpc_addr))?;
         output::line(format_args!(
-            "\nTry in another terminal:\n  export MOKV_ENDPOINTS={}{}\n  mokv set greeting hello\n  mokv get greeting\n  mokv status\n\n\
+            "\nTry in another terminal:\n  export MOKV_ENDPOINTS={}{}\n  mokv set greeting hello\n  mokv get greeting\n  mokv status\n  {}\n\n\
              Ctrl-C stops the cluster and keeps its data.\nEach node's log is next to its data: {}",
             addresses.join(","),
             tls.unwrap_or_default(),
+            self.redis_hint(),
             ready.nodes[0].log_file
         ))
+    }
+
+    fn redis_hint(&self) -> String {
+        let Some(port) = self.plan[0].redis_port else {
+            return "# No port was free for Redis clients: choose one with --redis-port".into();
+        };
+        let tls = self.user_dir.as_ref().map(|_| {
+            " --tls --cacert \"$MOKV_TLS_DIR/ca.crt\" --cert \"$MOKV_TLS_DIR/tls.crt\" --key \"$MOKV_TLS_DIR/tls.key\""
+        });
+        format!("redis-cli -p {port}{} get greeting", tls.unwrap_or_default())
     }
 }
 
@@ -220,6 +238,7 @@ struct ReadyNode<'a> {
     name: &'a str,
     rpc_addr: String,
     metrics_addr: String,
+    redis_addr: Option<String>,
     pid: Option<u32>,
     is_leader: bool,
     data_dir: String,

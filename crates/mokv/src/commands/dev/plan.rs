@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::Failure;
 
+pub(super) const DEFAULT_RPC_PORT: u16 = 8400;
+const USUAL_REDIS_PORT: u16 = 6379;
 /// Port offset between consecutive nodes. Each node needs two adjacent ports, and steps of ten are easy to remember.
 const PORT_STEP: u16 = 10;
 /// Step size of the search for free ports. If a port is in use, `mokv dev` searches for alternatives to suggest.
@@ -25,6 +27,8 @@ pub(super) struct NodePlan {
     pub(super) rpc_port: u16,
     pub(super) gossip_port: u16,
     pub(super) metrics_port: u16,
+    /// `None` if no port was free for Redis clients.
+    pub(super) redis_port: Option<u16>,
     pub(super) data_dir: PathBuf,
     pub(super) log_file: PathBuf,
     /// Number of nodes in the cluster, passed as `--bootstrap-expect`.
@@ -62,6 +66,7 @@ pub(super) fn plan(nodes: u16, rpc_port: u16, metrics_port: u16, dir: &Path) -> 
             rpc_port,
             gossip_port: rpc_port + 1,
             metrics_port: port(metrics_port, index, "--metrics-port")?,
+            redis_port: None,
             data_dir: dir.join(&name),
             log_file: dir.join(format!("{name}.log")),
             expect: nodes,
@@ -76,6 +81,28 @@ pub(super) fn plan(nodes: u16, rpc_port: u16, metrics_port: u16, dir: &Path) -> 
         return Err(Failure::usage(text));
     }
     Ok(plan)
+}
+
+/// Gives the nodes ports for Redis clients, beginning at `first`.
+///
+/// By default, a cluster on the default gRPC port gets Redis' usual port if that is free. Otherwise, each node gets the
+/// port after its gossip port. If those are taken too, the cluster starts without them.
+pub(super) fn add_redis_ports(plan: &mut [NodePlan], first: Option<u16>) -> Result<(), Failure> {
+    let taken: Vec<u16> = plan.iter().flat_map(|node| [node.rpc_port, node.gossip_port, node.metrics_port]).collect();
+    let is_free = |port: &u16| !taken.contains(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    let free_from = |first: u16| -> Option<Vec<u16>> {
+        (0..).zip(&*plan).map(|(index, _)| first.checked_add(index * PORT_STEP).filter(is_free)).collect()
+    };
+    let rpc_port = plan[0].rpc_port;
+    let defaults = [(rpc_port == DEFAULT_RPC_PORT).then_some(USUAL_REDIS_PORT), rpc_port.checked_add(2)];
+    let ports = match first {
+        Some(first) => free_from(first).ok_or_else(|| {
+            Failure::error(format!("port {first}, or that of a later node, can't be used: choose another --redis-port"))
+        })?,
+        None => defaults.into_iter().flatten().find_map(free_from).unwrap_or_default(),
+    };
+    plan.iter_mut().zip(ports).for_each(|(node, port)| node.redis_port = Some(port));
+    Ok(())
 }
 
 /// Checks that all planned ports are free. If one is in use, the error suggests a command line with free ports.

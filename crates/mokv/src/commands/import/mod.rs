@@ -10,6 +10,7 @@ mod format;
 mod json;
 mod preview;
 mod record;
+mod redis;
 mod table;
 
 use std::collections::BTreeSet;
@@ -48,6 +49,7 @@ Examples:
   mokv import app.env --prefix app/ --dry-run
   etcdctl get --prefix '' -w json | mokv import -
   mokv import --from-etcd 10.0.0.9:2379    copy a running etcd and mirror its changes until Ctrl-C
+  mokv import --from-redis 10.0.0.7:6379   copy the strings of a running Redis
   mokv import everything.jsonl.gz --endpoints 10.0.0.1:8400,10.0.0.2:8400,10.0.0.3:8400
 
 Each JSON line is {\"key\": ..., \"value\": ...} or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" sets an optional TTL. \
@@ -62,7 +64,7 @@ With several endpoints, the import continues even if a node fails.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ImportArgs {
     /// Input file. Use - for standard input
-    #[arg(value_name = "FILE|-", value_hint = clap::ValueHint::FilePath, required_unless_present = "etcd")]
+    #[arg(value_name = "FILE|-", value_hint = clap::ValueHint::FilePath, required_unless_present_any = ["etcd", "redis"])]
     file: Option<PathBuf>,
 
     /// Copy all keys and leases from a running etcd cluster, then mirror its changes until Ctrl-C
@@ -74,6 +76,24 @@ pub(crate) struct ImportArgs {
         conflicts_with_all = ["file", "format", "keep_going", "in_flight", "retry_for", "ack_log"]
     )]
     from_etcd: Vec<String>,
+
+    /// Copy the strings of a running Redis with their TTLs, and count the keys of other types. Takes HOST:PORT, or a
+    /// URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE`
+    #[arg(
+        id = "redis",
+        long = "from-redis",
+        value_name = "URL",
+        conflicts_with_all = [
+            "file", "etcd", "once", "delete_others", "overwrite", "etcd_tls_dir", "etcd_user", "format", "keep_going",
+            "ack_log", "dry_run"
+        ]
+    )]
+    from_redis: Option<String>,
+
+    /// Directory containing Redis' ca.crt, plus tls.crt and tls.key if Redis requires a client certificate. Without it,
+    /// rediss:// uses the system's CAs
+    #[arg(long, value_name = "DIR", requires = "redis", conflicts_with_all = ["file", "etcd"])]
+    redis_tls_dir: Option<PathBuf>,
 
     /// With --from-etcd, exit after the initial copy instead of mirroring changes
     #[arg(long, requires = "etcd", conflicts_with = "file")]
@@ -88,8 +108,8 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     overwrite: bool,
 
-    /// Put this prefix before each key of the file. A slash is added if it ends in a letter or digit. With --from-etcd,
-    /// copy only keys with this prefix
+    /// Put this prefix before each key of the file. A slash is added if it ends in a letter or digit. With --from-etcd
+    /// or --from-redis, copy only keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
 
@@ -127,6 +147,12 @@ pub(crate) struct ImportArgs {
 
 impl ImportArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        if let Some(url) = &self.from_redis {
+            let (source, client) =
+                (redis::Source::parse(url)?, self.cluster.patient_client()?.with_timeout(self.retry_for));
+            let (prefix, in_flight) = (self.prefix.unwrap_or_default(), self.in_flight.into());
+            return redis::Copy::connect(source, self.redis_tls_dir, client, prefix, in_flight).await?.run().await;
+        }
         let Some(file) = &self.file else { return self.copy_etcd().await };
         let client = self.cluster.patient_client()?.with_timeout(self.retry_for);
         let ack_log = self.ack_log.as_deref().map(open_ack_log).transpose()?;

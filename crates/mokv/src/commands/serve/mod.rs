@@ -68,7 +68,7 @@ pub(crate) struct NodeArgs {
 }
 
 /// The headings of `mokv serve --help`, each with the beginnings of the names of its settings.
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     ("This node", &["data-dir", "node-name", "log-level", "shutdown-"]),
     ("Network", &["bind-addr", "advertise-", "rpc-", "metrics-port", "metrics-listen", "ui", "http-origins", "etcd-"]),
     (
@@ -86,6 +86,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         ],
     ),
     ("Security", &["tls-", "plain-clients", "standalone", "metrics-tls", "encrypt-key", "auth", "audit-"]),
+    ("Redis clients", &["redis-"]),
     ("Backup", &["backup-", "restore-"]),
     ("Memory and disk", &["memory-", "history-size", "snapshot-threshold", "log-segment-size"]),
     ("Limits of requests", &["max-", "request-timeout"]),

@@ -13,12 +13,12 @@ use tonic::transport::Uri;
 use crate::exit::Failure;
 
 /// A connection of either kind.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Connects to `HOST:PORT`.
-pub(super) async fn connect(address: &str, tls: Option<&Arc<ClientTls>>) -> Result<Box<dyn Stream>, Failure> {
+pub(crate) async fn connect(address: &str, tls: Option<&Arc<ClientTls>>) -> Result<Box<dyn Stream>, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::unavailable(format!("can't connect to {address}: {error}"));
     let Some(tls) = tls else {
         let stream = TcpStream::connect(address).await.map_err(|error| failed(&error))?;

@@ -1,0 +1,311 @@
+//! Runs commands over a view of the store, and turns their effects into one transaction.
+//!
+//! Each command sees the writes of those before it. The transaction succeeds only if no key that was read has changed,
+//! so the commands behave as if they all ran at the moment of the commit.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
+
+use super::reply::{Answer, Failure};
+use crate::node::Node;
+use crate::store::access::{Asker, Needs};
+use crate::store::{Change, ChunkLimit, Cursor, KeyRange, ReadView, Record};
+use crate::types::units::millis;
+
+/// Maximum number of keys that one command, transaction or script may use.
+pub(super) const STEP_KEYS_MAX: usize = 10_000;
+
+/// Maximum number of bytes that one command, transaction or script may read and write.
+const STEP_BYTES_MAX: usize = 64 << 20;
+
+/// What a read or write counts towards the limits, apart from its key and value.
+const ACCESS_BYTES: usize = 128;
+
+/// An attempt takes no further commands once it has this many keys, or has read and written this many bytes.
+const FULL_KEYS: usize = 1000;
+const FULL_BYTES: usize = 1 << 20;
+
+/// A key's value and lifetime.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Value {
+    pub(super) bytes: Bytes,
+    /// The remaining time to live. It is at least 1, because a key exists until the leader has deleted it.
+    pub(super) ttl_ms: Option<u64>,
+    lease_id: u64,
+    /// Whether `bytes` is what the store has under this key, and so need not be sent again.
+    has_stored_bytes: bool,
+    /// Whether the lifetime is what the store has under this key, and so must not start again.
+    has_stored_ttl: bool,
+}
+
+impl Value {
+    pub(super) fn new(bytes: Bytes) -> Self {
+        Self { bytes, ..Self::default() }
+    }
+
+    pub(super) fn with_bytes(self, bytes: Bytes) -> Self {
+        Self { bytes, has_stored_bytes: false, ..self }
+    }
+
+    pub(super) fn with_ttl(self, ttl_ms: Option<u64>) -> Self {
+        Self { ttl_ms, lease_id: 0, has_stored_ttl: false, ..self }
+    }
+
+    /// Returns this value and its lifetime, to be stored under another key.
+    pub(super) fn copied(self) -> Self {
+        Self { has_stored_bytes: false, has_stored_ttl: false, ..self }
+    }
+
+    fn sent_bytes(&self) -> usize {
+        if self.has_stored_bytes { 0 } else { self.bytes.len() }
+    }
+}
+
+/// What `WATCH` saw of a key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Seen {
+    mod_revision: u64,
+    /// The store's revision at that time.
+    revision: u64,
+}
+
+#[derive(Debug, Clone)]
+struct Slot {
+    /// The key's `mod_revision` in the view, or `None` if the key was overwritten without being read.
+    read_revision: Option<u64>,
+    value: Option<Value>,
+    is_written: bool,
+}
+
+/// The size of an attempt.
+#[derive(Debug, Clone, Copy, Default)]
+struct Totals {
+    keys: usize,
+    /// The bytes of all reads and writes.
+    used_bytes: usize,
+    /// The bytes of the keys and values in the transaction.
+    sent_bytes: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    node: Node,
+    asker: Asker,
+    view: ReadView,
+    /// The wall-clock time, which stands still during an attempt.
+    now: Duration,
+    slots: BTreeMap<Bytes, Slot>,
+    flushed: Option<KeyRange>,
+    totals: Totals,
+    /// The totals before the current step, and the slots that it has replaced.
+    before: Totals,
+    undo: Vec<(Bytes, Option<Slot>)>,
+}
+
+impl Attempt {
+    pub(super) fn new(node: &Node, asker: &Asker) -> Self {
+        Self {
+            node: node.clone(),
+            asker: asker.clone(),
+            view: node.store().pin(),
+            now: node.options().wall_clock.now(),
+            slots: BTreeMap::new(),
+            flushed: None,
+            totals: Totals::default(),
+            before: Totals::default(),
+            undo: Vec::new(),
+        }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.now
+    }
+
+    pub(super) fn get(&mut self, key: &Bytes) -> Answer<Option<Value>> {
+        self.node.let_read(&self.asker, key)?;
+        self.node.read_sample().note(key);
+        let value = match self.slots.get(key) {
+            Some(slot) => slot.value.clone(),
+            None => {
+                let record = self.view.get(key);
+                let read_revision = Some(record.as_ref().map_or(0, |record| record.mod_revision));
+                let value = record.map(|record| self.value_of(record));
+                self.replace(key, Slot { read_revision, value: value.clone(), is_written: false });
+                value
+            }
+        };
+        self.count(key.len() + value.as_ref().map_or(0, |value| value.bytes.len()))?;
+        Ok(value)
+    }
+
+    fn value_of(&self, record: Record) -> Value {
+        let Record { value, lease_id, deadline, .. } = record;
+        let of_lease = || self.node.store().lease(lease_id).map(|lease| lease.ttl);
+        let ttl = if lease_id == 0 { deadline.map(|deadline| self.node.remaining(deadline)) } else { of_lease() };
+        let ttl_ms = ttl.map(|ttl| millis(ttl).max(1));
+        Value { bytes: value, ttl_ms, lease_id, has_stored_bytes: true, has_stored_ttl: true }
+    }
+
+    /// Sets a key, or deletes it if `value` is `None`.
+    pub(super) fn put(&mut self, key: &Bytes, value: Option<Value>) -> Answer<()> {
+        self.node.let_in(&self.asker, || Needs { write: vec![KeyRange::key(key.clone())], ..Needs::default() })?;
+        let sent_bytes = value.as_ref().map_or(0, Value::sent_bytes);
+        self.check_size(key, sent_bytes)?;
+        let read_revision = self.slots.get(key).and_then(|slot| slot.read_revision);
+        self.replace(key, Slot { read_revision, value, is_written: true });
+        self.count(key.len() + sent_bytes)
+    }
+
+    /// Checks that a value of `value_bytes` may be stored under `key`.
+    pub(super) fn check_size(&self, key: &[u8], value_bytes: usize) -> Answer<()> {
+        let limits = self.node.limits();
+        let value_bytes_max = limits.value_bytes_max.min(limits.pair_bytes_max().saturating_sub(key.len()));
+        if key.is_empty() {
+            Err(Failure::abort("the key must not be empty"))
+        } else if key.len() > limits.key_bytes_max {
+            Err(Failure::abort(format_args!("the key exceeds max-key-bytes ({})", limits.key_bytes_max)))
+        } else if value_bytes > value_bytes_max {
+            Err(Failure::abort(format_args!(
+                "string exceeds maximum allowed size of {value_bytes_max} bytes (max-value-bytes)"
+            )))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn replace(&mut self, key: &Bytes, slot: Slot) {
+        let sent_bytes = |slot: &Slot| key.len() + slot.value.as_ref().map_or(0, Value::sent_bytes);
+        self.totals.sent_bytes += sent_bytes(&slot);
+        let replaced = self.slots.insert(key.clone(), slot);
+        self.totals.sent_bytes -= replaced.as_ref().map_or(0, sent_bytes);
+        self.totals.keys = self.slots.len();
+        self.undo.push((key.clone(), replaced));
+    }
+
+    fn count(&mut self, bytes: usize) -> Answer<()> {
+        self.totals.used_bytes += ACCESS_BYTES + bytes;
+        let (now, before, sent_bytes_max) = (self.totals, self.before, self.node.limits().request_bytes_max);
+        let exceeded = if now.keys - before.keys > STEP_KEYS_MAX {
+            format!("use {STEP_KEYS_MAX} keys")
+        } else if now.used_bytes - before.used_bytes > STEP_BYTES_MAX {
+            format!("read and write {STEP_BYTES_MAX} bytes")
+        } else if now.sent_bytes.saturating_sub(before.sent_bytes) > sent_bytes_max {
+            format!("write {sent_bytes_max} bytes (max-request-bytes)")
+        } else {
+            return Ok(());
+        };
+        Err(Failure::abort(format_args!(
+            "nothing was written: a command, transaction or script may {exceeded} at most"
+        )))
+    }
+
+    /// Deletes a range of keys. The attempt must be empty, and is full afterwards.
+    pub(super) fn flush(&mut self, range: KeyRange) -> Answer<()> {
+        self.node.let_in(&self.asker, || Needs { write: vec![range.clone()], ..Needs::default() })?;
+        self.flushed = Some(range);
+        Ok(())
+    }
+
+    /// Notes the state of a key, for [`Attempt::has_changed`] of a later attempt.
+    pub(super) fn watch(&mut self, key: &Bytes) -> Answer<Seen> {
+        self.get(key)?;
+        let mod_revision = self.slots.get(key).and_then(|slot| slot.read_revision).unwrap_or_default();
+        Ok(Seen { mod_revision, revision: self.view.revision() })
+    }
+
+    /// Returns whether any of the watched keys has changed.
+    pub(super) fn has_changed(&mut self, watched: &BTreeMap<Bytes, Seen>) -> Answer<bool> {
+        for (key, seen) in watched {
+            let mod_revision = self.watch(key)?.mod_revision;
+            if mod_revision != seen.mod_revision || self.slots.get(key).is_some_and(|slot| slot.is_written) {
+                return Ok(true);
+            }
+        }
+        Ok(self.may_have_existed(watched))
+    }
+
+    /// Returns whether a watched key that is missing may have been created and deleted in the meantime.
+    fn may_have_existed(&self, watched: &BTreeMap<Bytes, Seen>) -> bool {
+        /// Limits the search to a few milliseconds.
+        const CHUNKS_MAX: usize = 64;
+        let missing = || watched.iter().filter(|(_, seen)| seen.mod_revision == 0);
+        let (Some((first, _)), Some((last, _))) = (missing().next(), missing().next_back()) else { return false };
+        let range = KeyRange::spanning(first, last);
+        let mut cursor = Cursor::after(missing().map(|(_, seen)| seen.revision).min().unwrap_or_default());
+        let is_watched = |change: &Change| watched.get(&change.key).is_some_and(|seen| change.revision > seen.revision);
+        for _ in 0..CHUNKS_MAX {
+            match self.node.store().changes(cursor, &range, ChunkLimit::default()) {
+                Ok(found) if found.changes.iter().any(is_watched) => break,
+                Ok(found) if found.is_end => return false,
+                Ok(found) => cursor = found.next,
+                Err(_) => break,
+            }
+        }
+        true
+    }
+
+    /// Keeps the effects of the current step, and begins the next one.
+    pub(super) fn keep(&mut self) {
+        self.undo.clear();
+        self.before = self.totals;
+    }
+
+    /// Discards the effects of the current step.
+    pub(super) fn roll_back(&mut self) {
+        while let Some((key, slot)) = self.undo.pop() {
+            match slot {
+                Some(slot) => self.slots.insert(key, slot),
+                None => self.slots.remove(&key),
+            };
+        }
+        self.totals = self.before;
+    }
+
+    /// Returns the number of bytes that were read and written.
+    pub(super) fn used_bytes(&self) -> usize {
+        self.totals.used_bytes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty() && self.flushed.is_none()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.totals.keys >= FULL_KEYS || self.used_bytes() >= FULL_BYTES || self.flushed.is_some()
+    }
+
+    /// Returns the transaction that commits this attempt. It writes each key once.
+    pub(super) fn into_txn(self) -> Txn {
+        let mut txn = Txn { planned: true, ..Txn::default() };
+        let mut add = |op| txn.then.push(TxnOp { op: Some(op) });
+        if let Some((start, end)) = self.flushed.as_ref().map(KeyRange::to_bounds) {
+            add(txn_op::Op::DeleteRange(internal::DeleteRange { start, end, return_previous: false }));
+        }
+        for (key, Slot { read_revision, value, is_written }) in self.slots {
+            if let Some(revision) = read_revision {
+                let target = Some(compare::Target::ModRevision(revision));
+                txn.compare.push(Compare { key: key.clone(), target, ..Compare::default() });
+            }
+            match value {
+                _ if !is_written => {}
+                Some(value) => add(txn_op::Op::Set(set(key, value))),
+                None => add(txn_op::Op::Delete(internal::Delete { key, ..Default::default() })),
+            }
+        }
+        txn
+    }
+}
+
+fn set(key: Bytes, value: Value) -> internal::Set {
+    let Value { bytes, ttl_ms, lease_id, has_stored_bytes: keep_value, has_stored_ttl: keep_ttl } = value;
+    let (ttl_ms, lease_id) = match lease_id {
+        _ if keep_ttl => (0, 0),
+        0 => (ttl_ms.unwrap_or(0), 0),
+        _ => (0, lease_id),
+    };
+    let value = if keep_value { Bytes::new() } else { bytes };
+    internal::Set { key, value, ttl_ms, lease_id, keep_ttl, keep_value, ..Default::default() }
+}

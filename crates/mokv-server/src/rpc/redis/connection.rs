@@ -1,0 +1,179 @@
+//! Serves one connection: reads requests, runs them in order, and sends the replies.
+//!
+//! Commands that arrive together run together, so they share one read barrier or one commit.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use tokio::time::Instant;
+
+use super::decode::{Decoder, ProtocolError};
+use super::reply::Reply;
+use super::session::{Action, Session};
+use super::socket::{READ_BYTES, Socket};
+use super::step::Step;
+use crate::node::account::{Part, Payer, Reservation};
+use crate::rpc::metrics::redis::RedisMetrics;
+
+/// Waiting commands run once there are this many, or once they have this size.
+const STEPS_MAX: usize = 1000;
+const STEPS_BYTES_MAX: usize = 256 << 10;
+
+/// Requests or replies up to this size count as part of the connection, and need no reservation.
+const SMALL_BYTES_MAX: usize = 2 * READ_BYTES;
+
+pub(super) struct Connection {
+    socket: Socket,
+    decoder: Decoder,
+    session: Session,
+    payer: Payer,
+    metrics: Arc<RedisMetrics>,
+    /// The commands that wait to run.
+    steps: Vec<Step>,
+    /// The number of bytes that were decoded since commands last ran.
+    steps_bytes: usize,
+    /// The memory of waiting transactions.
+    transactions: Vec<Reservation>,
+    /// Held while large requests are read and run.
+    requests: Option<Reservation>,
+}
+
+impl Connection {
+    pub(super) fn new(socket: Socket, session: Session, payer: Payer, metrics: Arc<RedisMetrics>) -> Self {
+        let (decoder, steps, steps_bytes, transactions, requests) = Default::default();
+        Self { socket, decoder, session, payer, metrics, steps, steps_bytes, transactions, requests }
+    }
+
+    /// Serves requests until the client leaves. After `stopping` completes, ends as soon as no request is waiting.
+    pub(super) async fn serve(
+        mut self: Box<Self>,
+        mut stopping: Pin<&mut (dyn Future<Output = ()> + Send)>,
+    ) -> io::Result<()> {
+        self.session.admit().await;
+        loop {
+            let is_open = {
+                let _receiving = self.requests.is_some().then(|| self.payer.receiving());
+                let read = poll_fn(|cx| match self.socket.poll_read(cx) {
+                    Poll::Pending => stopping.as_mut().poll(cx).map(|()| Ok(false)),
+                    read => read,
+                });
+                read.await?
+            };
+            // Box the work, so that an idle connection takes little memory.
+            if !is_open || !Box::pin(self.serve_input()).await? {
+                return self.socket.close().await;
+            }
+        }
+    }
+
+    /// Answers all requests that have arrived. Returns `false` if the connection must be closed.
+    async fn serve_input(&mut self) -> io::Result<bool> {
+        self.session.admit().await;
+        loop {
+            let unread = self.socket.input.len();
+            let decoded = self.decoder.next(&mut self.socket.input, self.session.request_bytes_max());
+            self.steps_bytes += unread - self.socket.input.len();
+            let action = match decoded {
+                Ok(Some(request)) => self.session.prepare(request),
+                Err(ProtocolError(reason)) => Action::Close(Some(Reply::Error(reason))),
+                Ok(None) if self.read_more().await? => continue,
+                Ok(None) => {
+                    let incomplete = self.socket.input.len();
+                    self.run_steps().await?;
+                    self.flush().await?;
+                    // More requests may have been read while the replies were being sent.
+                    if self.socket.input.len() == incomplete {
+                        return Ok(true);
+                    }
+                    continue;
+                }
+            };
+            if !self.act(action).await? {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Reserves memory for the requests so far. Then reads more, if that needs no waiting, and returns whether it did.
+    async fn read_more(&mut self) -> io::Result<bool> {
+        if self.requests.is_none() && self.steps_bytes.max(self.decoder.held_bytes()) > SMALL_BYTES_MAX {
+            // Reserve all at once. Connections that each held a part could wait for each other.
+            self.requests =
+                Some(self.payer.reserve(Part::Requests, STEPS_BYTES_MAX + self.session.request_bytes_max()).await);
+        }
+        if !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
+            return Ok(false);
+        }
+        match poll_fn(|cx| Poll::Ready(self.socket.poll_read(cx))).await {
+            Poll::Ready(is_open) => is_open,
+            Poll::Pending => Ok(false),
+        }
+    }
+
+    /// Returns `false` if the connection must be closed.
+    async fn act(&mut self, action: Action) -> io::Result<bool> {
+        match action {
+            Action::Step(step, memory) => {
+                self.steps.push(step);
+                self.transactions.extend(memory);
+                if self.steps.len() >= STEPS_MAX || self.steps_bytes >= STEPS_BYTES_MAX {
+                    self.run_steps().await?;
+                    tokio::task::yield_now().await;
+                }
+            }
+            Action::Control(command, control, words) => {
+                self.run_steps().await?;
+                let answer = Box::pin(self.session.control(command, control, &words)).await;
+                self.reply(&[answer.unwrap_or_else(Reply::from)]).await?;
+            }
+            Action::Close(reply) => {
+                self.run_steps().await?;
+                self.reply(reply.as_slice()).await?;
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn run_steps(&mut self) -> io::Result<()> {
+        let (steps, mut done) = (Arc::new(std::mem::take(&mut self.steps)), 0);
+        while done < steps.len() {
+            let began = Instant::now();
+            let replies = self.session.run(&steps, done).await;
+            self.metrics.observe(began.elapsed());
+            done += replies.len();
+            self.reply(&replies).await?;
+            // Do not hold back these replies while later commands wait for the cluster.
+            self.flush().await?;
+        }
+        (self.steps_bytes, self.transactions) = (0, Vec::new());
+        if self.decoder.held_bytes() <= SMALL_BYTES_MAX {
+            self.requests = None;
+        }
+        Ok(())
+    }
+
+    async fn reply(&mut self, replies: &[Reply]) -> io::Result<()> {
+        let bytes = replies.iter().map(Reply::bytes).sum();
+        let is_large = self.socket.output.len() + bytes > SMALL_BYTES_MAX;
+        let _memory = if is_large { Some(self.payer.reserve(Part::Responses, bytes).await) } else { None };
+        self.socket.output.reserve(bytes);
+        for reply in replies {
+            reply.encode(self.session.protocol(), &mut self.socket.output);
+            if let Reply::Error(text) | Reply::Denied(text) = reply {
+                self.metrics.count_error(text);
+            }
+            if let Reply::Denied(text) = reply {
+                self.session.note("redis", "refused", text);
+            }
+        }
+        if is_large { self.flush().await } else { Ok(()) }
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush(self.session.is_admitted()).await
+    }
+}

@@ -1,0 +1,59 @@
+//! The commands that run inside an attempt, and so also in transactions and scripts.
+
+pub(super) mod expiry;
+pub(super) mod keys;
+pub(super) mod strings;
+
+use bytes::Bytes;
+
+use super::arguments::Database;
+use super::attempt::{Attempt, Value};
+use super::reply::{Answer, Failure, Reply};
+
+/// What a command runs with.
+pub(super) struct Context<'a> {
+    pub(super) attempt: &'a mut Attempt,
+    pub(super) database: Database,
+    /// The command's name, in lowercase.
+    pub(super) name: &'static str,
+}
+
+/// Runs a command. The arguments follow the name, and their number matches the table of commands.
+pub(super) type Run = fn(&mut Context<'_>, &[Bytes]) -> Answer;
+
+impl Context<'_> {
+    fn get(&mut self, name: &Bytes) -> Answer<Option<Value>> {
+        self.attempt.get(&self.database.key(name))
+    }
+
+    fn bytes(&mut self, name: &Bytes) -> Answer<Option<Bytes>> {
+        Ok(self.get(name)?.map(|value| value.bytes))
+    }
+
+    /// Stores a value. If its time to live is zero, deletes the key instead.
+    fn put(&mut self, name: &Bytes, value: Value) -> Answer<()> {
+        self.attempt.put(&self.database.key(name), Some(value).filter(|value| value.ttl_ms != Some(0)))
+    }
+
+    /// Deletes a key, and returns its value.
+    fn take(&mut self, name: &Bytes) -> Answer<Option<Value>> {
+        let value = self.get(name)?;
+        if value.is_some() {
+            self.attempt.put(&self.database.key(name), None)?;
+        }
+        Ok(value)
+    }
+}
+
+pub(super) fn ping(_: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
+    match arguments {
+        [] => Ok(Reply::status("PONG")),
+        [text] => Ok(Reply::Bulk(text.clone())),
+        _ => Err(Failure::arity("ping")),
+    }
+}
+
+pub(super) fn time(context: &mut Context<'_>, _: &[Bytes]) -> Answer {
+    let now = context.attempt.now();
+    Ok(Reply::Array(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())]))
+}

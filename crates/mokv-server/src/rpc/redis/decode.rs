@@ -1,0 +1,279 @@
+//! Decodes requests. A request is an array of strings, or a line of words as people type it.
+//!
+//! The decoder keeps its place between reads, so it looks at each byte of a string once.
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::numbers::parse_integer;
+
+/// Maximum length of a line. Redis has the same limit.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// A longer string is a protocol error, as in Redis.
+const STRING_BYTES_MAX: usize = 512 << 20;
+
+/// Memory that an argument takes, apart from its bytes.
+pub(super) const ARGUMENT_BYTES: usize = size_of::<Bytes>();
+
+/// Memory for a longer string is allocated only as its bytes arrive.
+const PREALLOCATED_BYTES_MAX: usize = 16 << 10;
+
+/// A complete request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    /// A command's name, followed by its arguments.
+    Words(Vec<Bytes>),
+    /// A request that exceeded the size limit. It was read and discarded.
+    TooLarge,
+}
+
+/// The client does not speak the protocol, so the connection must be closed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ProtocolError(pub(super) String);
+
+#[derive(Debug, Default)]
+pub(super) struct Decoder {
+    words: Vec<Bytes>,
+    /// Number of strings that the current request still lacks.
+    missing_words: usize,
+    word: Vec<u8>,
+    /// Number of bytes that the current string still lacks, including its line ending.
+    missing_bytes: usize,
+    /// The memory that the strings announced so far will take.
+    bytes: usize,
+    is_too_large: bool,
+}
+
+impl Decoder {
+    /// Returns the memory that the incomplete request takes or is about to take.
+    pub(super) fn held_bytes(&self) -> usize {
+        if self.is_too_large { 0 } else { self.bytes }
+    }
+
+    /// Takes the next request out of `input`. Returns `None` if more input is needed.
+    pub(super) fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Request>, ProtocolError> {
+        while !input.is_empty() {
+            if self.missing_bytes > 0 {
+                if self.read_string(input)? && self.missing_words == 0 {
+                    let Self { words, is_too_large, .. } = std::mem::take(self);
+                    return Ok(Some(if is_too_large { Request::TooLarge } else { Request::Words(words) }));
+                }
+                continue;
+            }
+            let Some(end) = memchr::memchr(b'\n', input).filter(|end| *end <= LINE_BYTES_MAX) else {
+                return if input.len() > LINE_BYTES_MAX { Err(self.long_line(input)) } else { Ok(None) };
+            };
+            let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
+            let request = self.read_line(line, bytes_max)?;
+            input.advance(end + 1);
+            if request.is_some() {
+                return Ok(request);
+            }
+        }
+        Ok(None)
+    }
+
+    fn long_line(&self, input: &[u8]) -> ProtocolError {
+        error(match input.first() {
+            _ if self.missing_words > 0 => "too big bulk count string",
+            Some(b'*') => "too big mbulk count string",
+            _ => "too big inline request",
+        })
+    }
+
+    fn read_line(&mut self, line: &[u8], bytes_max: usize) -> Result<Option<Request>, ProtocolError> {
+        match (self.missing_words, line) {
+            (0, [b'*', count @ ..]) => {
+                let count = parse_integer(count).filter(|count| *count <= i32::MAX.into());
+                // Redis ignores an array without elements.
+                self.missing_words = count.ok_or_else(|| error("invalid multibulk length"))?.try_into().unwrap_or(0);
+                self.words = Vec::with_capacity(self.missing_words.min(16));
+            }
+            (0, _) if line.len() > bytes_max => return Ok(Some(Request::TooLarge)),
+            (0, _) => {
+                let words = split_words(line).ok_or_else(|| error("unbalanced quotes in request"))?;
+                return Ok((!words.is_empty()).then_some(Request::Words(words)));
+            }
+            (_, [b'$', length @ ..]) => {
+                let length = parse_integer(length).and_then(|length| usize::try_from(length).ok());
+                let length = length.filter(|length| *length <= STRING_BYTES_MAX);
+                self.begin_string(length.ok_or_else(|| error("invalid bulk length"))?, bytes_max);
+            }
+            (_, _) => {
+                let first = line.first().map_or(' ', |first| char::from(*first));
+                return Err(error(&format!("expected '$', got '{first}'")));
+            }
+        }
+        Ok(None)
+    }
+
+    fn begin_string(&mut self, length: usize, bytes_max: usize) {
+        self.missing_bytes = length + 2;
+        self.bytes = self.bytes.saturating_add(length + ARGUMENT_BYTES);
+        self.is_too_large |= self.bytes > bytes_max;
+        match self.is_too_large {
+            true => self.words = Vec::new(),
+            false => self.word = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX)),
+        }
+    }
+
+    /// Consumes as much of the current string as `input` has. Returns whether the string is complete.
+    fn read_string(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolError> {
+        let taken = self.missing_bytes.min(input.len());
+        let (text, ending) = input[..taken].split_at(self.missing_bytes.saturating_sub(2).min(taken));
+        if !b"\r\n"[2_usize.saturating_sub(self.missing_bytes)..].starts_with(ending) {
+            return Err(error("invalid CRLF in request"));
+        }
+        if !self.is_too_large {
+            self.word.extend_from_slice(text);
+        }
+        input.advance(taken);
+        self.missing_bytes -= taken;
+        if self.missing_bytes > 0 {
+            return Ok(false);
+        }
+        self.missing_words -= 1;
+        if !self.is_too_large {
+            self.words.push(std::mem::take(&mut self.word).into_boxed_slice().into());
+        }
+        Ok(true)
+    }
+}
+
+fn error(reason: &str) -> ProtocolError {
+    ProtocolError(format!("ERR Protocol error: {reason}"))
+}
+
+/// Splits a line at its spaces, except those in quotes. Returns `None` if the quotes are unbalanced.
+fn split_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
+    let mut words = Vec::new();
+    while let rest @ [_, ..] = line.trim_ascii_start() {
+        let (mut word, mut quote) = (Vec::new(), None);
+        line = rest;
+        loop {
+            let (byte, length) = match (quote, line) {
+                (None, []) => break,
+                (None, [space, ..]) if space.is_ascii_whitespace() => break,
+                (Some(_), []) => return None,
+                (None, [opening @ (b'"' | b'\''), ..]) => {
+                    quote = Some(*opening);
+                    (None, 1)
+                }
+                (Some(opening), [closing, rest @ ..]) if opening == *closing => {
+                    quote = None;
+                    rest.first().is_none_or(u8::is_ascii_whitespace).then_some((None, 1))?
+                }
+                (Some(b'"'), [b'\\', escaped @ ..]) => {
+                    unescape(escaped).map(|(byte, length)| (Some(byte), length + 1))?
+                }
+                (Some(b'\''), [b'\\', b'\'', ..]) => (Some(b'\''), 2),
+                (_, [byte, ..]) => (Some(*byte), 1),
+            };
+            word.extend(byte);
+            line = &line[length..];
+        }
+        words.push(word.into());
+    }
+    Some(words)
+}
+
+/// Decodes what follows a backslash. Returns the byte and the length of its code.
+fn unescape(code: &[u8]) -> Option<(u8, usize)> {
+    let digit = |digit: &u8| char::from(*digit).to_digit(16);
+    if let [b'x', high, low, ..] = code
+        && let (Some(high), Some(low)) = (digit(high), digit(low))
+    {
+        return Some((u8::try_from(high * 16 + low).ok()?, 3));
+    }
+    let byte = match *code.first()? {
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        b'b' => 8,
+        b'a' => 7,
+        other => other,
+    };
+    Some((byte, 1))
+}
+
+/// Checks that `input` decodes to the same requests whether it arrives at once or in pieces.
+#[cfg(any(test, fuzzing))]
+pub fn fuzz_redis_requests(input: &[u8]) {
+    const BYTES_MAX: usize = 256;
+    let decode = |piece_bytes: usize| {
+        let (mut decoder, mut buffer, mut requests) = (Decoder::default(), BytesMut::new(), Vec::new());
+        for piece in input.chunks(piece_bytes) {
+            buffer.extend_from_slice(piece);
+            loop {
+                match decoder.next(&mut buffer, BYTES_MAX) {
+                    Ok(Some(request)) => requests.push(request),
+                    Ok(None) => break,
+                    Err(error) => return (requests, Some(error)),
+                }
+            }
+            assert!(decoder.held_bytes() <= BYTES_MAX);
+        }
+        (requests, None)
+    };
+    let whole = decode(usize::MAX);
+    assert!(whole.0.iter().all(|request| *request != Request::Words(Vec::new())));
+    assert_eq!((&whole, &whole), (&decode(1), &decode(7)));
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn decode(input: &str) -> Vec<Result<Request, String>> {
+        let (mut decoder, mut input, mut found) = (Decoder::default(), BytesMut::from(input), Vec::new());
+        while let Some(next) = decoder.next(&mut input, 100).transpose() {
+            found.push(next.map_err(|error| error.0));
+            if found.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+        found
+    }
+
+    fn words(words: &[&'static str]) -> Result<Request, String> {
+        Ok(Request::Words(words.iter().map(|word| Bytes::from(*word)).collect()))
+    }
+
+    #[test]
+    fn arrays_and_typed_lines_are_requests() {
+        let input = "*2\r\n$3\r\nGET\r\n$0\r\n\r\n*0\r\n*-1\r\n\r\n set 'it\\'s' \"a b\\x41\\n\"\n";
+        assert_eq!(decode(input), [words(&["GET", ""]), words(&["set", "it's", "a bA\n"])]);
+    }
+
+    #[test]
+    fn the_request_after_an_oversized_one_is_decoded() {
+        let input = format!("*3\r\n$3\r\nSET\r\n$99\r\n{}\r\n$1\r\nv\r\nPING\r\n", "k".repeat(99));
+        assert_eq!(decode(&input), [Ok(Request::TooLarge), words(&["PING"])]);
+    }
+
+    #[test]
+    fn malformed_requests_get_the_errors_of_redis() {
+        for (input, reason) in [
+            ("*x\r\n", "invalid multibulk length"),
+            ("*3000000000\r\n", "invalid multibulk length"),
+            ("*1\r\nfoo\r\n", "expected '$', got 'f'"),
+            ("*1\r\n$-1\r\n", "invalid bulk length"),
+            ("*1\r\n$1\r\nab\r\n", "invalid CRLF in request"),
+            ("get \"a\"b\r\n", "unbalanced quotes in request"),
+            (&"a".repeat(LINE_BYTES_MAX + 1), "too big inline request"),
+        ] {
+            assert_eq!(decode(input), [Err(format!("ERR Protocol error: {reason}"))]);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn requests_do_not_depend_on_how_they_arrive(
+            input in r#"(\*[0-3]\r\n|\$0\r\n\r\n|\$2\r\n[a\r\n]{2}\r\n|\$300\r\na{300}\r\n|[a "'\\\n]){0,20}"#,
+        ) {
+            fuzz_redis_requests(input.as_bytes());
+        }
+    }
+}

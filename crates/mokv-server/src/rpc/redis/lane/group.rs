@@ -1,0 +1,80 @@
+//! Runs the steps of several jobs over one view.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mokv_proto::internal::Txn;
+use tokio::time::Instant;
+
+use super::job::{Done, Ticket};
+use crate::rpc::redis::attempt::Attempt;
+use crate::rpc::redis::reply::Failure;
+use crate::rpc::redis::script::Interpreter;
+use crate::rpc::redis::step::Step;
+
+/// A group takes no further steps after this time, or once its replies have this size.
+const RUNNING_TIME_MAX: Duration = Duration::from_millis(5);
+const REPLY_BYTES_MAX: usize = 1 << 20;
+
+/// The result of running steps. The replies are valid only if the transaction succeeds.
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    /// One entry for each of the first jobs.
+    pub(super) done: Vec<Done>,
+    pub(super) txn: Txn,
+    /// Whether a step was refused, perhaps because the view or the access rules were out of date.
+    pub(super) has_refusal: bool,
+}
+
+impl Group {
+    /// Runs at most `steps_max` steps. The first step always runs.
+    pub(super) fn run(
+        mut attempt: Attempt,
+        tickets: &[Arc<Ticket>],
+        steps_max: usize,
+        interpreter: &mut Interpreter,
+    ) -> Self {
+        let (mut group, began) = (Self::default(), Instant::now());
+        let (mut steps, mut reply_bytes, mut is_full) = (0, 0, false);
+        for ticket in tickets {
+            let mut done = Done::default();
+            for step in ticket.steps() {
+                is_full |= matches!(step, Step::Flush(_)) && !attempt.is_empty();
+                if is_full {
+                    break;
+                }
+                interpreter.begin_step();
+                match step.run(&mut attempt, Some(interpreter)) {
+                    Ok(reply) => done.replies.push(reply),
+                    Err(failure) => {
+                        attempt.roll_back();
+                        match failure {
+                            Failure::Slow => done.is_next_slow = true,
+                            refusal => done.replies.push(refusal.into()),
+                        }
+                        group.has_refusal |= !done.is_next_slow;
+                    }
+                }
+                attempt.keep();
+                steps += 1;
+                reply_bytes += done.replies.last().map_or(0, |reply| reply.bytes());
+                is_full = attempt.is_full()
+                    || steps >= steps_max
+                    || reply_bytes >= REPLY_BYTES_MAX
+                    || began.elapsed() >= RUNNING_TIME_MAX;
+                if done.is_next_slow {
+                    break;
+                }
+            }
+            if done.replies.is_empty() && !done.is_next_slow {
+                break;
+            }
+            group.done.push(done);
+        }
+        Self { txn: attempt.into_txn(), ..group }
+    }
+
+    pub(super) fn steps(&self) -> usize {
+        self.done.iter().map(|done| done.replies.len()).sum()
+    }
+}

@@ -1,0 +1,137 @@
+//! Redis' protocol, on a port of its own. `docs/redis.md` describes it for users.
+//!
+//! | file | job |
+//! |---|---|
+//! | `connection.rs`, `socket.rs` | read requests and send replies, in order |
+//! | `decode.rs`, `reply.rs` | the wire format |
+//! | `commands.rs` | the table of commands |
+//! | `session/` | the state of a connection, and the commands that use it |
+//! | `data/` | the commands on keys |
+//! | `script/` | Lua |
+//! | `attempt.rs`, `step.rs` | run commands over a view, and turn their effects into a transaction |
+//! | `lane/` | commits the writes of many connections together |
+
+mod arguments;
+mod attempt;
+mod commands;
+mod connection;
+mod cursors;
+mod data;
+mod decode;
+mod glob;
+mod lane;
+mod numbers;
+mod reply;
+mod script;
+mod session;
+mod shared;
+mod socket;
+mod step;
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::io::{AsyncWriteExt, DuplexStream};
+use tokio::sync::watch;
+
+use self::commands::COMMANDS;
+use self::connection::Connection;
+#[cfg(fuzzing)]
+pub use self::decode::fuzz_redis_requests;
+use self::session::Session;
+use self::shared::Shared;
+pub use self::shared::{REDIS_CONNECTIONS_MAX, RedisOptions};
+use self::socket::{Io, READ_BYTES, Socket};
+use super::metrics::GrpcMetrics;
+use super::metrics::redis::RedisMetrics;
+use super::port::incoming::{self, Listener};
+use super::port::open_connections::OpenConnections;
+use super::port::strangers::Strangers;
+use super::port::tls::{Tls, Transport};
+use crate::node::Node;
+use crate::node::account::Culprit;
+
+/// The server of the Redis port. See [`Server::redis`](super::Server::redis).
+#[derive(Debug)]
+pub struct Redis {
+    shared: Arc<Shared>,
+    tls: Option<Tls>,
+    open: OpenConnections,
+    strangers: Strangers,
+    /// Dropping this tells the connections to close.
+    stopping: watch::Sender<()>,
+}
+
+impl Redis {
+    pub(super) fn new(
+        node: Node,
+        options: RedisOptions,
+        tls: Option<Tls>,
+        open: OpenConnections,
+        page: &GrpcMetrics,
+    ) -> Self {
+        let metrics =
+            page.show_redis(RedisMetrics::new(COMMANDS.iter().map(|command| command.name), options.connections_max));
+        let strangers = Strangers::new((options.connections_max / 2).max(1));
+        Self {
+            shared: Arc::new(Shared::new(node, options, metrics)),
+            tls,
+            open,
+            strangers,
+            stopping: watch::Sender::default(),
+        }
+    }
+
+    /// Accepts connections until `shutdown` completes. Each connection is then closed once its commands are answered.
+    pub async fn serve<L: Listener>(self, listener: L, shutdown: impl Future<Output = ()>) {
+        let (_listening, mut shutdown) = (self.open.open(None, None), pin!(shutdown));
+        loop {
+            let mut io = tokio::select! {
+                biased;
+                () = &mut shutdown => return,
+                io = incoming::accept(&listener) => io,
+            };
+            if self.shared.metrics.connections() < self.shared.options.connections_max {
+                self.start(L::address(&io), io);
+            } else {
+                // Do not wait, because a client must not hold up the others.
+                drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
+            }
+        }
+    }
+
+    /// Opens a connection from inside the process. It is closed when this server is dropped.
+    pub fn connect(&self) -> DuplexStream {
+        let (client, server) = tokio::io::duplex(READ_BYTES);
+        self.start(None, server);
+        client
+    }
+
+    fn start(&self, address: Option<SocketAddr>, io: impl Io + 'static) {
+        let Shared { node, metrics, .. } = &*self.shared;
+        let (stranger, displaced) = self.strangers.add();
+        let (open, counted) = (self.open.open(address, Some(stranger)), metrics.count_connection());
+        let payer = open.info().open_account(node.account());
+        payer.blame(Culprit { user: None, call: "redis" });
+        let socket = Socket::new(Box::new(Transport::new(io, self.tls.clone(), open.info())), payer.clone());
+        let session = Session::new(self.shared.clone(), open.info(), payer.clone());
+        let connection = Box::new(Connection::new(socket, session, payer.clone(), metrics.clone()));
+        let mut stopping = self.stopping.subscribe();
+        node.tasks().spawn(async move {
+            let _counted = (open, counted);
+            let stopping = pin!(stopping.changed().map(drop));
+            let mut serving = pin!(connection.serve(stopping));
+            tokio::select! {
+                biased;
+                // An error means that the client has gone.
+                _ = poll_fn(|cx| payer.poll_in_turn(cx, &mut Duration::default(), |cx| serving.as_mut().poll(cx))) => {}
+                () = payer.evicted() => {}
+                Ok(()) = displaced => {}
+            }
+        });
+    }
+}

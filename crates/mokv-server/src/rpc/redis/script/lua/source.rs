@@ -1,0 +1,88 @@
+//! Prepares the source of a script that was written for Redis' Lua 5.1.
+//!
+//! In Lua 5.1, `"n" .. 4 / 2` is `n2`. In Lua 5.4 it is `n2.0`, which would silently change the names of keys. So each
+//! `a .. b` becomes `a .. __join .. b`, and `sandbox.lua` gives `__join` a metamethod that formats numbers the old way.
+
+use crate::rpc::redis::reply::{Answer, Failure};
+
+/// Receives what `sandbox.lua` passes to a script. It has no line break, so that errors name the right line.
+const PREFIX: &[u8] = b"local KEYS, ARGV, __join = ...; ";
+
+/// Returns the text to compile, and whether the script declares that it does not write.
+pub(super) fn prepare(source: &[u8]) -> Answer<(Vec<u8>, bool)> {
+    let (mut rest, is_read_only) = read_shebang(source)?;
+    let mut text = PREFIX.to_vec();
+    while !rest.is_empty() {
+        let (token, after) = rest.split_at(token_length(rest).min(rest.len()));
+        text.extend_from_slice(if token == b".." { b" .. __join .. " } else { token });
+        rest = after;
+    }
+    Ok((text, is_read_only))
+}
+
+/// Splits off a first line such as `#!lua flags=no-writes`.
+fn read_shebang(source: &[u8]) -> Answer<(&[u8], bool)> {
+    if !source.starts_with(b"#!") {
+        return Ok((source, false));
+    }
+    let (line, rest) = source.split_at(line_length(source));
+    let line = String::from_utf8_lossy(line);
+    let (mut words, mut is_read_only) = (line.split_whitespace(), false);
+    if words.next() != Some("#!lua") {
+        return Err(Failure::error("Unexpected engine in script shebang: only lua is supported"));
+    }
+    for word in words {
+        let flags = word.strip_prefix("flags=").ok_or_else(|| Failure::error("Unknown lua shebang option"))?;
+        for flag in flags.split(',') {
+            match flag {
+                "no-writes" => is_read_only = true,
+                "" | "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                _ => return Err(Failure::error("Unexpected flag in script shebang")),
+            }
+        }
+    }
+    Ok((rest, is_read_only))
+}
+
+/// Returns the length of the comment, string or run of dots that `text` begins with, or else 1.
+fn token_length(text: &[u8]) -> usize {
+    match text {
+        [b'-', b'-', comment @ ..] => 2 + long_string_length(comment).unwrap_or_else(|| line_length(comment)),
+        [b'[', ..] => long_string_length(text).unwrap_or(1),
+        [quote @ (b'"' | b'\''), ..] => {
+            let mut length = 1;
+            while let Some(byte) = text.get(length).filter(|byte| *byte != quote) {
+                length += if *byte == b'\\' { 2 } else { 1 };
+            }
+            length + 1
+        }
+        [b'.', b'.', b'.', ..] => 3,
+        [b'.', b'.', ..] => 2,
+        _ => 1,
+    }
+}
+
+fn line_length(text: &[u8]) -> usize {
+    memchr::memchr2(b'\n', b'\r', text).unwrap_or(text.len())
+}
+
+/// Returns the length of a string such as `[==[ text ]==]`, if `text` begins with one.
+fn long_string_length(text: &[u8]) -> Option<usize> {
+    let level = text.strip_prefix(b"[")?.iter().take_while(|byte| **byte == b'=').count();
+    let body = text[1 + level..].strip_prefix(b"[")?;
+    let closing = [b"]", &text[1..=level], b"]"].concat();
+    Some(memchr::memmem::find(body, &closing).map_or(text.len(), |end| end + 2 * closing.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_operator_is_rewritten() {
+        let source = "a..'..\\'..'..[=[]]..]=] -- it's ..\n--[[\n..]] f(...)..\"..\"";
+        let expected = "a@'..\\'..'@[=[]]..]=] -- it's ..\n--[[\n..]] f(...)@\"..\"".replace('@', " .. __join .. ");
+        let (text, _) = prepare(source.as_bytes()).expect("a script");
+        assert_eq!(String::from_utf8_lossy(&text[PREFIX.len()..]), expected);
+    }
+}

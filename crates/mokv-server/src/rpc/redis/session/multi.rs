@@ -1,0 +1,118 @@
+//! `MULTI`, `EXEC`, `DISCARD` and `WATCH`.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::Session;
+use crate::node::account::{Part, Reservation};
+use crate::rpc::redis::attempt::{Attempt, STEP_KEYS_MAX, Seen};
+use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
+use crate::rpc::redis::step::Step;
+
+/// Memory that a queued command or a watched key takes, apart from its bytes.
+const ENTRY_BYTES: usize = 128;
+
+/// What a connection has prepared for its next `EXEC`.
+#[derive(Debug, Default)]
+pub(super) struct Multi {
+    /// The commands since `MULTI`, or `None` before it.
+    queued: Option<Vec<Step>>,
+    watched: BTreeMap<Bytes, Seen>,
+    /// Whether a command was refused after `MULTI`.
+    has_error: bool,
+    /// Whether a `WATCH` failed. The client may not have noticed, so `EXEC` must not run unprotected.
+    has_failed_watch: bool,
+    bytes: usize,
+    memory: Vec<Reservation>,
+}
+
+impl Multi {
+    pub(super) fn is_open(&self) -> bool {
+        self.queued.is_some()
+    }
+
+    pub(super) fn begin(&mut self) -> Answer {
+        if self.is_open() {
+            return Err(Failure::error("MULTI calls can not be nested"));
+        }
+        self.queued = Some(Vec::new());
+        Ok(OK)
+    }
+
+    /// Makes the next `EXEC` fail, if a transaction is open.
+    pub(super) fn spoil(&mut self) {
+        if self.is_open() {
+            *self = Self { queued: Some(Vec::new()), has_error: true, ..Self::default() };
+        }
+    }
+
+    pub(super) fn discard(&mut self) -> Answer {
+        if !self.is_open() {
+            return Err(Failure::error("DISCARD without MULTI"));
+        }
+        *self = Self::default();
+        Ok(OK)
+    }
+
+    /// Ends the transaction. Also returns its memory, to be kept until the step has run.
+    pub(super) fn exec(&mut self) -> Answer<(Step, Vec<Reservation>)> {
+        let steps = self.queued.take().ok_or_else(|| Failure::error("EXEC without MULTI"))?;
+        let Self { watched, has_error, has_failed_watch, memory, .. } = std::mem::take(self);
+        let step = if has_error {
+            Step::Known(Reply::error("EXECABORT Transaction discarded because of previous errors."))
+        } else if has_failed_watch {
+            Step::Known(Reply::NullArray)
+        } else {
+            Step::Exec { watched, steps }
+        };
+        Ok((step, memory))
+    }
+}
+
+impl Session {
+    /// Adds a command of `bytes` to the open transaction.
+    pub(super) fn queue(&mut self, step: Step, bytes: usize) -> Answer {
+        if !self.multi.has_error {
+            self.reserve(bytes)?;
+            self.multi.queued.get_or_insert_default().push(step);
+        }
+        Ok(Reply::status("QUEUED"))
+    }
+
+    pub(super) async fn watch(&mut self, names: &[Bytes]) -> Answer {
+        if self.multi.is_open() {
+            return Err(Failure::error("WATCH inside MULTI is not allowed"));
+        }
+        self.add_watches(names).await.map(|()| OK).inspect_err(|_| self.multi.has_failed_watch = true)
+    }
+
+    async fn add_watches(&mut self, names: &[Bytes]) -> Answer<()> {
+        self.read_barrier().await?;
+        let mut attempt = Attempt::new(self.node(), &self.asker);
+        for name in names {
+            let key = self.database.key(name);
+            if self.multi.watched.contains_key(&key) {
+                continue;
+            } else if self.multi.watched.len() >= STEP_KEYS_MAX {
+                return Err(Failure::error(format_args!("a connection may watch {STEP_KEYS_MAX} keys at most")));
+            }
+            self.reserve(key.len())?;
+            let seen = attempt.watch(&key)?;
+            attempt.roll_back();
+            self.multi.watched.insert(key, seen);
+        }
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Answer<()> {
+        let (bytes, bytes_max) = (ENTRY_BYTES + bytes, self.node().limits().request_bytes_max);
+        if self.multi.bytes + bytes > bytes_max {
+            return Err(Failure::error(format_args!("the transaction exceeds max-request-bytes ({bytes_max})")));
+        }
+        let no_memory = || Failure::Command(Reply::error("OOM the node has no memory left for open transactions"));
+        self.multi.memory.push(self.payer.try_reserve(Part::Streams, bytes).ok_or_else(no_memory)?);
+        self.multi.bytes += bytes;
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! `SCAN`, `KEYS` and `DBSIZE`. They run on a thread of their own, and need permission to read their whole range.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::Session;
+use crate::node::account::Part;
+use crate::rpc::redis::arguments::{integer, keyword};
+use crate::rpc::redis::glob;
+use crate::rpc::redis::reply::{Answer, Failure, Reply};
+use crate::store::access::Needs;
+use crate::store::{ChunkLimit, KeyRange, ReadView};
+
+/// Maximum size of a list of keys.
+const LIST_BYTES_MAX: usize = 16 << 20;
+
+/// Matching takes up to the length of the pattern times the length of the key.
+const PATTERN_BYTES_MAX: usize = 1 << 10;
+
+/// A search for the keys that match a pattern.
+struct Search {
+    range: KeyRange,
+    /// The length of the database's prefix, which clients do not see.
+    prefix_bytes: usize,
+    pattern: Bytes,
+    /// The number of keys to look at.
+    count: usize,
+    deadline: Instant,
+}
+
+impl Search {
+    /// Returns the keys that match, and the key to continue at if the search stopped early.
+    fn run(mut self, view: &ReadView) -> (Vec<Reply>, Option<Bytes>) {
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        loop {
+            let limit = ChunkLimit::default();
+            let chunk = view.scan(&self.range, ChunkLimit { entries_max: limit.entries_max.min(self.count), ..limit });
+            self.count -= chunk.pairs.len();
+            let names = chunk.pairs.iter().map(|pair| &pair.key[self.prefix_bytes..]);
+            for name in names.filter(|name| glob::matches(&self.pattern, name)) {
+                bytes += size_of::<Reply>() + name.len();
+                found.push(Reply::Bulk(Bytes::copy_from_slice(name)));
+            }
+            match chunk.next {
+                Some(next) if self.count > 0 && bytes < LIST_BYTES_MAX && Instant::now() < self.deadline => {
+                    self.range = self.range.starting_at(next);
+                }
+                next => return (found, next),
+            }
+        }
+    }
+}
+
+impl Session {
+    pub(super) async fn scan(&mut self, arguments: &[Bytes]) -> Answer {
+        let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|text| text.parse::<u64>().ok());
+        let cursor = cursor.ok_or_else(|| Failure::error("invalid cursor"))?;
+        let (mut pattern, mut count, mut wants_strings) = (Bytes::from_static(b"*"), 10, true);
+        for option in arguments[1..].chunks(2) {
+            match (&*keyword(&option[0]), option.get(1)) {
+                ("match", Some(value)) => pattern = value.clone(),
+                ("count", Some(value)) => count = usize::try_from(integer(value)?).unwrap_or(0),
+                ("type", Some(value)) => wants_strings = keyword(value) == "string",
+                _ => return Err(Failure::syntax()),
+            }
+        }
+        if count == 0 {
+            return Err(Failure::syntax());
+        }
+        let forgotten =
+            || Failure::error("invalid cursor: it is too old, or comes from another node. Start again at 0");
+        let from = if cursor == 0 { Bytes::new() } else { self.user().cursors().get(cursor).ok_or_else(forgotten)? };
+        let (found, next) = if wants_strings { self.search(pattern, from, count).await? } else { (Vec::new(), None) };
+        let next = next.map_or(0, |key| self.user().cursors().add(&key));
+        Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(found)]))
+    }
+
+    pub(super) async fn keys(&mut self, pattern: &Bytes) -> Answer {
+        match self.search(pattern.clone(), Bytes::new(), usize::MAX).await? {
+            (found, None) => Ok(Reply::Array(found)),
+            (_, Some(_)) => Err(Failure::error("there are too many keys for one reply: use SCAN")),
+        }
+    }
+
+    async fn search(&mut self, pattern: Bytes, from: Bytes, count: usize) -> Answer<(Vec<Reply>, Option<Bytes>)> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(Failure::error(format_args!("a pattern may have {PATTERN_BYTES_MAX} bytes at most")));
+        }
+        let range = KeyRange::prefix(self.database.key(&glob::literal_prefix(&pattern).into())).starting_at(from);
+        let bytes_max = count.saturating_mul(self.node().limits().key_bytes_max).min(LIST_BYTES_MAX);
+        let _memory = self.payer.reserve(Part::Results, bytes_max).await;
+        let (prefix_bytes, deadline) = (self.database.prefix().len(), self.deadline());
+        let search = Search { range: range.clone(), prefix_bytes, pattern, count, deadline };
+        self.with_view(range, move |view| search.run(view)).await
+    }
+
+    pub(super) async fn count_keys(&mut self) -> Answer {
+        let mut range = KeyRange::prefix(self.database.prefix());
+        self.with_view(range.clone(), move |view| {
+            let mut total = 0;
+            loop {
+                let (keys, next) = view.count(&range, ChunkLimit::default());
+                total += keys;
+                let Some(next) = next else { return Reply::number(total) };
+                range = range.starting_at(next);
+            }
+        })
+        .await
+    }
+
+    async fn with_view<T: Send + 'static>(
+        &mut self,
+        range: KeyRange,
+        read: impl FnOnce(&ReadView) -> T + Send + 'static,
+    ) -> Answer<T> {
+        self.read_barrier().await?;
+        self.node().let_in(&self.asker, || Needs::read(range))?;
+        let store = self.node().store().clone();
+        self.payer.compute(move || read(&store.pin())).await.ok_or_else(|| Failure::error("the node is stopping"))
+    }
+}

@@ -1,0 +1,94 @@
+//! What the connections of a node share.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rand::RngExt;
+use tokio::sync::Semaphore;
+
+use super::cursors::Cursors;
+use super::lane::Lanes;
+use super::script::Cache;
+use crate::node::Node;
+use crate::rpc::metrics::redis::RedisMetrics;
+use crate::store::access::Asker;
+
+/// Maximum number of connections to the Redis port. The open file limit and the memory budget may reduce it.
+pub const REDIS_CONNECTIONS_MAX: usize = 16_384;
+
+/// The settings of the Redis port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RedisOptions {
+    /// Maximum number of concurrent connections.
+    pub connections_max: usize,
+    /// Whether clients may run Lua scripts.
+    pub has_scripts: bool,
+    /// Whether `FLUSHALL`, and `FLUSHDB` in database 0, may delete every key.
+    pub allows_flush_all: bool,
+}
+
+impl Default for RedisOptions {
+    fn default() -> Self {
+        Self { connections_max: REDIS_CONNECTIONS_MAX, has_scripts: true, allows_flush_all: false }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) node: Node,
+    pub(super) options: RedisOptions,
+    pub(super) metrics: Arc<RedisMetrics>,
+    /// The users who have sent a command, by name and fingerprint of their password.
+    users: Mutex<BTreeMap<(String, u64), Arc<User>>>,
+    /// Lets one slow script run at a time.
+    slow_turns: Arc<Semaphore>,
+    last_client_id: AtomicU64,
+}
+
+/// What the connections of one user share. It outlives them, because some programs connect for each request.
+#[derive(Debug)]
+pub(super) struct User {
+    pub(super) lanes: Lanes,
+    scripts: Mutex<Cache>,
+    cursors: Mutex<Cursors>,
+}
+
+impl Shared {
+    pub(super) fn new(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Self {
+        let (users, last_client_id) = Default::default();
+        Self { node, options, metrics, users, slow_turns: Arc::new(Semaphore::new(1)), last_client_id }
+    }
+
+    pub(super) fn next_client_id(&self) -> u64 {
+        self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub(super) fn user(&self, asker: &Asker) -> Arc<User> {
+        let (name, password) = (asker.as_owner(), if let Asker::User { password, .. } = asker { *password } else { 0 });
+        let mut users = lock(&self.users);
+        if password != 0 {
+            users.retain(|(other, earlier), _| *other != name || [0, password].contains(earlier));
+        }
+        let start = || User {
+            lanes: Lanes::start(&self.node, asker, &self.metrics, &self.slow_turns),
+            scripts: Mutex::default(),
+            cursors: Mutex::new(Cursors::new(self.node.tasks().rng().random())),
+        };
+        users.entry((name, password)).or_insert_with(|| Arc::new(start())).clone()
+    }
+}
+
+impl User {
+    pub(super) fn scripts(&self) -> MutexGuard<'_, Cache> {
+        lock(&self.scripts)
+    }
+
+    pub(super) fn cursors(&self) -> MutexGuard<'_, Cursors> {
+        lock(&self.cursors)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

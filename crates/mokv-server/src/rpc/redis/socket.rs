@@ -1,0 +1,102 @@
+//! The buffers of a connection. An idle connection has none.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::node::account::{Payer, Reservation};
+
+/// Maximum number of bytes that one read takes from the socket.
+pub(super) const READ_BYTES: usize = 16 << 10;
+
+/// Maximum size of the requests that are read while the client takes no replies. Many clients send a whole pipeline
+/// before they read, and would otherwise wait for ever.
+const READ_AHEAD_BYTES_MAX: usize = 64 << 20;
+
+/// The connection to a client, with or without TLS.
+pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<I: AsyncRead + AsyncWrite + Unpin + Send> Io for I {}
+
+pub(super) struct Socket {
+    io: Box<dyn Io>,
+    payer: Payer,
+    pub(super) input: BytesMut,
+    pub(super) output: BytesMut,
+    /// Whether the latest read filled its buffer, so that more has probably arrived.
+    pub(super) has_more: bool,
+    read_ahead: Vec<Reservation>,
+}
+
+impl Socket {
+    pub(super) fn new(io: Box<dyn Io>, payer: Payer) -> Self {
+        Self { io, payer, input: BytesMut::new(), output: BytesMut::new(), has_more: false, read_ahead: Vec::new() }
+    }
+
+    /// Adds what has arrived to `input`. Returns `false` if the client has closed its side.
+    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        if self.input.len() <= READ_BYTES && !self.read_ahead.is_empty() {
+            (self.input, self.read_ahead) = (self.input[..].into(), Vec::new());
+        } else if self.input.is_empty() {
+            self.input = BytesMut::new();
+        }
+        self.poll_fill(cx)
+    }
+
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut space);
+        self.has_more = false;
+        ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
+        self.input.extend_from_slice(buffer.filled());
+        self.payer.note_moved(buffer.filled().len());
+        self.has_more = buffer.remaining() == 0;
+        Poll::Ready(Ok(!buffer.filled().is_empty()))
+    }
+
+    /// Sends `output`. If the client takes none of it and `reads_ahead`, keeps reading its requests.
+    pub(super) async fn flush(&mut self, reads_ahead: bool) -> io::Result<()> {
+        if self.output.is_empty() {
+            return Ok(());
+        }
+        poll_fn(|cx| {
+            let sent = self.poll_send(cx);
+            while sent.is_pending() && reads_ahead && self.has_room_ahead() && ready!(self.poll_fill(cx))? {}
+            sent
+        })
+        .await
+    }
+
+    fn has_room_ahead(&mut self) -> bool {
+        // The buffer may be twice as large as its content.
+        const STEP_BYTES: usize = 4 * READ_BYTES;
+        if self.input.len() >= self.read_ahead.len() * STEP_BYTES && self.input.len() < READ_AHEAD_BYTES_MAX {
+            self.read_ahead.extend(self.payer.try_borrow(2 * STEP_BYTES));
+        }
+        self.input.len() < self.read_ahead.len() * STEP_BYTES
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                sent => {
+                    self.output.advance(sent);
+                    self.payer.note_moved(sent);
+                }
+            }
+        }
+        self.output = BytesMut::new();
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    pub(super) async fn close(&mut self) -> io::Result<()> {
+        self.flush(false).await?;
+        poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await
+    }
+}

@@ -1,0 +1,68 @@
+//! Steps: the units that take effect atomically and get one reply.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::attempt::{Attempt, Seen};
+use super::commands::{Call, Effect};
+use super::reply::{Answer, Failure, OK, Reply};
+use super::script::{Eval, Interpreter};
+use crate::store::KeyRange;
+
+#[derive(Debug)]
+pub(super) enum Step {
+    /// A reply that is already known, and only waits for the replies before it.
+    Known(Reply),
+    Call(Call),
+    Eval(Eval),
+    /// The commands between `MULTI` and `EXEC`.
+    Exec {
+        watched: BTreeMap<Bytes, Seen>,
+        steps: Vec<Self>,
+    },
+    Flush(KeyRange),
+}
+
+impl Step {
+    pub(super) fn effect(&self) -> Effect {
+        match self {
+            Self::Known(_) => Effect::None,
+            Self::Call(call) => call.effect,
+            Self::Eval(_) | Self::Flush(_) => Effect::Writes,
+            Self::Exec { steps, .. } => steps.iter().map(Self::effect).fold(Effect::Reads, Effect::max),
+        }
+    }
+
+    pub(super) fn has_script(&self) -> bool {
+        match self {
+            Self::Eval(_) => true,
+            Self::Exec { steps, .. } => steps.iter().any(Self::has_script),
+            Self::Known(_) | Self::Call(_) | Self::Flush(_) => false,
+        }
+    }
+
+    /// Runs the step. `interpreter` may be `None` if it has no script. After an error, the caller must roll back.
+    pub(super) fn run(&self, attempt: &mut Attempt, mut interpreter: Option<&mut Interpreter>) -> Answer {
+        let answer = match self {
+            Self::Known(reply) => Ok(reply.clone()),
+            Self::Call(call) => call.run(attempt),
+            Self::Eval(eval) => interpreter.ok_or(Failure::Slow)?.run(eval, attempt),
+            Self::Flush(range) => attempt.flush(range.clone()).map(|()| OK),
+            Self::Exec { watched, .. } if attempt.has_changed(watched)? => Ok(Reply::NullArray),
+            Self::Exec { steps, .. } => {
+                let replies = steps.iter().map(|step| step.run(attempt, interpreter.as_deref_mut()));
+                replies.collect::<Answer<_>>().map(Reply::Array)
+            }
+        };
+        match answer {
+            Err(Failure::Command(reply)) => Ok(reply),
+            other => other,
+        }
+    }
+
+    /// Returns the reply of a step that could not be run or committed.
+    pub(super) fn failed(&self, error: &Reply) -> Reply {
+        if let Self::Known(reply) = self { reply.clone() } else { error.clone() }
+    }
+}

@@ -1,0 +1,122 @@
+//! Tests Redis' protocol under faults.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mokv_sim::plan::{Load, Plan};
+use mokv_sim::redis_client::Connection;
+use mokv_sim::run::{self, World};
+use tokio::time::Instant;
+
+use crate::scenario::{Expected, SEEDS, each_seed, ensure, leader, three, until};
+
+fn with_redis(plan: Plan) -> Plan {
+    Plan { load: Load { redis: true, ..plan.load.clone() }, ..plan }
+}
+
+fn connect(world: &World, host: usize) -> Expected<Connection> {
+    Connection::open(&world.cluster, host).ok_or_else(|| format!("node {host} is down"))
+}
+
+async fn call(connection: &mut Connection, commands: &str) -> Expected<String> {
+    connection.call(commands).await.map_err(|error| format!("{commands}: {error}"))
+}
+
+/// `MOKV_SIM_SEED=7` replays one seed, and `MOKV_SIM_SEEDS=1000` runs more.
+#[test]
+fn random_faults_lose_and_repeat_nothing() {
+    let number = |name| std::env::var(name).ok().map(|number| number.parse::<u64>().expect("a number"));
+    let (only, mut answered) = (number("MOKV_SIM_SEED"), 0);
+    for seed in only.map_or(0..number("MOKV_SIM_SEEDS").unwrap_or(20), |seed| seed..seed + 1) {
+        let report = run::run_plan(&with_redis(Plan::from_seed(seed)), only.is_some());
+        if let Some(violation) = report.violation {
+            panic!("{}\nseed {seed}: {violation}\nagain: MOKV_SIM_SEED={seed}", report.recent.join("\n"));
+        }
+        answered += report.counts.get("redis.ok").copied().unwrap_or(0);
+    }
+    assert!(only.is_some() || answered > 5000, "only {answered} calls were answered");
+}
+
+#[test]
+fn a_connection_counts_on_while_the_leader_is_cut_off() {
+    each_seed(
+        SEEDS,
+        |seed| with_redis(three(seed)),
+        |world| async move {
+            world.recorder.keep_nothing();
+            let old = leader(&world).await?;
+            let mut connection = connect(&world, (old + 1) % 3)?;
+            let counting = async {
+                for expected in 1..=200 {
+                    let reply = call(&mut connection, "INCR n").await?;
+                    ensure(reply == format!(":{expected}"), format_args!("increment {expected} got {reply}"))?;
+                }
+                Ok(())
+            };
+            let has_counted = || world.cluster.running(old).is_some_and(|running| running.node.store().revision() > 20);
+            let cutting =
+                async { until(&world, "some increments", has_counted).await.map(|()| world.cluster.isolate(old)) };
+            let (counted, cut) = tokio::join!(counting, cutting);
+            let has_moved = world.cluster.leader().is_some_and(|now| now != old);
+            world.cluster.net().heal();
+            cut.and(counted).and(ensure(has_moved, "the increments ended before the leader changed"))
+        },
+    );
+}
+
+#[test]
+fn a_read_after_an_unknown_outcome_is_final() {
+    each_seed(
+        SEEDS,
+        |seed| with_redis(three(seed)),
+        |world| async move {
+            world.recorder.keep_nothing();
+            let old = leader(&world).await?;
+            let mut connection = connect(&world, old)?;
+            call(&mut connection, "INCR n").await?;
+            (0..3).for_each(|host| world.cluster.isolate(host));
+            for (command, code) in
+                [("INCR n", "-OUTCOME_UNKNOWN"), ("GET n", "-LOADING"), ("INCR n", "-LOADING"), ("PING", "+PONG")]
+            {
+                let reply = call(&mut connection, command).await?;
+                ensure(reply.starts_with(code), format_args!("{command} got {reply}"))?;
+            }
+            world.cluster.net().heal();
+            let mut read = String::from("-");
+            while read.starts_with('-') {
+                read = call(&mut connection, "GET n").await?;
+            }
+            let next = call(&mut connection, "INCR n").await?;
+            ensure(
+                matches!((&*read, &*next), ("$1", ":2") | ("$2", ":3")),
+                format_args!("read {read}, and then {next}"),
+            )
+        },
+    );
+}
+
+#[test]
+fn every_node_gets_its_share_of_a_hot_key() {
+    each_seed(
+        SEEDS,
+        |seed| with_redis(three(seed)),
+        |world| async move {
+            world.recorder.keep_nothing();
+            let end = Instant::now() + Duration::from_secs(2);
+            let count = async |client: usize| {
+                let (mut connection, mut count) = (connect(&world, client % 3)?, 0);
+                while Instant::now() < end {
+                    let reply = call(&mut connection, "INCR n").await?;
+                    ensure(reply.starts_with(':'), reply)?;
+                    count += 1;
+                }
+                Ok(count)
+            };
+            let counts = join_all((0..9).map(count)).await.into_iter().collect::<Expected<Vec<u64>>>()?;
+            let total: u64 = counts.iter().sum();
+            ensure(counts.iter().all(|count| *count > total / 9 / 4), format_args!("unfair shares: {counts:?}"))?;
+            let read = call(&mut connect(&world, 0)?, "GET n").await?;
+            ensure(read == format!("${total}"), format_args!("{read} after {total} increments"))
+        },
+    );
+}

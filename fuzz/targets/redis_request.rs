@@ -1,0 +1,5 @@
+//! Fuzzes the decoder of Redis requests.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::rpc::fuzz_redis_requests(data));

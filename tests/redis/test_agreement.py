@@ -1,0 +1,106 @@
+"""Sends the same random commands to a real Redis and to mökv, and compares the replies."""
+
+import random
+
+import resp
+from servers import SEEDS, ClusterTest
+
+KEYS = ["a", "b", "c", "ab", "k:1", b"\xff\x00"]
+NUMBERS = [0, 1, -1, 2, 7, -30, 2**63 - 1, -(2**63), "007", "+1", "x", "1.5", ""]
+VALUES = [*NUMBERS, "hello world", b"\r\n\x00", " 1"]
+# TTLs are far apart, so that no reply depends on how long the test takes.
+SECONDS = [10_000, 20_000, 30_000]
+SCRIPTS = [
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
+    "local n = redis.call('incr', KEYS[1]); return {n > 1, redis.call('exists', KEYS[1], 'a'), nil, 1}",
+    "redis.call('set', KEYS[1], #ARGV[1] * 4 / 2); return 'n' .. #ARGV[1] / 4 .. ':' .. 6 / 3 .. redis.call('get', KEYS[1])",
+    "redis.call('set', KEYS[1], 'x'); redis.call('incr', KEYS[1]); redis.call('set', KEYS[1], 'unreached')",
+    "return {redis.pcall('incrby', KEYS[1], ARGV[1]), redis.call('type', KEYS[1]), 3.99, true}",
+    "return {cjson.encode({#ARGV[1] / 1, 'a/b', {k = false}}), cjson.decode('{\"a\": [1, 2.5]}').a, redis.sha1hex(ARGV[1])}",
+    "return {string.format('%d %s %5.2f', 7 / 2, 8 / 2, 1 / 3), table.concat({1, 4 / 2, 'x'}, ','), tostring(2 ^ 40), unpack(KEYS)}",
+    "local t = {3, 1, 2}; table.insert(t, 1, 9); table.sort(t); table.remove(t, 2); return {t, bit.band(-1, 255), bit.lshift(1, 31), bit.tohex(255, -4)}",
+    "return {(('k:12'):match('(%d+)')), (string.gsub('a b c', '%s', '_')), select(2, pcall(error, 'x', 0)), redis.status_reply('FINE')}",
+]
+
+
+def any_command(rng):
+    def key():
+        return rng.choice(KEYS)
+
+    def some(words, most):
+        return [word for _ in range(rng.randint(0, most)) for word in rng.choice(words)]
+
+    value, number, seconds = rng.choice(VALUES), rng.choice(NUMBERS), rng.choice([*SECONDS, *SECONDS, 0, -1, "x"])
+    times = [["EX", seconds], ["PX", 10_000_000], ["EXAT", 1], ["PXAT"], ["nonsense"]]
+    # Odd TTLs never equal the one that a key has, so GT and LT do not depend on the time.
+    compared = rng.choice([[5_000, "GT"], [5_000, "GT", "XX"], [40_000, "LT"], [-5, "LT"], [1, "NX", "GT"], [1, "no"]])
+    return rng.choice(
+        [
+            [rng.choice(["GET", "get", "STRLEN", "TYPE", "TTL", "PERSIST", "GETDEL", "INCR", "DECR"]), key()],
+            [rng.choice(["MGET", "EXISTS", "DEL", "UNLINK", "TOUCH"]), *some([[key()], [key()]], 3)],
+            [rng.choice(["SETNX", "GETSET", "APPEND", "SET"]), key(), value],
+            ["SET", key(), value, *some([["NX"], ["XX"], ["GET"], ["KEEPTTL"], *times[:3], times[4]], 3)],
+            ["GETEX", key(), *some([["PERSIST"], *times], 1)],
+            ["SETEX", key(), seconds, value],
+            [rng.choice(["MSET", "MSETNX"]), key(), value, *some([[key(), 1], [key()]], 2)],
+            [rng.choice(["INCRBY", "DECRBY"]), key(), number],
+            ["INCRBYFLOAT", "float", rng.choice(["0.5", "-1.25", "3", "1e2", "x", "inf"])],
+            ["GETRANGE", key(), rng.randint(-6, 6), rng.randint(-6, 6)],
+            ["SETRANGE", key(), rng.randint(-1, 6), value],
+            ["EXPIRE", key(), seconds, *some([["NX"], ["XX"]], 1)],
+            ["EXPIRE", key(), *compared],
+            ["PEXPIREAT", key(), 1],
+            [rng.choice(["RENAME", "RENAMENX", "COPY"]), key(), key()],
+            ["COPY", key(), key(), "REPLACE"],
+            ["EVAL", rng.choice(SCRIPTS), 1, key(), rng.choice([1, 7, "x"])],
+            [rng.choice(["PING", "ECHO", "GET"]), *some([[value or "a"]], 2)],
+        ]
+    )
+
+
+def any_pipeline(rng):
+    commands = [any_command(rng) for _ in range(rng.choice([1, 1, 3, 10]))]
+    match rng.randrange(12):
+        case 0 | 1:
+            return [["MULTI"], *commands, [rng.choice(["EXEC", "EXEC", "DISCARD"])]]
+        case 2:
+            # Redis notices a write that is undone before the commit, and mökv does not. So use a write that stays.
+            meddle = rng.choice([["SET", "watched", rng.random()], ["GET", "watched"], ["UNWATCH"]])
+            return [["WATCH", "watched"], meddle, ["MULTI"], *commands, ["EXEC"], ["UNWATCH"]]
+        case 3:
+            return [*commands, ["KEYS", rng.choice(["*", "a*", "?", "[ab]*", "k:[^2]"])], ["DBSIZE"]]
+    return commands
+
+
+def comparable(command, reply):
+    """Leaves out what may differ: the order of keys, the last seconds of a TTL, and where a script failed."""
+    if isinstance(reply, resp.Error):
+        return reply.text.partition(" script: ")[0]
+    if command[0] == "KEYS":
+        return sorted(reply)
+    if command[0] == "TTL" and isinstance(reply, int) and reply > 0:
+        return round(reply, -3)
+    return reply
+
+
+class Agreement(ClusterTest):
+    def test_replies_are_those_of_redis(self):
+        redis_address = self.start_redis()
+        for seed in SEEDS:
+            rng, servers = random.Random(seed), [self.connect(redis_address), self.connect()]
+            for server in servers:
+                server.pipeline([["HELLO", 2 + seed % 2], ["FLUSHALL"], ["SELECT", seed % 3]])
+            for _ in range(400):
+                commands = any_pipeline(rng)
+                of_redis, of_mokv = (self.replies(server, commands) for server in servers)
+                self.assertEqual(of_mokv, of_redis, f"{commands}\nagain: MOKV_REDIS_SEEDS={seed}..{seed + 1}")
+
+    def replies(self, server, commands):
+        replies = server.pipeline(commands)
+        queued = [command for command, reply in zip(commands, replies, strict=True) if reply == "QUEUED"]
+        return [
+            list(map(comparable, queued, reply))
+            if command == ["EXEC"] and isinstance(reply, list)
+            else comparable(command, reply)
+            for command, reply in zip(commands, replies, strict=True)
+        ]

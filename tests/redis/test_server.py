@@ -1,0 +1,195 @@
+"""Tests what mökv does differently from Redis: limits, scripts that misbehave, access, and the import."""
+
+import json
+import os
+import signal
+import threading
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import redis
+import resp
+from servers import ClusterTest
+from stores import wait_for
+
+
+class Server(ClusterTest):
+    settings = ()
+
+    def test_keys_are_shared_with_the_other_apis(self):
+        call = self.connect()
+        self.mokv("set", "shared", "41", "--ttl", "1h")
+        self.assertEqual([call("INCR", "shared"), round(call("TTL", "shared"), -2)], [42, 3600])
+        self.assertEqual(self.mokv("get", "shared").strip(), "42")
+        self.assertEqual(call("SET", "brief", 1, "PX", 1), "OK")
+        wait_for("the key to expire", lambda: call("GET", "brief") is None)
+
+    def test_refusals_say_why_and_change_nothing(self):
+        call = self.connect()
+        call("SET", "kept", 1)
+        for command, pattern in [
+            (["LPUSH", "list", 1], "^ERR unknown command 'LPUSH': mökv has strings only"),
+            (["SUBSCRIBE", "news"], "no pub/sub"),
+            (["FLUSHDB"], "redis-flush-all"),
+            (["FLUSHALL"], "redis-flush-all"),
+            (["MSET", "kept", 2, "", 1], "must not be empty"),
+            (["SET", "kept", b"x" * (5 << 20)], "max-request-bytes"),
+            (["SETRANGE", "kept", 1 << 40, "x"], "max-value-bytes"),
+            (["DEL", "kept", *range(10_000)], "10000 keys"),
+            (["SCAN", 12345], "invalid cursor"),
+            (["AUTH", "secret"], "requires a TLS connection"),
+        ]:
+            self.assert_error(call(*command), pattern)
+        self.assertEqual(call("GET", "kept"), b"1")
+        with urllib.request.urlopen(f"http://{self.nodes[0]['metrics_addr']}/metrics") as page:
+            self.assertIn('mokv_redis_commands_total{command="flushdb"} 1\n', page.read().decode())
+
+    def test_a_request_of_a_browser_runs_no_command(self):
+        browser = self.connect()
+        browser.socket.sendall(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET forged 1\r\n")
+        self.assertEqual([browser.input.read(), self.connect()("GET", "forged")], [b"", None])
+
+    def test_a_full_prefix_refuses_only_its_own_writes(self):
+        self.mokv("prefix", "set", "full/", "--max-keys", "1")
+        replies = self.connect().pipeline([["SET", key, 1] for key in ["full/1", "free/1", "full/2", "free/2"]])
+        self.assert_error(replies.pop(2), "^OOM the prefix")
+        self.assertEqual(replies, ["OK"] * 3)
+
+    def test_watch_notices_a_key_that_came_and_went(self):
+        call, other = self.connect(), self.connect(self.nodes[1]["redis_addr"])
+        self.assertEqual([call("WATCH", "ghost"), other("SET", "ghost", 1), other("DEL", "ghost")], ["OK", "OK", 1])
+        self.assertEqual(call.pipeline([["MULTI"], ["SET", "ghost", 2], ["EXEC"], ["GET", "ghost"]])[2:], [None, None])
+
+    def test_a_pipeline_that_is_sent_whole_before_any_reply_is_read(self):
+        call, value = self.connect(), b"v" * 1000
+        commands = [command for n in range(10_000) for command in (["SET", f"bulk/{n}", value], ["GET", f"bulk/{n}"])]
+        self.assertEqual(call.pipeline(commands), ["OK", value] * 10_000)
+        cursor, found = 0, []
+        while cursor != b"0":
+            cursor, keys = call("SCAN", cursor, "MATCH", "bulk/*0", "COUNT", 700)
+            found += keys
+        self.assertEqual(sorted(found), sorted(b"bulk/%d" % n for n in range(0, 10_000, 10)))
+
+    def test_a_script_that_never_ends_is_undone_while_others_are_served(self):
+        bodies = [
+            "while true do pcall(function() while true do end end) end",
+            "local t = {} while true do xpcall(function() t[#t + 1] = ('x'):rep(1e6) end, type) end",
+            "return ('a'):rep(1e5):find('.-.-.-.-b')",
+            "local t = {} for _ = 1, 90 do t = {t, t} end return t",
+            "local t = {} for _ = 1, 90 do t = {t, t} end return cjson.encode(t)",
+            "local t = setmetatable({}, {__len = function() return 1e18 end}) table.insert(t, 1, 0)",
+        ]
+        other, ended = self.connect(), threading.Event()
+
+        def count():
+            replies = []
+            while not ended.is_set():
+                replies.append(other("EVAL", "return redis.call('incr', 'served')", 0))
+            return replies
+
+        with ThreadPoolExecutor() as threads:
+            counting = threads.submit(count)
+            replies = [self.connect()("EVAL", f"redis.call('set', 'undone', 1) {body}", 0) for body in bodies]
+            ended.set()
+        for reply in replies:
+            self.assert_error(reply, "the script was stopped, and nothing was written")
+        self.assertEqual(counting.result(), list(range(1, len(counting.result()) + 1)))
+        self.assertEqual(
+            [other("GET", "undone"), other("EVAL", "for _ = 1, 1e6 do end return redis.call('incr', 'slow')", 0)],
+            [None, 1],
+        )
+
+    def test_a_script_stays_in_its_sandbox(self):
+        call = self.connect()
+        for name in ["os", "io", "load", "loadstring", "dofile", "require", "debug", "coroutine", "collectgarbage"]:
+            self.assert_error(call("EVAL", f"return {name}", 0), "nonexistent global variable")
+        for body in ["x = 1", "redis.call = nil", "rawset(_G, 'x', 1)", "string.rep = nil"]:
+            self.assert_error(call("EVAL", body, 0), "readonly table")
+        self.assertEqual(
+            call("EVAL", "return {type(string.dump), type(('').dump), getmetatable('')}", 0), [b"nil", b"nil", None]
+        )
+        self.assert_error(call("EVAL", "setmetatable({}, {__gc = type})", 0), "__gc")
+        self.assert_error(call("EVAL", b"\x1bLuaT\x00", 0), "Error compiling script")
+        self.assert_error(call("EVAL_RO", "redis.call('set', 'x', 1)", 0), "read-only scripts")
+
+
+class Failover(ClusterTest):
+    def test_a_connection_outlives_the_leader(self):
+        call, counts = self.connect(), []
+        while len(counts) < 100:
+            if len(counts) == 50 and self.nodes[-1]["pid"]:
+                os.kill(self.nodes[-1]["pid"], signal.SIGKILL)
+                self.nodes[-1]["pid"] = None
+            reply = call("INCR", "n")
+            if isinstance(reply, resp.Error):
+                self.assert_error(reply, "^(LOADING|OUTCOME_UNKNOWN) ")
+                reply = int(
+                    wait_for("a read", lambda: next((v for v in [call("GET", "n")] if isinstance(v, bytes)), None))
+                )
+            counts += [reply] * (reply not in counts)
+        self.assertEqual([counts, call("GET", "n")], [list(range(1, 101)), b"100"])
+
+
+class Access(ClusterTest):
+    flags = ("--secure", "--nodes=1")
+    settings = (("MOKV_AUDIT_WRITES", "true"),)
+
+    def client(self, **options):
+        url, ca = f"rediss://{self.address}", f"{self.cluster['tls_dir']}/ca.crt"
+        return self.enterContext(redis.Redis.from_url(url, ssl_ca_certs=ca, retry=None, **options))
+
+    def test_a_certificate_or_a_password_is_needed(self):
+        self.assert_error(self.connect()("GET", "a"), "^NOAUTH this node accepts only TLS")
+        self.assertRaises(redis.AuthenticationError, self.client(protocol=2).get, "a")
+        files = self.cluster["tls_dir"]
+        self.assertTrue(self.client(ssl_certfile=f"{files}/tls.crt", ssl_keyfile=f"{files}/tls.key").set("a", 1))
+
+    def test_permissions_hold_in_transactions_and_scripts(self):
+        self.mokv("role", "add", "app")
+        self.mokv("role", "grant", "app", "readwrite", "--prefix", "app/")
+        self.mokv("user", "add", "ann", "--role", "app", stdin="first secret")
+        ann = self.client(username="ann", password="first secret")
+        self.assertEqual([ann.incr("app/n"), ann.keys("app/*")], [1, [b"app/n"]])
+        for refused in [
+            lambda: ann.get("other"),
+            lambda: ann.keys("*"),
+            lambda: ann.dbsize(),
+            lambda: ann.copy("app/n", "other"),
+            lambda: ann.pipeline().incr("app/n").set("other", 1).execute(),
+            lambda: ann.eval("redis.call('incr', 'app/n'); pcall(redis.pcall, 'get', 'other')", 0),
+        ]:
+            self.assertRaises(redis.exceptions.NoPermissionError, refused)
+        self.assertEqual(ann.get("app/n"), b"1")
+
+        self.assertRaises(redis.AuthenticationError, self.client(username="ann", password="wrong").ping)
+        self.mokv("user", "passwd", "ann", stdin="second secret")
+        self.assertRaises(redis.AuthenticationError, ann.get, "app/n")
+        self.assertRaises(redis.AuthenticationError, self.client(username="ann", password="first secret").ping)
+        log = (self.work / "node-0.log").read_text()
+        for call, result in [("log in", "ok"), ("log in", "refused"), ("redis", "refused"), ("write", "ok")]:
+            self.assertRegex(log, f"ann.*127.0.0.1:.*{call}.*{result}")
+        self.assertNotIn("secret", log)
+
+
+class Import(ClusterTest):
+    flags = ("--nodes=1",)
+    settings = (("MOKV_REDIS_SCRIPTS", "false"),)
+
+    def test_strings_are_copied_and_the_rest_is_counted(self):
+        address = self.start_redis()
+        source, target = self.connect(address), self.connect()
+        source.pipeline([["SET", f"k{n}", b"\xff%d" % n] for n in range(250)])
+        source.pipeline(
+            [["EXPIRE", "k7", 3600], ["LPUSH", "l1", 1], ["LPUSH", "l2", 1], ["SELECT", 2], ["SET", "k7", "x"]]
+        )
+        printed = self.mokv("import", "--from-redis", address)
+        self.assertRegex(printed, "(?s)imported 251 pairs.*left out 2 keys of type list")
+        self.assertEqual(
+            [target("GET", "k249"), target("TTL", "k8"), round(target("TTL", "k7"), -2)], [b"\xff249", -1, 3600]
+        )
+        self.assertEqual(json.loads(self.mokv("get", "db2/k7", "-ojson"))["value"], "x")
+        source("SET", b"\xff", 1)
+        self.assertIn("not valid UTF-8", self.mokv("import", "--from-redis", f"redis://{address}/2", code=1))
+
+    def test_scripts_can_be_turned_off(self):
+        self.assert_error(self.connect()("EVAL", "return 1", 0), "redis-scripts")
