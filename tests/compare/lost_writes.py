@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Counts the acknowledged writes that a failover loses, in Redis with Sentinel and in mökv.
 
-The same clients count and take locks on both stores. Meanwhile the primary is killed and paused, in turns. Both stores
+The same clients count and take locks on both stores. Meanwhile the primary is killed, or paused. Both stores
 have three servers that sync every write to disk. Exits with an error if mökv loses a write, or if `mokv-check` finds
 its history illegal. `redis-server` is taken from the PATH.
 """
@@ -162,7 +162,11 @@ class Clients:
         for thread in self.threads:
             thread.join()
         with contextlib.closing(resp.Connection(self.cluster.address())) as connection:
-            stored = {key: self.call(connection, 0, {"op": "get", "key": key}) for key in ["count", *self.locks]}
+            reads = [
+                {"op": "get", "key": key, "read": {"consistency": "linearizable", "min_revision": 0}}
+                for key in ["count", *self.locks]
+            ]
+            stored = {read["key"]: self.call(connection, 0, read) for read in reads}
         # If two clients were told the same number, one of the increments is lost.
         kept = len({count for count in self.counts if count <= int(stored["count"])})
         held = [token.encode() == stored[lock] for lock, tokens in self.locks.items() for token in tokens]
@@ -184,11 +188,11 @@ def outcome(op: dict[str, Any], reply: Any) -> dict[str, Any]:
     return {"outcome": "ok", "answer": answer}
 
 
-def disturb(cluster: Cluster, rounds: int) -> Clients:
-    """Starts the clients, and kills and pauses the primary `rounds` times each."""
+def disturb(cluster: Cluster, rounds: int, kills: bool) -> Clients:
+    """Starts the clients, and kills or pauses the primary `rounds` times."""
     wait_for(f"{cluster.store.name} to start", cluster.is_whole)
     clients = Clients(cluster)
-    for kills in [True, False] * rounds:
+    for _ in range(rounds):
         clients.progress()
         primary = cluster.primary()
         primary.process.send_signal(signal.SIGKILL if kills else signal.SIGSTOP)
@@ -203,28 +207,37 @@ def disturb(cluster: Cluster, rounds: int) -> Clients:
     return clients
 
 
+def is_legal(clients: Clients, checker: Path) -> bool:
+    """Runs `mokv-check`, which prints its verdict."""
+    history = "\n".join(json.dumps(event) for event in sorted(clients.events, key=lambda event: event["at"]))
+    return not subprocess.run(
+        [checker, "check", "--without-revisions", "-"], input=history, text=True, check=False
+    ).returncode
+
+
 def main() -> None:
     """Parses the command line and runs both stores."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("mokv", type=Path, help="the binary to test; mokv-check must be beside it")
-    parser.add_argument("--rounds", type=int, default=3, help="kills, and as many pauses (3)")
+    parser.add_argument("--rounds", type=int, default=3, help="how often the primary fails in each run (3)")
     parser.add_argument("--write", type=Path, help="page whose table is replaced: docs/redis.md")
     options = parser.parse_args()
-    rows = []
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
-        work = Path(directory)
-        for is_mokv in (False, True):
-            cluster: Cluster = Mokv(options.mokv, work) if is_mokv else Sentinel(work)
+    rows, has_passed = [], True
+    for kills, is_mokv in itertools.product([True, False], [False, True]):
+        with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
+            cluster: Cluster = Mokv(options.mokv, Path(work)) if is_mokv else Sentinel(Path(work))
             with contextlib.closing(cluster.store):
-                clients = disturb(cluster, options.rounds)
+                clients = disturb(cluster, options.rounds, kills)
                 figures = clients.finish()
-            rows.append([cluster.store.name, *(f"{figure:,}" for figure in figures)])
-    text = table(["", "acknowledged increments", "lost", "locks granted", "lost or granted twice"], rows)
-    publish(text, options.write, "lost writes")
-    print("\nmokv-check on mökv's history:", flush=True)
-    history = "\n".join(json.dumps(event) for event in sorted(clients.events, key=lambda event: event["at"]))
-    check = [options.mokv.with_name("mokv-check"), "check", "--without-revisions", "-"]
-    if subprocess.run(check, input=history, text=True, check=False).returncode or figures[1] or figures[3]:
+        rows.append(
+            [f"{'killed' if kills else 'paused'}: {cluster.store.name}", *(f"{figure:,}" for figure in figures)]
+        )
+        if is_mokv:
+            print(f"mokv-check ({rows[-1][0]}):", flush=True)
+            has_passed &= is_legal(clients, options.mokv.with_name("mokv-check")) and not figures[1] and not figures[3]
+    head = ["the primary is", "acknowledged increments", "lost", "locks granted", "lost or granted twice"]
+    publish(table(head, rows), options.write, "lost writes")
+    if not has_passed:
         raise SystemExit("mökv failed the test")
 
 

@@ -21,6 +21,77 @@ SCRIPTS = [
     "local t = {3, 1, 2}; table.insert(t, 1, 9); table.sort(t); table.remove(t, 2); return {t, bit.band(-1, 255), bit.lshift(1, 31), bit.tohex(255, -4)}",
     "return {(('k:12'):match('(%d+)')), (string.gsub('a b c', '%s', '_')), select(2, pcall(error, 'x', 0)), redis.status_reply('FINE')}",
 ]
+# Expressions whose results differ between Lua 5.1 and Lua 5.4.
+EXPRESSIONS = [
+    *(
+        "math.min('10', '9', 11)",
+        "math.max('10', 9)",
+        "tonumber('17000000000') * 1000000000",
+        "'4611686018427387904' * '4'",
+    ),
+    *(
+        "math.floor(2 ^ 62) * 4",
+        "(4e9 * 2654435761 + 1) % 4294967296",
+        "0x7fffffffffffffff + 1",
+        "5 % 0 ~= 5 % 0",
+        "-'3'",
+    ),
+    *(
+        "cjson.decode('9007199254740993') * 4096",
+        "redis.call('incrby', 'x', 0) / 0 ~= 0",
+        "tonumber('inf')",
+        "tonumber('z', 36)",
+    ),
+    *(
+        "tonumber(10, 10)",
+        "tonumber('x')",
+        "string.len(10 / 2)",
+        "string.upper(5)",
+        "redis.sha1hex(10 / 2)",
+        r"'\.\x41\65'",
+    ),
+    *("('a5'):find(10 / 2)", "('ab'):gsub('.', {a = 10 / 2})", "('ab'):gsub('.', function() return 4 / 2 end, 1)"),
+    *(
+        "unpack({1, 2, 3}, 1, 5 / 2)",
+        "('abc'):byte(-1)",
+        "('abc'):sub(2)",
+        "('a.b'):find('.', 1, true)",
+        "('abc'):find('c', -1)",
+    ),
+    *(
+        "(function(t) table.insert(t, '1', 9) return unpack(t) end)({1, 2})",
+        "bit.bxor(5, 1, 8) * 2 ^ 62",
+        "math.modf('2.5')",
+    ),
+    *(
+        "(('x'):rep(2000) .. ' '):match('^%s*(.-)%s*$'):len()",
+        "(('abcdefghijkl:'):rep(6)):match(('([^:]+):'):rep(5) .. '(.+)')",
+    ),
+]
+PATTERN_PARTS = [
+    "a",
+    "b",
+    ".",
+    "%a",
+    "%D",
+    "%s",
+    "[ab]",
+    "[^,]",
+    "[a-c%d]",
+    "%(",
+    ",",
+    "%b()",
+    "%f[%w]",
+    "()",
+    "(a*)",
+    "(.-)",
+    "(%w)%1",
+]
+MATCHING = """
+local text, pattern, found = ARGV[1], ARGV[2], {}
+for first in text:gmatch(pattern) do found[#found + 1] = first end
+return {{text:find(pattern)}, {text:match(pattern, 2)}, found, {text:gsub(pattern, '<%0%1%%>')}}
+"""
 
 
 def any_command(rng):
@@ -94,6 +165,21 @@ class Agreement(ClusterTest):
                 commands = any_pipeline(rng)
                 of_redis, of_mokv = (self.replies(server, commands) for server in servers)
                 self.assertEqual(of_mokv, of_redis, f"{commands}\nagain: MOKV_REDIS_SEEDS={seed}..{seed + 1}")
+
+    def test_scripts_give_the_results_of_lua_5_1(self):
+        servers, rng = [self.connect(self.start_redis()), self.connect()], random.Random(SEEDS.start)
+        as_texts = "local all = {%s} for n = 1, #all do all[n] = tostring(all[n]) end return all"
+        calls = [[as_texts % expression, 0] for expression in EXPRESSIONS]
+        for _ in range(500):
+            parts = [
+                rng.choice(PATTERN_PARTS) + rng.choice(["", "", "*", "+", "-", "?"]) for _ in range(rng.randint(0, 3))
+            ]
+            pattern = rng.choice(["", "", "^"]) + "".join(parts) + rng.choice(["", "", "$"])
+            calls.append([MATCHING, 0, "".join(rng.choices("aab1 ,()", k=rng.randint(0, 8))), pattern])
+        for call in calls:
+            of_redis, of_mokv = (server("EVAL", *call) for server in servers)
+            if not (call[0] == MATCHING and isinstance(of_redis, resp.Error)):
+                self.assertEqual(of_mokv, of_redis, call)
 
     def replies(self, server, commands):
         replies = server.pipeline(commands)

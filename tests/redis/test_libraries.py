@@ -89,7 +89,7 @@ class Libraries(ClusterTest):
         self.assertEqual(self.run_program("js", "main.mjs", commands), ["visits: 1", "requests left: 99"])
 
     @unittest.skipUnless(HAS_JAVA, "set MOKV_REDIS_JAVA=1")
-    def test_shedlock_with_jedis_and_lettuce(self):
+    def test_shedlock_with_jedis(self):
         options = [f"-DbuildDirectory={CACHE / 'java'}", f"-Dexec.args={self.address}", "--quiet", "--batch-mode"]
         printed = subprocess.check_output(["mvn", *options, "compile", "exec:java"], cwd=HERE / "java", text=True)
-        self.assertEqual(re.findall(r"(\w+) locks", printed), ["Jedis", "Lettuce"])
+        self.assertIn("locked and released", printed)

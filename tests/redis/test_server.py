@@ -9,12 +9,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 import redis
 import resp
-from servers import ClusterTest
+from servers import ClusterTest, free_ports
 from stores import wait_for
 
 
 class Server(ClusterTest):
     settings = ()
+
+    def metrics(self):
+        with urllib.request.urlopen(f"http://{self.nodes[0]['metrics_addr']}/metrics") as page:
+            return page.read().decode()
 
     def test_keys_are_shared_with_the_other_apis(self):
         call = self.connect()
@@ -41,8 +45,7 @@ class Server(ClusterTest):
         ]:
             self.assert_error(call(*command), pattern)
         self.assertEqual(call("GET", "kept"), b"1")
-        with urllib.request.urlopen(f"http://{self.nodes[0]['metrics_addr']}/metrics") as page:
-            self.assertIn('mokv_redis_commands_total{command="flushdb"} 1\n', page.read().decode())
+        self.assertIn('mokv_redis_commands_total{command="flushdb"} 1\n', self.metrics())
 
     def test_a_request_of_a_browser_runs_no_command(self):
         browser = self.connect()
@@ -70,10 +73,17 @@ class Server(ClusterTest):
             found += keys
         self.assertEqual(sorted(found), sorted(b"bulk/%d" % n for n in range(0, 10_000, 10)))
 
+    def test_requests_that_stop_halfway_delay_no_large_write(self):
+        for _ in range(300):
+            self.connect().socket.sendall(resp.encode("SET", "half", b"x" * 100_000)[:50_000])
+        self.assertEqual(self.connect()("SET", "whole", b"x" * 100_000), "OK")
+        self.assertIn('mokv_client_memory_waiters{part="requests"} 0\n', self.metrics())
+
     def test_a_script_that_never_ends_is_undone_while_others_are_served(self):
         bodies = [
             "while true do pcall(function() while true do end end) end",
             "local t = {} while true do xpcall(function() t[#t + 1] = ('x'):rep(1e6) end, type) end",
+            "local a = ('\\0'):rep(6e5) local b = a .. 'x' while true do local _ = a < b end",
             "return ('a'):rep(1e5):find('.-.-.-.-b')",
             "local t = {} for _ = 1, 90 do t = {t, t} end return t",
             "local t = {} for _ = 1, 90 do t = {t, t} end return cjson.encode(t)",
@@ -139,7 +149,7 @@ class Access(ClusterTest):
         return self.enterContext(redis.Redis.from_url(url, ssl_ca_certs=ca, retry=None, **options))
 
     def test_a_certificate_or_a_password_is_needed(self):
-        self.assert_error(self.connect()("GET", "a"), "^NOAUTH this node accepts only TLS")
+        self.assert_error(self.connect()("GET", "a"), "^NOAUTH Connect with rediss://")
         self.assertRaises(redis.AuthenticationError, self.client(protocol=2).get, "a")
         files = self.cluster["tls_dir"]
         self.assertTrue(self.client(ssl_certfile=f"{files}/tls.crt", ssl_keyfile=f"{files}/tls.key").set("a", 1))
@@ -190,6 +200,11 @@ class Import(ClusterTest):
         self.assertEqual(json.loads(self.mokv("get", "db2/k7", "-ojson"))["value"], "x")
         source("SET", b"\xff", 1)
         self.assertIn("not valid UTF-8", self.mokv("import", "--from-redis", f"redis://{address}/2", code=1))
+        source.pipeline([["SELECT", 0], ["SET", "db2/k7", "collides"]])
+        self.assertIn("another database", self.mokv("import", "--from-redis", f"redis://{address}/0", code=1))
+        self.assertIn("databases 0 to 15", self.mokv("import", "--from-redis", f"redis://{address}/20", code=1))
+        source("REPLICAOF", "127.0.0.1", free_ports())
+        self.assertIn("cut off", self.mokv("import", "--from-redis", address, code=1))
 
     def test_scripts_can_be_turned_off(self):
         self.assert_error(self.connect()("EVAL", "return 1", 0), "redis-scripts")

@@ -14,12 +14,7 @@
     <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-provider-redis-jedis4</artifactId>
-      <version>6.10.0</version>
-    </dependency>
-    <dependency>
-      <groupId>net.javacrumbs.shedlock</groupId>
-      <artifactId>shedlock-provider-redis-lettuce</artifactId>
-      <version>6.10.0</version>
+      <version>5.12.0</version>
     </dependency>
   </dependencies>
   <build>

@@ -38,13 +38,15 @@ pub(super) struct Connection {
     /// The memory of waiting transactions.
     transactions: Vec<Reservation>,
     /// Held while large requests are read and run.
-    requests: Option<Reservation>,
+    requests: Vec<Reservation>,
+    /// The number of bytes that `requests` were reserved for.
+    reserved_bytes: usize,
 }
 
 impl Connection {
     pub(super) fn new(socket: Socket, session: Session, payer: Payer, metrics: Arc<RedisMetrics>) -> Self {
-        let (decoder, steps, steps_bytes, transactions, requests) = Default::default();
-        Self { socket, decoder, session, payer, metrics, steps, steps_bytes, transactions, requests }
+        let (decoder, steps, steps_bytes, transactions, requests, reserved_bytes) = Default::default();
+        Self { socket, decoder, session, payer, metrics, steps, steps_bytes, transactions, requests, reserved_bytes }
     }
 
     /// Serves requests until the client leaves. After `stopping` completes, ends as soon as no request is waiting.
@@ -55,7 +57,7 @@ impl Connection {
         self.session.admit().await;
         loop {
             let is_open = {
-                let _receiving = self.requests.is_some().then(|| self.payer.receiving());
+                let _receiving = (self.reserved_bytes > 0).then(|| self.payer.receiving());
                 let read = poll_fn(|cx| match self.socket.poll_read(cx) {
                     Poll::Pending => stopping.as_mut().poll(cx).map(|()| Ok(false)),
                     read => read,
@@ -99,10 +101,13 @@ impl Connection {
 
     /// Reserves memory for the requests so far. Then reads more, if that needs no waiting, and returns whether it did.
     async fn read_more(&mut self) -> io::Result<bool> {
-        if self.requests.is_none() && self.steps_bytes.max(self.decoder.held_bytes()) > SMALL_BYTES_MAX {
-            // Reserve all at once. Connections that each held a part could wait for each other.
-            self.requests =
-                Some(self.payer.reserve(Part::Requests, STEPS_BYTES_MAX + self.session.request_bytes_max()).await);
+        let bytes = self.steps_bytes.max(self.decoder.held_bytes());
+        if bytes > self.reserved_bytes.max(SMALL_BYTES_MAX) {
+            // Connections that each hold a part may wait for each other. This lets the account close one of them.
+            let _receiving = self.payer.receiving();
+            let more = bytes - self.reserved_bytes + 2 * SMALL_BYTES_MAX;
+            self.requests.push(self.payer.reserve(Part::Requests, more).await);
+            self.reserved_bytes += more;
         }
         if !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
             return Ok(false);
@@ -151,7 +156,7 @@ impl Connection {
         }
         (self.steps_bytes, self.transactions) = (0, Vec::new());
         if self.decoder.held_bytes() <= SMALL_BYTES_MAX {
-            self.requests = None;
+            (self.requests, self.reserved_bytes) = (Vec::new(), 0);
         }
         Ok(())
     }

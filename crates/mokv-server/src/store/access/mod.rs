@@ -232,7 +232,9 @@ impl Access {
             Some(user) if password == 0 || user.password.as_deref().map(password_mark) == Some(password) => {
                 Ok(Some(&user.rights))
             }
-            _ if password != 0 => unauthenticated(format!("the password of user {name:?} has changed: log in again")),
+            _ if password != 0 => unauthenticated(format!(
+                "the password of user {name:?} has changed, or the user was deleted: log in again"
+            )),
             _ => Err(Denied::Forbidden(format!("user {name:?} does not exist: create it with `mokv user add {name}`"))),
         }
     }

@@ -20,6 +20,9 @@ use crate::transfer::redis::{Connection, Reply};
 /// Number of keys that are read from Redis at a time.
 const PAGE_KEYS: usize = 100;
 
+/// The highest database that mökv's Redis clients can select.
+const DATABASE_MAX: u32 = 15;
+
 const REDIS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE` says.
@@ -109,9 +112,20 @@ impl Copy {
         if info.contains("cluster_enabled:1") {
             note("warning: this is one node of a Redis Cluster. Run the import against each of its primaries");
         }
+        if info.contains("master_link_status:down") {
+            return Err(Failure::error("this replica is cut off, so its data may be stale: import from the primary"));
+        } else if info.contains("role:slave") {
+            note("warning: this is a replica, which may lack the latest writes of its primary");
+        }
         if self.databases.is_empty() {
             let number = |line: &str| line.strip_prefix("db")?.split_once(":keys=")?.0.parse::<u32>().ok();
             self.databases = info.lines().filter_map(number).collect();
+        }
+        if let Some(database) = self.databases.iter().find(|database| **database > DATABASE_MAX) {
+            return Err(Failure::error(format!(
+                "mökv has databases 0 to {DATABASE_MAX}, and Redis uses {database}: move its keys to a lower one, or \
+                 import the others one by one with redis://HOST:PORT/DATABASE"
+            )));
         }
         for database in self.databases.clone() {
             if database > 0 {
@@ -152,7 +166,7 @@ impl Copy {
             match replies {
                 // The key has expired or was deleted since the scan.
                 [_, Reply::Null, _] | [_, _, Reply::Integer(-2 | 0)] => {}
-                [_, Reply::Text(value), Reply::Integer(ttl_ms)] => match self.key_in_mokv(database, key) {
+                [_, Reply::Text(value), Reply::Integer(ttl_ms)] => match key_in_mokv(database, key) {
                     Ok(key) => {
                         writes.push((key, value.clone(), u64::try_from(*ttl_ms).ok().map(Duration::from_millis)))
                     }
@@ -165,16 +179,6 @@ impl Copy {
             }
         }
         self.write(writes).await
-    }
-
-    fn key_in_mokv(&self, database: u32, key: &[u8]) -> Result<String, &'static str> {
-        let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
-        let is_of_other = |other: &u32| *other > 0 && key.starts_with(&format!("db{other}/"));
-        match database {
-            0 if self.databases.iter().any(is_of_other) => Err("its prefix is taken by the keys of another database"),
-            0 => Ok(key.to_owned()),
-            _ => Ok(format!("db{database}/{key}")),
-        }
     }
 
     async fn write(&mut self, writes: Vec<(String, Bytes, Option<Duration>)>) -> Result<(), Failure> {
@@ -202,6 +206,17 @@ impl Copy {
     async fn call(&mut self, commands: &[&[&[u8]]]) -> Result<Reply, Failure> {
         let reply = timeout(REDIS_TIMEOUT, self.redis.call(commands)).await.map_err(|_| silent())?;
         reply.map_err(|error| Failure::error(format!("Redis: {error}")))
+    }
+}
+
+fn key_in_mokv(database: u32, key: &[u8]) -> Result<String, &'static str> {
+    let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
+    let is_of_other =
+        || key.starts_with("db") && (1..=DATABASE_MAX).any(|other| key.starts_with(&format!("db{other}/")));
+    match database {
+        0 if is_of_other() => Err("in mökv, keys with this prefix belong to another database"),
+        0 => Ok(key.to_owned()),
+        _ => Ok(format!("db{database}/{key}")),
     }
 }
 

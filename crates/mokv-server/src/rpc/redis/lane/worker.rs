@@ -91,7 +91,9 @@ impl Worker {
             }
             self.jobs.extend(std::iter::from_fn(|| submitted.try_recv().ok()));
             match self.serve_group().await {
-                Ok(()) => self.shared.set_obstacle(None),
+                Ok(()) => self.shared.set_obstacle(self.has_claim.then(|| RequestError::Unavailable {
+                    reason: "other clients kept changing the keys that the command reads".into(),
+                })),
                 Err(error) => {
                     self.needs_barrier = true;
                     self.shared.set_obstacle(Some(error));

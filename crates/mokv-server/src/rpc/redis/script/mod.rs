@@ -38,10 +38,14 @@ pub(super) struct Budget {
     steps: u64,
     time: Duration,
     bytes: usize,
+    /// The time is checked after this many instructions. One instruction can compare strings that fill the memory.
+    steps_per_check: u32,
 }
 
 impl Budget {
     /// The budget while other commands wait. A script that exceeds it is undone, and runs again with [`Self::SLOW`].
-    pub(super) const QUICK: Self = Self { steps: 100_000, time: Duration::from_millis(10), bytes: 2 << 20 };
-    pub(super) const SLOW: Self = Self { steps: 100_000_000, time: Duration::from_secs(1), bytes: 32 << 20 };
+    pub(super) const QUICK: Self =
+        Self { steps: 100_000, time: Duration::from_millis(10), bytes: 2 << 20, steps_per_check: 10 };
+    pub(super) const SLOW: Self =
+        Self { steps: 100_000_000, time: Duration::from_secs(1), bytes: 32 << 20, steps_per_check: 4 };
 }

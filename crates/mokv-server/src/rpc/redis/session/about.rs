@@ -8,6 +8,8 @@ use crate::rpc::redis::commands::{self, COMMANDS, Command, Effect, Kind};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::numbers::parse_integer;
 use crate::rpc::redis::reply::{Answer, Failure, OK, Protocol, Reply};
+use crate::store::KeyRange;
+use crate::store::access::Needs;
 
 /// The version that clients are told, so that they use the commands that mökv has. Valkey reports the same.
 const REDIS_VERSION: &str = "7.2.4";
@@ -94,6 +96,7 @@ impl Session {
     pub(super) fn info(&self, arguments: &[Bytes]) -> Reply {
         let (node, version) = (self.node(), env!("CARGO_PKG_VERSION"));
         let (stats, quota) = (node.store().stats(), node.options().memory_quota.unwrap_or(0));
+        let may_count = node.may(&self.asker, &Needs::read(KeyRange::all()));
         let sections = [
             (
                 "Server",
@@ -104,7 +107,7 @@ impl Session {
             ("Persistence", "loading:0 aof_enabled:1".into()),
             ("Replication", "role:master connected_slaves:0".into()),
             ("Cluster", "cluster_enabled:0".into()),
-            ("Keyspace", format!("db0:keys={}", stats.keys)),
+            ("Keyspace", if may_count { format!("db0:keys={}", stats.keys) } else { String::new() }),
         ];
         let wanted: Vec<_> = arguments.iter().map(|section| keyword(section)).collect();
         let names = |title: &str| wanted.iter().any(|section| section.eq_ignore_ascii_case(title));

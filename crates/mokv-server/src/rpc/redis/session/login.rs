@@ -21,7 +21,7 @@ impl Session {
             self.become_user(caller::of_connection(self.node(), &self.connection));
         }
         let check = |session: &Self| match &session.asker {
-            Asker::Unknown(reason) => Err(RequestError::Unauthenticated(reason.to_string())),
+            Asker::Unknown(reason) => Err(RequestError::Unauthenticated(format!("{} ({reason})", session.advice()))),
             asker => session.node().let_in(asker, Needs::nothing).map(drop),
         };
         let mut admitted = check(self);
@@ -32,6 +32,15 @@ impl Session {
         self.refusal = admitted.err().map(|error| Box::new(error.into()));
         if self.refusal.is_none() {
             self.connection.called_by_known();
+        }
+    }
+
+    /// Says how to get in. The reasons that all APIs share speak of the flags of `mokv`.
+    fn advice(&self) -> &'static str {
+        match Link::of_connection(self.node(), Some(&self.connection)) {
+            Link::PlainRefused => "Connect with rediss:// or redis-cli --tls",
+            link if link.refusal_of_password(self.node()).is_some() => "Connect with a valid client certificate",
+            _ => "Send AUTH, or connect with a valid client certificate",
         }
     }
 

@@ -138,7 +138,12 @@ impl Session {
         };
         command.check_arity(words.len())?;
         if !matches!(command.kind, Kind::Control(Control::Auth | Control::Hello | Control::Quit | Control::Reset)) {
-            self.check_admitted()?;
+            self.check_admitted().inspect_err(|_| {
+                // End the transaction, because `AUTH` is not allowed inside one.
+                if matches!(command.kind, Kind::Control(Control::Exec | Control::Discard)) {
+                    self.multi = Multi::default();
+                }
+            })?;
         }
         let bytes = words.iter().map(|word| ARGUMENT_BYTES + word.len()).sum();
         let reply = |answer: Answer| Ok(Action::reply(answer.unwrap_or_else(Reply::from)));

@@ -20,9 +20,7 @@ fn to_value(lua: &Lua, json: &serde_json::Value) -> Result<Value> {
     Ok(match json {
         Json::Null => Value::NULL,
         Json::Bool(is_true) => Value::Boolean(*is_true),
-        Json::Number(number) => {
-            number.as_i64().map_or(Value::Number(number.as_f64().unwrap_or(f64::NAN)), Value::Integer)
-        }
+        Json::Number(number) => Value::Number(number.as_f64().unwrap_or(f64::NAN)),
         Json::String(text) => Value::String(lua.create_string(text)?),
         Json::Array(elements) => {
             let table = lua.create_table()?;

@@ -37,7 +37,7 @@ impl Meter {
         if self.budget == Budget::QUICK {
             return Failure::Slow;
         }
-        let Budget { steps, time, bytes } = self.budget;
+        let Budget { steps, time, bytes, .. } = self.budget;
         Failure::abort(format_args!(
             "the script was stopped, and nothing was written: it may use {time:?}, {steps} steps and {} MiB",
             bytes >> 20
@@ -93,60 +93,4 @@ pub(super) fn stop(lua: &Lua, failure: Failure) -> Result<()> {
 /// Fails, and stops the script, if `is_out_of_memory`. Also fails if the script was stopped before.
 pub(super) fn check(lua: &Lua, is_out_of_memory: bool) -> Result<()> {
     update(lua, |_| !is_out_of_memory)
-}
-
-/// Returns an upper bound for the steps of matching a Lua pattern. Matching cannot be interrupted.
-///
-/// Each repetition may have to try every length, and a search may have to try every start.
-pub(super) fn pattern_steps(text_bytes: usize, pattern: &[u8]) -> u64 {
-    /// Comparing this many characters costs as much as one Lua instruction.
-    const COMPARISONS_PER_STEP: f64 = 4.0;
-    let (mut choices, mut options, mut rest) = (u32::from(!pattern.starts_with(b"^")), 0, pattern);
-    while let Some(first) = rest.split_off_first() {
-        match (first, rest) {
-            (b'%', [escaped, after @ ..]) => {
-                choices += u32::from(matches!(escaped, b'b' | b'1'..=b'9'));
-                rest = after;
-            }
-            (b'[', _) => rest = after_set(rest),
-            // Nothing can fail after a repetition at the end.
-            (b'*' | b'+' | b'-', _) => choices += u32::from(rest.iter().any(|byte| *byte != b')')),
-            (b'?', _) => options += 1,
-            _ => {}
-        }
-    }
-    let length = text_bytes as f64;
-    let splits = (1..=choices.max(1)).fold(1.0, |ways, nth| ways * (length + f64::from(nth)) / f64::from(nth));
-    (splits * 2_f64.powi(options) * (1.0 + pattern.len() as f64 / 16.0) / COMPARISONS_PER_STEP) as u64
-}
-
-/// Skips a set such as `[^%]a-z]`, whose opening bracket is already taken.
-fn after_set(set: &[u8]) -> &[u8] {
-    let mut rest = set.strip_prefix(b"^").unwrap_or(set);
-    loop {
-        rest = match rest {
-            [] => return rest,
-            [b'%', _, b']', after @ ..] => return after,
-            [b'%', _, after @ ..] => after,
-            [_, b']', after @ ..] => return after,
-            [_, after @ ..] => after,
-        };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn usual_patterns_are_cheap_and_backtracking_is_not() {
-        for (bytes, pattern) in
-            [(30, "(%d+):(%d+):(%d+)"), (100_000, "%s+"), (100_000, "[^*+-]+"), (200, "^(.-)=(.*)$")]
-        {
-            assert!(pattern_steps(bytes, pattern.as_bytes()) < Budget::QUICK.steps, "{pattern}");
-        }
-        for (bytes, pattern) in [(10_000, ".-.-.-b".into()), (40, "a?".repeat(40)), (1 << 20, "%b()".into())] {
-            assert!(pattern_steps(bytes, String::as_bytes(&pattern)) > Budget::SLOW.steps, "{pattern}");
-        }
-    }
 }

@@ -2,6 +2,7 @@
 
 mod json;
 mod meter;
+mod pattern;
 mod source;
 mod values;
 
@@ -24,9 +25,6 @@ use crate::rpc::redis::attempt::Attempt;
 use crate::rpc::redis::commands::{self, COMMANDS, Call, Effect, Kind};
 use crate::rpc::redis::decode::ARGUMENT_BYTES;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
-
-/// The meter is checked after this many instructions. One instruction can copy megabytes.
-const STEPS_PER_CHECK: u32 = 100;
 
 /// What `redis.call` costs, apart from its bytes.
 const STEPS_PER_COMMAND: u64 = 100;
@@ -86,8 +84,8 @@ impl Sandbox {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
         let (environment, run) = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(host(&lua)?)?;
         lua.set_memory_limit(budget.bytes)?;
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CHECK), |lua, _| {
-            meter::charge(lua, STEPS_PER_CHECK.into()).map(|()| VmState::Continue)
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(budget.steps_per_check), move |lua, _| {
+            meter::charge(lua, budget.steps_per_check.into()).map(|()| VmState::Continue)
         })?;
         Ok(Self { lua, environment, run, compiled: BTreeMap::new() })
     }
@@ -133,12 +131,6 @@ impl Sandbox {
 
 /// Returns the functions that `sandbox.lua` needs from Rust.
 fn host(lua: &Lua) -> Result<Table> {
-    let charge_pattern = |lua: &Lua, (text, pattern, is_plain): (LuaString, LuaString, bool)| {
-        let (text_bytes, pattern) = (text.as_bytes().len(), pattern.as_bytes());
-        let plain_steps = text_bytes as u64 * pattern.len() as u64 / 64;
-        meter::charge(lua, pattern.len() as u64)?;
-        meter::charge(lua, if is_plain { plain_steps } else { meter::pattern_steps(text_bytes, &pattern) })
-    };
     let check = |lua: &Lua, failure: Value| {
         let is_out_of_memory = match &failure {
             Value::Error(error) => is_out_of_memory(error),
@@ -154,7 +146,7 @@ fn host(lua: &Lua) -> Result<Table> {
         Ok(())
     };
     let host = lua.create_table_from([
-        ("charge_pattern", lua.create_function(charge_pattern)?),
+        ("find", lua.create_function(pattern::find)?),
         ("check", lua.create_function(check)?),
         ("message", lua.create_function(|_, error: Error| Ok(message(&error)))?),
         ("sha1hex", lua.create_function(sha1hex)?),

@@ -2,7 +2,7 @@
 --
 -- 1. Scripts reach only the functions listed here, and cannot change them for later scripts.
 -- 2. The meter can stop every script. It sees only Lua instructions, so library functions that could run for long are
---    written in Lua here, or pay in advance.
+--    written in Lua here, or in Rust.
 -- 3. Scripts written for Lua 5.1 keep working, where every number is a float and a whole number has no ".0".
 
 local host = ...
@@ -26,9 +26,22 @@ end
 
 -- Numbers
 
+local SPECIAL_NUMBERS = { inf = math.huge, ["+inf"] = math.huge, ["-inf"] = -math.huge, nan = 0 / 0 }
+
 local function text(value)
   if math_type(value) == "float" then return format("%.14g", value) end
   return value
+end
+
+local function to_number(value, base)
+  if base and base ~= 10 then value = tonumber(text(value), base) end
+  local number = tonumber(value)
+  if number then return number + 0.0 end
+  return type(value) == "string" and SPECIAL_NUMBERS[string.lower(value)] or nil
+end
+
+local function float(value)
+  return to_number(value) or error("attempt to perform arithmetic on a " .. type(value) .. " value", 0)
 end
 
 local function truncate(value)
@@ -54,15 +67,27 @@ setmetatable(join, { __metatable = false, __concat = function(a, b)
 end })
 read_only[join] = true
 
-local safe_math = pick(math, "abs acos asin atan ceil cos deg exp floor fmod huge log max min modf pi rad sin sqrt tan")
-safe_math.atan2, safe_math.mod = math.atan, math.fmod
+local safe_math = pick(math, "acos asin atan cos deg exp huge log pi rad sin sqrt tan")
+for name, action in pairs(pick(math, "abs ceil floor")) do
+  safe_math[name] = function(number) return action(float(number)) + 0.0 end
+end
+for name, choose in pairs(pick(math, "min max")) do
+  safe_math[name] = function(first, ...)
+    local chosen, others = float(first), { ... }
+    for index = 1, select("#", ...) do chosen = choose(chosen, float(others[index])) end
+    return chosen
+  end
+end
+function safe_math.modf(number) return math.modf(float(number)) end
+function safe_math.fmod(number, divisor) return math.fmod(float(number), float(divisor)) end
+safe_math.atan2, safe_math.mod = math.atan, safe_math.fmod
 function safe_math.pow(base, exponent) return base ^ exponent end
 function safe_math.log10(number) return math.log(number, 10) end
 function safe_math.ldexp(number, exponent) return number * 2.0 ^ exponent end
 function safe_math.randomseed(seed) math.randomseed(truncate(seed)) end
 function safe_math.random(low, high)
-  if high then return math.random(truncate(low), truncate(high)) end
-  if low then return math.random(truncate(low)) end
+  if high then return math.random(truncate(low), truncate(high)) + 0.0 end
+  if low then return math.random(truncate(low)) + 0.0 end
   return math.random()
 end
 
@@ -89,30 +114,83 @@ local bit = {
   rshift = function(number, places) return tobit((tobit(number) & 0xffffffff) >> (places & 31)) end,
   arshift = function(number, places) return tobit(number) // (1 << (places & 31)) end,
 }
+for name, action in pairs(bit) do
+  bit[name] = function(number, second, ...)
+    local result = second and action(number, truncate(second), ...) or action(number)
+    return name == "tohex" and result or result + 0.0
+  end
+end
 
 -- Strings
 
-local safe_string = pick(string, "byte char len lower reverse upper")
-function safe_string.sub(subject, first, last) return string.sub(text(subject), truncate(first), truncate(last)) end
+local safe_string = pick(string, "char")
+for name, action in pairs(pick(string, "byte len lower reverse sub upper")) do
+  safe_string[name] = function(subject, first, last) return action(text(subject), truncate(first), truncate(last)) end
+end
 function safe_string.rep(part, times)
   if part == "" then return part end
   return string.rep(text(part), truncate(times))
 end
-function safe_string.find(subject, pattern, first, is_plain)
-  host.charge_pattern(text(subject), pattern, is_plain)
-  return string.find(text(subject), pattern, first, is_plain)
+
+local function find(subject, pattern, first, is_plain)
+  subject, first = text(subject), truncate(first or 1)
+  if first < 0 then first = string.len(subject) + first + 1 end
+  return host.find(subject, text(pattern), math.max(first, 1), is_plain)
 end
-for _, name in ipairs({ "match", "gmatch", "gsub" }) do
-  safe_string[name] = function(subject, pattern, third, ...)
-    subject = text(subject)
-    -- `gmatch` has no anchor, and `gsub` reads its replacement once for each match.
-    host.charge_pattern(subject, name == "gmatch" and " " .. pattern or pattern)
-    if type(third) == "string" then host.charge_pattern(subject, third, true) end
-    return string[name](subject, pattern, text(third), ...)
+safe_string.find = find
+
+-- Takes what `find` returned. Returns the captures, or the whole match if the pattern has none.
+local function captures(subject, first, last, ...)
+  if not first then return nil end
+  if ... then return ... end
+  return string.sub(text(subject), first, last)
+end
+function safe_string.match(subject, pattern, first) return captures(subject, find(subject, pattern, first)) end
+
+-- Returns a function that returns the positions and captures of the next match.
+local function matches(subject, pattern)
+  local from = 1
+  local function advance(first, last, ...)
+    from = first and math.max(first, last) + 1 or math.huge
+    return first, last, ...
+  end
+  return function()
+    if from <= string.len(subject) + 1 then return advance(host.find(subject, pattern, from)) end
   end
 end
+function safe_string.gmatch(subject, pattern)
+  -- Here, "^" is no anchor.
+  local next_match = matches(text(subject), string.sub(pattern, 1, 1) == "^" and "%" .. pattern or text(pattern))
+  return function() return captures(subject, next_match()) end
+end
+
+local function replacement(template, whole, ...)
+  if type(template) == "table" then return template[...] end
+  if type(template) == "function" then return template(...) end
+  local values = { [0] = whole, ... }
+  return (string.gsub(text(template), "%%(.)", function(code)
+    return not tonumber(code) and code or values[tonumber(code)] or error("invalid capture index", 0)
+  end))
+end
+function safe_string.gsub(subject, pattern, template, limit)
+  subject, limit = tostring(text(subject)), truncate(limit) or math.huge
+  if string.sub(pattern, 1, 1) == "^" then limit = math.min(limit, 1) end
+  local next_match, parts, copied, count = matches(subject, text(pattern)), {}, 0, 0
+  local function replace(first, last, ...)
+    if not first then return false end
+    local whole = string.sub(subject, first, last)
+    parts[#parts + 1] = string.sub(subject, copied + 1, first - 1)
+    parts[#parts + 1] = text(replacement(template, whole, captures(subject, first, last, ...))) or whole
+    copied = last
+    return true
+  end
+  while count < limit and replace(next_match()) do count = count + 1 end
+  return table.concat(parts) .. string.sub(subject, copied + 1), count
+end
+
 function safe_string.format(template, ...)
   local values, index = table.pack(...), 0
+  template = text(template)
   for conversion in string.gmatch(template, "%%[-+ #%d.]*(.?)") do
     if conversion ~= "%" then index = index + 1 end
     if conversion == "s" or conversion == "q" then
@@ -126,7 +204,8 @@ end
 
 -- Tables
 
-local safe_table = { unpack = unpack }
+local safe_table = {}
+function safe_table.unpack(list, first, last) return unpack(list, truncate(first), truncate(last)) end
 function safe_table.getn(list) return #list end
 function safe_table.insert(list, position, ...)
   local last = #list
@@ -134,12 +213,13 @@ function safe_table.insert(list, position, ...)
     list[last + 1] = position
     return
   end
+  position = truncate(position)
   for index = last, position, -1 do list[index + 1] = list[index] end
   list[position] = ...
 end
 function safe_table.remove(list, position)
   local last = #list
-  position = position or last
+  position = truncate(position) or last
   if position < 1 or position > last then return end
   local removed = list[position]
   for index = position, last - 1 do list[index] = list[index + 1] end
@@ -148,7 +228,7 @@ function safe_table.remove(list, position)
 end
 function safe_table.concat(list, separator, first, last)
   local parts = {}
-  for index = first or 1, last or #list do parts[#parts + 1] = text(list[index]) or false end
+  for index = truncate(first) or 1, truncate(last) or #list do parts[#parts + 1] = text(list[index]) or false end
   return table.concat(parts, text(separator))
 end
 function safe_table.sort(list, is_less)
@@ -177,7 +257,8 @@ end
 -- Redis
 
 local run_command
-local redis = { LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, sha1hex = host.sha1hex, log = host.log }
+local redis = { LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, log = host.log }
+function redis.sha1hex(value) return host.sha1hex(text(value)) end
 function redis.pcall(...) return run_command(...) end
 function redis.call(...)
   local reply = run_command(...)
@@ -197,8 +278,8 @@ end
 local function to_text(value) return tostring(text(value)) end
 local cjson = { decode = host.decode, null = host.null, encode = function(value) return host.encode(value, to_text) end }
 
-local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget select tonumber type")
-globals.tostring, globals.unpack = to_text, unpack
+local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget select type")
+globals.tonumber, globals.tostring, globals.unpack = to_number, to_text, safe_table.unpack
 function globals.pcall(...) return caught(pcall(...)) end
 function globals.xpcall(action, handler, ...) return handled(handler, caught(pcall(action, ...))) end
 function globals.rawset(target, key, value)
@@ -222,6 +303,11 @@ globals._G = environment
 
 local string_metatable = getmetatable("")
 string_metatable.__index, string_metatable.__metatable = safe_string, false
+function string_metatable.__add(a, b) return float(a) + float(b) end
+function string_metatable.__sub(a, b) return float(a) - float(b) end
+function string_metatable.__mul(a, b) return float(a) * float(b) end
+function string_metatable.__mod(a, b) return float(a) % float(b) end
+function string_metatable.__unm(a) return -float(a) end
 
 -- Runs a compiled script. Returns whether it succeeded, and its result or its error.
 local function run(script, keys, arguments, commands, seed)

@@ -1,7 +1,11 @@
 //! Prepares the source of a script that was written for Redis' Lua 5.1.
 //!
-//! In Lua 5.1, `"n" .. 4 / 2` is `n2`. In Lua 5.4 it is `n2.0`, which would silently change the names of keys. So each
-//! `a .. b` becomes `a .. __join .. b`, and `sandbox.lua` gives `__join` a metamethod that formats numbers the old way.
+//! Lua 5.4 would silently give other results in three places, so these are rewritten:
+//!
+//! - Whole numbers are integers, which overflow. So `4` becomes `4.0`.
+//! - `"n" .. 4.0` is `n4.0` instead of `n4`. So `a .. b` becomes `a .. __join .. b`, and `sandbox.lua` gives `__join` a
+//!   metamethod that formats numbers the old way.
+//! - `"\x41"` is `A` instead of `x41`. So a backslash that means nothing in Lua 5.1 is removed.
 
 use crate::rpc::redis::reply::{Answer, Failure};
 
@@ -14,10 +18,33 @@ pub(super) fn prepare(source: &[u8]) -> Answer<(Vec<u8>, bool)> {
     let mut text = PREFIX.to_vec();
     while !rest.is_empty() {
         let (token, after) = rest.split_at(token_length(rest).min(rest.len()));
-        text.extend_from_slice(if token == b".." { b" .. __join .. " } else { token });
+        rewrite(token, &mut text);
         rest = after;
     }
     Ok((text, is_read_only))
+}
+
+fn rewrite(token: &[u8], text: &mut Vec<u8>) {
+    match token {
+        b".." => text.extend(b" .. __join .. "),
+        [b'0', b'x' | b'X', digits @ ..] if digits.iter().all(u8::is_ascii_hexdigit) => {
+            text.extend([token, b"p0"].concat())
+        }
+        _ if token.iter().all(u8::is_ascii_digit) => text.extend([token, b".0"].concat()),
+        [b'"' | b'\'', ..] => {
+            let mut rest = token;
+            while let Some(byte) = rest.split_off_first() {
+                match rest.first().filter(|_| *byte == b'\\') {
+                    Some(next) if next.is_ascii_digit() || b"abfnrtv\\\"'\r\n".contains(next) => {
+                        text.extend([byte].into_iter().chain(rest.split_off_first()));
+                    }
+                    Some(_) => {}
+                    None => text.push(*byte),
+                }
+            }
+        }
+        _ => text.extend(token),
+    }
 }
 
 /// Splits off a first line such as `#!lua flags=no-writes`.
@@ -44,7 +71,7 @@ fn read_shebang(source: &[u8]) -> Answer<(&[u8], bool)> {
     Ok((rest, is_read_only))
 }
 
-/// Returns the length of the comment, string or run of dots that `text` begins with, or else 1.
+/// Returns the length of the comment, string, name, number or run of dots that `text` begins with, or else 1.
 fn token_length(text: &[u8]) -> usize {
     match text {
         [b'-', b'-', comment @ ..] => 2 + long_string_length(comment).unwrap_or_else(|| line_length(comment)),
@@ -58,7 +85,15 @@ fn token_length(text: &[u8]) -> usize {
         }
         [b'.', b'.', b'.', ..] => 3,
         [b'.', b'.', ..] => 2,
-        _ => 1,
+        [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => {
+            let is_decimal = !matches!(text, [b'0', b'x' | b'X', ..]);
+            let is_sign = |pair: &[u8]| is_decimal && matches!(pair, [b'e' | b'E', b'+' | b'-']);
+            1 + text
+                .windows(2)
+                .take_while(|pair| pair[1].is_ascii_alphanumeric() || pair[1] == b'.' || is_sign(pair))
+                .count()
+        }
+        _ => text.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count().max(1),
     }
 }
 
@@ -84,5 +119,11 @@ mod tests {
         let expected = "a@'..\\'..'@[=[]]..]=] -- it's ..\n--[[\n..]] f(...)@\"..\"".replace('@', " .. __join .. ");
         let (text, _) = prepare(source.as_bytes()).expect("a script");
         assert_eq!(String::from_utf8_lossy(&text[PREFIX.len()..]), expected);
+    }
+
+    #[test]
+    fn whole_numbers_become_floats_and_new_escapes_are_removed() {
+        let (text, _) = prepare(br"x1=7+0xe-1e-3*.5/2.25,'7\.\x\\x\65'").expect("a script");
+        assert_eq!(String::from_utf8_lossy(&text[PREFIX.len()..]), r"x1=7.0+0xep0-1e-3*.5/2.25,'7.x\\x\65'");
     }
 }

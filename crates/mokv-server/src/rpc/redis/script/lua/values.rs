@@ -14,6 +14,8 @@ pub(super) fn argument(value: &Value) -> Option<Bytes> {
     match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(number) => Some(number.to_string().into()),
+        // Like Redis, write a huge number with an exponent.
+        Value::Number(number) if number.abs() >= 1e17 => Some(format!("{number:e}").replace('e', "e+").into()),
         Value::Number(number) => Some(number.to_string().into()),
         _ => None,
     }
@@ -24,7 +26,7 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply) -> Result<Value> {
     match reply {
         Reply::Status(text) => field("ok", text),
         Reply::Error(text) | Reply::Denied(text) => field("err", text.as_bytes()),
-        Reply::Integer(number) => Ok(Value::Integer(*number)),
+        Reply::Integer(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(text) => lua.create_string(text).map(Value::String),
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
         Reply::Array(elements) | Reply::Map(elements) | Reply::Push(elements) => {
