@@ -25,7 +25,7 @@ SCRIPTS = [
 EXPRESSIONS = [
     *(
         "math.min('10', '9', 11)",
-        "math.max('10', 9)",
+        "math.max('10', 9)", "math.log(8, 2)",
         "tonumber('17000000000') * 1000000000",
         "'4611686018427387904' * '4'",
     ),
@@ -139,7 +139,8 @@ def any_pipeline(rng):
             meddle = rng.choice([["SET", "watched", rng.random()], ["GET", "watched"], ["UNWATCH"]])
             return [["WATCH", "watched"], meddle, ["MULTI"], *commands, ["EXEC"], ["UNWATCH"]]
         case 3:
-            return [*commands, ["KEYS", rng.choice(["*", "a*", "?", "[ab]*", "k:[^2]"])], ["DBSIZE"]]
+            # Redis counts an expired key until something reads it.
+            return [*commands, ["MGET", *KEYS], ["KEYS", rng.choice(["*", "a*", "?", "[ab]*", "k:[^2]"])], ["DBSIZE"]]
     return commands
 
 

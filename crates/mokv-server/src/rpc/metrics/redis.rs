@@ -55,7 +55,7 @@ impl RedisMetrics {
         if has_succeeded { &self.commits } else { &self.conflicts }.fetch_add(1, Relaxed);
     }
 
-    /// Records how long the commands took that a connection ran together.
+    /// Records the duration of one batch of commands from a connection.
     pub(in crate::rpc) fn observe(&self, took: Duration) {
         self.seconds.observe(took);
     }

@@ -21,7 +21,7 @@ pub(super) const STEP_KEYS_MAX: usize = 10_000;
 /// Maximum number of bytes that one command, transaction or script may read and write.
 const STEP_BYTES_MAX: usize = 64 << 20;
 
-/// What a read or write counts towards the limits, apart from its key and value.
+/// Fixed overhead in bytes that each read or write adds to the size of its key and value.
 const ACCESS_BYTES: usize = 128;
 
 /// An attempt takes no further commands once it has this many keys, or has read and written this many bytes.

@@ -99,7 +99,7 @@ impl Connection {
         }
     }
 
-    /// Reserves memory for the requests so far. Then reads more, if that needs no waiting, and returns whether it did.
+    /// Reserves memory for the pending requests, and then reads more input without waiting. Returns whether there was any.
     async fn read_more(&mut self) -> io::Result<bool> {
         let bytes = self.steps_bytes.max(self.decoder.held_bytes());
         if bytes > self.reserved_bytes.max(SMALL_BYTES_MAX) {

@@ -198,6 +198,7 @@ fn unescape(code: &[u8]) -> Option<(u8, usize)> {
 
 /// Checks that `input` decodes to the same requests whether it arrives at once or in pieces.
 #[cfg(any(test, fuzzing))]
+#[cfg_attr(not(fuzzing), expect(unreachable_pub))]
 pub fn fuzz_redis_requests(input: &[u8]) {
     const BYTES_MAX: usize = 256;
     let decode = |piece_bytes: usize| {

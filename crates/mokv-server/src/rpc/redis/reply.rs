@@ -150,7 +150,6 @@ pub(super) enum Failure {
     /// A missing permission or an exceeded limit. It undoes the whole transaction or script.
     Abort(Reply),
     /// A script needs more time or memory than it may take while other commands wait.
-    #[cfg_attr(not(feature = "lua"), expect(dead_code))]
     Slow,
 }
 

@@ -1,4 +1,4 @@
-//! The calls of the benchmark in Redis' protocol. Each caller has its own connection.
+//! Sends the benchmark's requests as Redis commands. Each caller has its own connection.
 
 use std::sync::Arc;
 

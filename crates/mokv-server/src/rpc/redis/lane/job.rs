@@ -52,7 +52,7 @@ impl Ticket {
     }
 }
 
-/// The replies to the first steps of a job. The connection submits the remaining steps again.
+/// The replies to a job. If only some of its steps ran, the connection submits the rest as a new job.
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub(super) replies: Vec<Reply>,

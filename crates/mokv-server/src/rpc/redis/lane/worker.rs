@@ -237,7 +237,7 @@ impl Worker {
         }
     }
 
-    /// Records that no step is on its way to the leader.
+    /// Marks all jobs as not sent, so that a timeout reports that nothing was written.
     fn recall(&self) {
         for job in &self.jobs {
             job.ticket.send(0);

@@ -43,7 +43,8 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// The budget while other commands wait. A script that exceeds it is undone, and runs again with [`Self::SLOW`].
+    /// The budget of a script's first try, which delays other commands. If it is exceeded, the script is undone and runs
+    /// again with [`Self::SLOW`].
     pub(super) const QUICK: Self =
         Self { steps: 100_000, time: Duration::from_millis(10), bytes: 2 << 20, steps_per_check: 10 };
     pub(super) const SLOW: Self =

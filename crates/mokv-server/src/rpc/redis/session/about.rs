@@ -146,7 +146,7 @@ impl Session {
     }
 }
 
-/// `COMMAND`. It gives no positions of keys, which only clients of Redis Cluster need.
+/// Answers `COMMAND`. The reply does not say which arguments are keys, because only Redis Cluster needs that.
 pub(super) fn command(arguments: &[Bytes]) -> Answer {
     let describe = |command: &Command| {
         let flag = match command.kind {

@@ -11,7 +11,7 @@ use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
 use crate::store::access::{Asker, Needs};
 use crate::types::error::RequestError;
 
-/// The user that `AUTH` means if it has only a password. Redis has the same.
+/// As in Redis, `AUTH` without a user name logs in as this user.
 const DEFAULT_USER: &[u8] = b"default";
 
 impl Session {

@@ -174,10 +174,10 @@ impl Matcher<'_> {
 
     /// Matches `%1` to `%9`: the text of an earlier capture.
     fn end_of_repeated(&mut self, at: usize, digit: u8) -> Result<Option<usize>> {
-        let Some(Capture::Closed(start, end)) =
-            digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))).copied()
-        else {
-            return Err(Error::runtime("invalid capture index"));
+        let (start, end) = match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
+            Some(Capture::Closed(start, end)) => (*start, *end),
+            Some(Capture::Position(_)) => return Ok(None),
+            Some(Capture::Open(_)) | None => return Err(Error::runtime("invalid capture index")),
         };
         self.read(end - start)?;
         Ok(self.text[at..].starts_with(&self.text[start..end]).then_some(at + end - start))

@@ -26,7 +26,7 @@ end
 
 -- Numbers
 
-local SPECIAL_NUMBERS = { inf = math.huge, ["+inf"] = math.huge, ["-inf"] = -math.huge, nan = 0 / 0 }
+local SPECIAL_NUMBERS = { inf = math.huge, ["+inf"] = math.huge, ["-inf"] = -math.huge, nan = math.abs(0 / 0) }
 
 local function text(value)
   if math_type(value) == "float" then return format("%.14g", value) end
@@ -67,8 +67,8 @@ setmetatable(join, { __metatable = false, __concat = function(a, b)
 end })
 read_only[join] = true
 
-local safe_math = pick(math, "acos asin atan cos deg exp huge log pi rad sin sqrt tan")
-for name, action in pairs(pick(math, "abs ceil floor")) do
+local safe_math = pick(math, "acos asin atan cos deg exp huge pi rad sin sqrt tan")
+for name, action in pairs(pick(math, "abs ceil floor log")) do
   safe_math[name] = function(number) return action(float(number)) + 0.0 end
 end
 for name, choose in pairs(pick(math, "min max")) do
@@ -258,6 +258,7 @@ end
 
 local run_command
 local redis = { LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, log = host.log }
+redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = "7.2.4", 0x070204
 function redis.sha1hex(value) return host.sha1hex(text(value)) end
 function redis.pcall(...) return run_command(...) end
 function redis.call(...)
@@ -276,7 +277,8 @@ function redis.setresp(version)
 end
 
 local function to_text(value) return tostring(text(value)) end
-local cjson = { decode = host.decode, null = host.null, encode = function(value) return host.encode(value, to_text) end }
+local cjson = { decode = host.decode, null = host.null }
+function cjson.encode(value) return host.encode(value, to_text) end
 
 local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget select type")
 globals.tonumber, globals.tostring, globals.unpack = to_number, to_text, safe_table.unpack
@@ -291,9 +293,8 @@ function globals.setmetatable(target, metatable)
   if type(metatable) == "table" and rawget(metatable, "__gc") ~= nil then error("__gc is not supported", 2) end
   return setmetatable(target, metatable)
 end
-for name, library in pairs({ math = safe_math, string = safe_string, table = safe_table, bit = bit, cjson = cjson, redis = redis }) do
-  globals[name] = protect(library)
-end
+globals.math, globals.string, globals.table = protect(safe_math), protect(safe_string), protect(safe_table)
+globals.bit, globals.cjson, globals.redis = protect(bit), protect(cjson), protect(redis)
 globals.server = globals.redis
 setmetatable(globals, { __index = function(_, name)
   error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)

@@ -64,7 +64,11 @@ fn table_to_reply(lua: &Lua, table: &Table, depth: usize) -> Result<Reply> {
             ("err", value @ Value::String(_)) => Reply::Error(String::from_utf8_lossy(&text(lua, value)?).into_owned()),
             ("ok", value @ Value::String(_)) => Reply::Status(text(lua, value)?),
             ("err" | "ok", _) => continue,
-            _ => return Err(Error::runtime(format!("mökv cannot return a table with the field '{name}'"))),
+            _ => {
+                return Err(Error::runtime(format!(
+                    "the script returned the RESP3 type '{name}': return a string, number or array instead"
+                )));
+            }
         });
     }
     table.sequence_values().map(|element| to_reply(lua, &element?, depth)).collect::<Result<_>>().map(Reply::Array)
