@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,11 @@ pub(super) fn plan(nodes: u16, rpc_port: u16, metrics_port: u16, dir: &Path) -> 
 /// port after its gossip port. If those are taken too, the cluster starts without them.
 pub(super) fn add_redis_ports(plan: &mut [NodePlan], first: Option<u16>) -> Result<(), Failure> {
     let taken: Vec<u16> = plan.iter().flat_map(|node| [node.rpc_port, node.gossip_port, node.metrics_port]).collect();
-    let is_free = |port: &u16| !taken.contains(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    let is_free = |port: &u16| {
+        let address = (Ipv4Addr::LOCALHOST, *port);
+        // On macOS, binding succeeds even if a Redis listens on all addresses. The node would then get its clients.
+        !taken.contains(port) && TcpListener::bind(address).is_ok() && TcpStream::connect(address).is_err()
+    };
     let free_from = |first: u16| -> Option<Vec<u16>> {
         (0..).zip(&*plan).map(|(index, _)| first.checked_add(index * PORT_STEP).filter(is_free)).collect()
     };
