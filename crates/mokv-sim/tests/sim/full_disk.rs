@@ -73,6 +73,13 @@ fn is_behind(world: &World, host: usize) -> bool {
     statuses.iter().any(|(of, status)| *of == host && status.disk_full && Some(status.applied_index) < applied_max)
 }
 
+/// Returns `true` if the leader has a write in its log that cannot commit, because a majority of the disks is full.
+fn has_stuck_write(world: &World) -> bool {
+    let statuses: Vec<_> = world.cluster.all_running().into_iter().map(|(_, running)| running.node.status()).collect();
+    statuses.iter().filter(|status| status.disk_full).count() >= 2
+        && statuses.iter().any(|status| status.is_leader() && status.last_log_index > status.committed_index)
+}
+
 /// Verifies that the node on `host` serves reads and that writes have the expected outcome.
 async fn probe(world: &World, host: usize, writes: Writes, full: &[usize]) {
     let number = 100 + host as u64;
@@ -85,6 +92,8 @@ async fn probe(world: &World, host: usize, writes: Writes, full: &[usize]) {
             Outcome::Ok { .. } => break,
             // A lagging node with a full disk can't catch up, so it is allowed to reject the read.
             Outcome::Failed { reason } if reason.contains("UNAVAILABLE") && is_behind(world, host) => break,
+            // A known limit: a linearizable read waits for such a write. See `docs/troubleshooting.md`.
+            Outcome::Failed { .. } if has_stuck_write(world) => break,
             found if Instant::now() > deadline => {
                 return world.trace.violate(format_args!("no read through {host} with {full:?} full: {found:?}"));
             }

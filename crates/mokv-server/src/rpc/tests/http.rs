@@ -101,6 +101,10 @@ async fn metrics_port_supports_tls() {
 #[tokio::test]
 async fn metrics_used_by_dashboards_are_exported() {
     let pages = Pages::start(Setup { memory_quota: Some(1000), ..Setup::default() }).await;
+    // An entry from the cluster's first millisecond has no timestamp, and so no age.
+    while pages.grpc.node.cluster_clock().now().as_millis() == 0 {
+        tokio::task::yield_now().await;
+    }
     pages.grpc.fill([("a", "1"), ("b", "2")]).await;
     pages.grpc.kv().await.get(get("a")).await.expect("get");
 
