@@ -25,7 +25,8 @@ SCRIPTS = [
 EXPRESSIONS = [
     *(
         "math.min('10', '9', 11)",
-        "math.max('10', 9)", "math.log(8, 2)",
+        "math.max('10', 9)",
+        "math.log(8, 2)",
         "tonumber('17000000000') * 1000000000",
         "'4611686018427387904' * '4'",
     ),
