@@ -22,53 +22,68 @@ SCRIPTS = [
     "return {(('k:12'):match('(%d+)')), (string.gsub('a b c', '%s', '_')), select(2, pcall(error, 'x', 0)), redis.status_reply('FINE')}",
 ]
 # Expressions whose results differ between Lua 5.1 and Lua 5.4.
-EXPRESSIONS = [
-    *(
-        "math.min('10', '9', 11)",
-        "math.max('10', 9)",
-        "math.log(8, 2)",
-        "tonumber('17000000000') * 1000000000",
-        "'4611686018427387904' * '4'",
-    ),
-    *(
-        "math.floor(2 ^ 62) * 4",
-        "(4e9 * 2654435761 + 1) % 4294967296",
-        "0x7fffffffffffffff + 1",
-        "5 % 0 ~= 5 % 0",
-        "-'3'",
-    ),
-    *(
-        "cjson.decode('9007199254740993') * 4096",
-        "redis.call('incrby', 'x', 0) / 0 ~= 0",
-        "tonumber('inf')",
-        "tonumber('z', 36)",
-    ),
-    *(
-        "tonumber(10, 10)",
-        "tonumber('x')",
-        "string.len(10 / 2)",
-        "string.upper(5)",
-        "redis.sha1hex(10 / 2)",
-        r"'\.\x41\65'",
-    ),
-    *("('a5'):find(10 / 2)", "('ab'):gsub('.', {a = 10 / 2})", "('ab'):gsub('.', function() return 4 / 2 end, 1)"),
-    *(
-        "unpack({1, 2, 3}, 1, 5 / 2)",
-        "('abc'):byte(-1)",
-        "('abc'):sub(2)",
-        "('a.b'):find('.', 1, true)",
-        "('abc'):find('c', -1)",
-    ),
-    *(
-        "(function(t) table.insert(t, '1', 9) return unpack(t) end)({1, 2})",
-        "bit.bxor(5, 1, 8) * 2 ^ 62",
-        "math.modf('2.5')",
-    ),
-    *(
-        "(('x'):rep(2000) .. ' '):match('^%s*(.-)%s*$'):len()",
-        "(('abcdefghijkl:'):rep(6)):match(('([^:]+):'):rep(5) .. '(.+)')",
-    ),
-]
+EXPRESSIONS = r"""
+math.min('10', '9', 11)
+math.max('10', 9)
+math.log(8, 2)
+tonumber('17000000000') * 1000000000
+'4611686018427387904' * '4'
+math.floor(2 ^ 62) * 4
+(4e9 * 2654435761 + 1) % 4294967296
+0x7fffffffffffffff + 1
+5 % 0 ~= 5 % 0
+-'3'
+cjson.decode('9007199254740993') * 4096
+redis.call('incrby', 'x', 0) / 0 ~= 0
+tonumber('inf')
+tonumber('z', 36)
+tonumber(10, 10)
+tonumber('x')
+string.len(10 / 2)
+string.upper(5)
+redis.sha1hex(10 / 2)
+'\.\x41\65'
+('a5'):find(10 / 2)
+('ab'):gsub('.', {a = 10 / 2})
+('ab'):gsub('.', function() return 4 / 2 end, 1)
+unpack({1, 2, 3}, 1, 5 / 2)
+('abc'):byte(-1)
+('abc'):sub(2)
+('a.b'):find('.', 1, true)
+('abc'):find('c', -1)
+(function(t) table.insert(t, '1', 9) return unpack(t) end)({1, 2})
+bit.bxor(5, 1, 8) * 2 ^ 62
+math.modf('2.5')
+(('x'):rep(2000) .. ' '):match('^%s*(.-)%s*$'):len()
+(('abcdefghijkl:'):rep(6)):match(('([^:]+):'):rep(5) .. '(.+)')
+(function(h) for i = 1, 20 do h = (h * 2654435761 + i) % 4294967296 end return h end)(5381)
+2 ^ 70 % 1000, -7 % 3, 7 % -3, 5.5 % 2, '7' % '4', 20 % (9 % 5) * 2, 9 % -2 ^ 2, 7 % #'abc', 1 + 8 % 5 % 2
+bit.band(1.5, 3), bit.tobit(2.5), bit.tobit(-1.5), bit.tobit(2 ^ 60 + 4096), bit.lshift(1, 1.5), bit.band('7', 3)
+bit.rol(-2, 4), bit.ror(5, 1), bit.rol(5, 0), bit.bswap(258), bit.arshift(-9, 1), bit.rshift(-9, 1), bit.bnot(0)
+bit.tohex(255), bit.tohex(-2, -3), bit.lshift(3, 31)
+math.ceil(-0.5), math.ceil(0.5), math.floor(-0.5), math.floor(1e300), math.ceil(0)
+string.format('%q %d%% %s', 'a\n\0\1\r"\\b', 3.7, 1 / 3)
+table.maxn({1, nil, 3, [7.5] = 1, x = 1}), redis.REDIS_VERSION_NUM > 0x070000, redis.set_repl(redis.REPL_ALL)
+(function(n) for _ in pairs(redis) do n = n + 1 end return n > 10 end)(0)
+(function(n) for i in ipairs(setmetatable({1, 2}, {__index = tostring})) do n = n + i end return n end)(0)
+(function(t, n) for k, v in pairs(t) do t[k], n = nil, n + v end return n, next(t) end)({1, 2, x = 4, [true] = 8}, 0)
+cjson.decode('1700000000.2888665') == 1700000000.2888665, cjson.decode(cjson.encode('\255\0/')), cjson.decode('007')
+cjson.decode('"a\tb\\u00e9\\ud83d\\ude00\\n"'), cjson.decode('-Infinity'), cjson.encode(cjson.decode(' [1, {"a" : null}] '))
+pcall(cjson.decode, '[1,]') or pcall(cjson.decode, '{"a":1} x') or pcall(cjson.decode, '"\\ud83d"') or pcall(cjson.decode, '')
+tonumber('f3a1b2c3d4e5f607', 16), tonumber('0xff', 16), tonumber(('f'):rep(40), 16), tonumber('2', 2) or 0
+tonumber('0xf3a1b2c3d4e5f607'), '0xffffffffffffffff' / 2, tonumber('Infinity'), string.format('%x %u', 2 ^ 63, 7)
+select(2, xpcall(function() redis.call('incrby', 'x', 'y') end, function(failure) return failure.err end))
+(pcall(string.format, '%s', false)), (pcall(math.random, 0)), redis.sha1hex(false), redis.log(redis.LOG_DEBUG, false)
+(function() math.randomseed(42) return math.random(100), math.random(-5, 5), math.random() end)()
+(function(h) for i = 1, 12 do h = h * ('abcdefghijkl'):byte(i) end return h end)(('ab'):len()), string.char(65.5, 66)
+type(rawget(_G, 'cjson')), next(redis) ~= nil, #_G.KEYS, _VERSION
+(function(c) local o = setmetatable({}, c) c.__index, c.x = c, 7 return o.x, getmetatable(o) == c end)({})
+(function(o) return o .. 'b', 'a' .. o, o % 5, o + 6, o(8) end)(setmetatable({}, {__concat = rawequal, __mod = rawequal, __add = rawequal, __call = rawequal}))
+(function(f) return setmetatable({}, {__concat = f}) .. 'b', setmetatable({}, {__mod = f}) % 5 end)(function(_, b) return b end)
+#setmetatable({1}, {__len = tostring}), tostring(setmetatable({}, {__tostring = type})), getmetatable(setmetatable({}, {__metatable = 3}))
+(function(m) local a, b = setmetatable({1}, m), setmetatable({2}, m) return a < b, b <= a, a == b end)({__lt = function(a, b) return a[1] < b[1] end, __eq = function() return 1 end})
+(function(log) setmetatable({}, {__newindex = log}).x = 1 return log.x end)({})
+""".strip().splitlines()
 PATTERN_PARTS = [
     "a",
     "b",

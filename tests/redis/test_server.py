@@ -1,11 +1,13 @@
 """Tests what mökv does differently from Redis: limits, scripts that misbehave, access, and the import."""
 
+import contextlib
 import json
 import os
 import signal
+import socket
 import threading
+import time
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 
 import redis
 import resp
@@ -19,6 +21,25 @@ class Server(ClusterTest):
     def metrics(self):
         with urllib.request.urlopen(f"http://{self.nodes[0]['metrics_addr']}/metrics") as page:
             return page.read().decode()
+
+    @contextlib.contextmanager
+    def repeating(self, *command):
+        """Repeats a command on another connection until the block ends. Yields the list of its replies."""
+        call, replies, ended = self.connect(), [], threading.Event()
+
+        def repeat():
+            with contextlib.suppress(OSError):
+                while not ended.is_set():
+                    replies.append(call(*command))
+
+        thread = threading.Thread(target=repeat)
+        thread.start()
+        try:
+            yield replies
+        finally:
+            ended.set()
+            call.socket.shutdown(socket.SHUT_RDWR)
+            thread.join()
 
     def test_keys_are_shared_with_the_other_apis(self):
         call = self.connect()
@@ -87,27 +108,50 @@ class Server(ClusterTest):
             "return ('a'):rep(1e5):find('.-.-.-.-b')",
             "local t = {} for _ = 1, 90 do t = {t, t} end return t",
             "local t = {} for _ = 1, 90 do t = {t, t} end return cjson.encode(t)",
-            "local t = setmetatable({}, {__len = function() return 1e18 end}) table.insert(t, 1, 0)",
+            "table.insert({}, -1e18, 0)",
+            "local function loop() while true do end end "
+            "pcall(function() local _ <close> = setmetatable({}, {__close = loop}) loop() end) loop()",
+            "local function loop() while true do end end "
+            "pcall(function() for _ in loop, nil, nil, setmetatable({}, {__close = loop}) do end end) loop()",
+            "while true do setmetatable({}, {__gc = function() while true do end end}) end",
         ]
-        other, ended = self.connect(), threading.Event()
-
-        def count():
-            replies = []
-            while not ended.is_set():
-                replies.append(other("EVAL", "return redis.call('incr', 'served')", 0))
-            return replies
-
-        with ThreadPoolExecutor() as threads:
-            counting = threads.submit(count)
+        with self.repeating("EVAL", "return redis.call('incr', 'served')", 0) as counts:
             replies = [self.connect()("EVAL", f"redis.call('set', 'undone', 1) {body}", 0) for body in bodies]
-            ended.set()
         for reply in replies:
             self.assert_error(reply, "the script was stopped, and nothing was written")
-        self.assertEqual(counting.result(), list(range(1, len(counting.result()) + 1)))
-        self.assertEqual(
-            [other("GET", "undone"), other("EVAL", "for _ = 1, 1e6 do end return redis.call('incr', 'slow')", 0)],
-            [None, 1],
-        )
+        self.assertEqual(counts, list(range(1, len(counts) + 1)))
+        self.assertIsNone(self.connect()("GET", "undone"))
+
+    def test_a_slow_script_does_not_wait_for_one_that_keeps_being_stopped(self):
+        call, looping = self.connect(), ["EVAL", "while true do end", 0]
+        self.assert_error(call(*looping), "the script was stopped")
+        with contextlib.ExitStack() as clients:
+            for _ in range(20):
+                clients.enter_context(self.repeating(*looping))
+            replies = [call("EVAL", "for _ = 1, 2e5 do end return redis.call('incr', 'slow')", 0) for _ in range(5)]
+        self.assertEqual(replies, [1, 2, 3, 4, 5])
+
+    def test_a_slow_script_commits_on_a_key_that_others_keep_writing(self):
+        call, loops = self.connect(), 1e5
+        script = "local n = redis.call('incr', KEYS[1]) for _ = 1, tonumber(ARGV[1]) do end return n"
+
+        def commits():
+            # Aim at 0.4 s on this machine, which is longer than the leader keeps a key free for a quick script.
+            nonlocal loops
+            began = time.monotonic()
+            call("EVAL", script, 1, "cold", loops)
+            seconds = time.monotonic() - began
+            loops *= 0.4 / seconds
+            return seconds > 0.3 and isinstance(call("EVAL", script, 1, "hot", loops), int)
+
+        with self.repeating("INCR", "hot"):
+            wait_for("the script to commit", commits)
+
+    def test_tables_have_the_same_order_on_every_node(self):
+        script = """local t, keys = {9, z = 1, b = 2, [0.5] = 3, a = 4, m = 5}, {}
+            for key in pairs(t) do keys[#keys + 1] = key end
+            return table.concat(keys, ' ') .. cjson.encode(t)"""
+        self.assertEqual(self.connect()("EVAL", script, 0), b'0.5 1 a b m z{"0.5":3,"1":9,"a":4,"b":2,"m":5,"z":1}')
 
     def test_a_script_stays_in_its_sandbox(self):
         call = self.connect()
@@ -115,10 +159,10 @@ class Server(ClusterTest):
             self.assert_error(call("EVAL", f"return {name}", 0), "nonexistent global variable")
         for body in ["x = 1", "redis.call = nil", "rawset(_G, 'x', 1)", "string.rep = nil"]:
             self.assert_error(call("EVAL", body, 0), "readonly table")
-        self.assertEqual(
-            call("EVAL", "return {type(string.dump), type(('').dump), getmetatable('')}", 0), [b"nil", b"nil", None]
-        )
-        self.assert_error(call("EVAL", "setmetatable({}, {__gc = type})", 0), "__gc")
+        hidden = "return {type(string.dump), type(('').dump), type(getmetatable('')), type(getmetatable(redis))}"
+        self.assertEqual(call("EVAL", hidden, 0), [b"nil"] * 4)
+        remembers = "local earlier = rawget(_ENV, 'kept') _ENV = {kept = 1} return earlier"
+        self.assertEqual([call("EVAL", remembers, 0), call("EVAL", remembers, 0)], [None, None])
         self.assert_error(call("EVAL", b"\x1bLuaT\x00", 0), "Error compiling script")
         self.assert_error(call("EVAL_RO", "redis.call('set', 'x', 1)", 0), "read-only scripts")
 

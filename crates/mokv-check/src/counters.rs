@@ -1,7 +1,9 @@
 //! The counter checker, which verifies increments without relying on revisions.
 //!
-//! It judges the keys that are only ever incremented by 1 and read. No two increments may return the same value. No call
-//! may return less than one that ended before it began, or more than the number of increments begun so far.
+//! It checks keys that are only read or incremented by 1, with three rules:
+//! - No two increments return the same value.
+//! - A call never returns a lower value than a call that finished before it started.
+//! - A value never exceeds the number of increments started so far.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,7 @@ pub enum CounterViolation {
     /// The history is malformed. This indicates a bug in the recorder, not in the store.
     #[error("malformed history: {0}")]
     Malformed(#[from] Malformed),
-    /// A call returned a value that no order of the calls explains.
+    /// A call returned a value that is impossible in any order of the calls.
     #[error("call {call} on counter {key:?} returned {value}, but {reason}")]
     Impossible {
         /// The counter's key.
@@ -78,7 +80,7 @@ fn check_counter(key: &str, calls: &[&Call<'_>]) -> Result<usize, CounterViolati
         };
         let lowest = lowest_possible.get(&call.id).copied().unwrap_or_default();
         let reason = match text.parse::<i64>() {
-            Err(_) => "that is no number".to_owned(),
+            Err(_) => "that is not a number".to_owned(),
             Ok(value) if value < lowest => format!("earlier calls show that it must be at least {lowest}"),
             Ok(value) if value > begun => format!("only {begun} increments had begun"),
             Ok(value) if increments && !given.insert(value) => "so did another increment".to_owned(),

@@ -41,6 +41,10 @@ mod mokv {
         }
     }
     pub mod internal {
+        #[expect(
+            clippy::large_enum_variant,
+            reason = "nearly every forwarded call is a command, so a box would not help"
+        )]
         pub mod v1 {
             tonic::include_proto!("mokv.internal.v1");
         }

@@ -193,6 +193,7 @@ impl Node {
         let draw = || self.inner.tasks.rng().random_range(1..=ID_MAX);
         let owner = || if has(PERMISSIONS) { asker.as_owner() } else { String::new() };
         let user = if self.adds_versions(asker, command) { asker.to_string() } else { String::new() };
+        let has_notes_for_leader = !command.address.is_empty() || command.running_ms > 0;
         let op = match &command.op {
             Some(Op::GrantLease(grant)) => {
                 let lease_id = if grant.lease_id == 0 { draw() } else { grant.lease_id };
@@ -202,12 +203,12 @@ impl Node {
                 let client_id = if open.client_id == 0 && has(CHOSEN_SESSION_IDS) { draw() } else { open.client_id };
                 Some(Op::OpenSession(OpenSession { client_id, owner: owner() }))
             }
-            _ if access_version == command.access_version && user == command.user && command.address.is_empty() => {
+            _ if access_version == command.access_version && user == command.user && !has_notes_for_leader => {
                 return Ok(None);
             }
             other => other.clone(),
         };
-        Ok(Some(Command { id: command.id, op, access_version, user, address: String::new() }))
+        Ok(Some(Command { id: command.id, op, access_version, user, address: String::new(), running_ms: 0 }))
     }
 
     /// Returns whether a command of an identified client may add kept versions.

@@ -47,7 +47,7 @@ pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 use self::port::protocol;
 pub use self::port::tls::Tls;
-pub use self::redis::{REDIS_CONNECTIONS_MAX, Redis, RedisOptions};
+pub use self::redis::{REDIS_CONNECTIONS_MAX, REDIS_DATABASES, Redis, RedisOptions};
 use self::routes::Services;
 #[cfg(fuzzing)]
 pub use self::{
@@ -181,7 +181,7 @@ impl Server {
         self
     }
 
-    /// Creates the server of the Redis port. It has this server's TLS, metrics and [`Server::clients_gone`].
+    /// Creates the server of the Redis port. It shares this server's TLS settings, metrics and list of connections.
     pub fn redis(&self, options: RedisOptions) -> Redis {
         Redis::new(self.node.clone(), options, self.tls.get().cloned(), self.connections.clone(), &self.metrics)
     }

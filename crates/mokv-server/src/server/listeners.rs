@@ -19,7 +19,7 @@ use crate::cluster::join_addrs;
 /// Interval between attempts to bind a port that is still in use after an in-process restart.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// Idle time after which TCP checks whether a client still exists. Redis has the same.
+/// Idle time before TCP sends a keepalive probe. Redis uses the same default.
 const KEEPALIVE_IDLE: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// Number of connections that may wait to be accepted. Clients open whole pools at once.
@@ -77,7 +77,7 @@ async fn listen(what: &'static str, addresses: &[String]) -> Result<Vec<TcpListe
     Ok(listeners)
 }
 
-/// Binds a port for a protocol that has no pings. Its connections inherit TCP's keepalive, which finds dead clients.
+/// Binds a port with TCP keepalive enabled, so that dead clients are detected.
 async fn bind_with_keepalive(address: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(address).await?;
     let socket = SockRef::from(&listener);

@@ -14,6 +14,14 @@ fn with_redis(plan: Plan) -> Plan {
     Plan { load: Load { redis: true, ..plan.load.clone() }, ..plan }
 }
 
+fn on_three_nodes<R: Future<Output = Expected>>(scenario: impl Fn(World) -> R) {
+    let plan = |seed| with_redis(three(seed));
+    each_seed(SEEDS, plan, |world| {
+        world.recorder.keep_nothing();
+        scenario(world)
+    });
+}
+
 fn connect(world: &World, host: usize) -> Expected<Connection> {
     Connection::open(&world.cluster, host).ok_or_else(|| format!("node {host} is down"))
 }
@@ -39,84 +47,66 @@ fn random_faults_lose_and_repeat_nothing() {
 
 #[test]
 fn a_connection_counts_on_while_the_leader_is_cut_off() {
-    each_seed(
-        SEEDS,
-        |seed| with_redis(three(seed)),
-        |world| async move {
-            world.recorder.keep_nothing();
-            let old = leader(&world).await?;
-            let mut connection = connect(&world, (old + 1) % 3)?;
-            let counting = async {
-                for expected in 1..=200 {
-                    let reply = call(&mut connection, "INCR n").await?;
-                    ensure(reply == format!(":{expected}"), format_args!("increment {expected} got {reply}"))?;
-                }
-                Ok(())
-            };
-            let has_counted = || world.cluster.running(old).is_some_and(|running| running.node.store().revision() > 20);
-            let cutting =
-                async { until(&world, "some increments", has_counted).await.map(|()| world.cluster.isolate(old)) };
-            let (counted, cut) = tokio::join!(counting, cutting);
-            let has_moved = world.cluster.leader().is_some_and(|now| now != old);
-            world.cluster.net().heal();
-            cut.and(counted).and(ensure(has_moved, "the increments ended before the leader changed"))
-        },
-    );
+    on_three_nodes(|world| async move {
+        let old = leader(&world).await?;
+        let mut connection = connect(&world, (old + 1) % 3)?;
+        let counting = async {
+            for expected in 1..=200 {
+                let reply = call(&mut connection, "INCR n").await?;
+                ensure(reply == format!(":{expected}"), format_args!("increment {expected} got {reply}"))?;
+            }
+            Ok(())
+        };
+        let has_counted = || world.cluster.running(old).is_some_and(|running| running.node.store().revision() > 20);
+        let cutting =
+            async { until(&world, "some increments", has_counted).await.map(|()| world.cluster.isolate(old)) };
+        let (counted, cut) = tokio::join!(counting, cutting);
+        let has_moved = world.cluster.leader().is_some_and(|now| now != old);
+        world.cluster.net().heal();
+        cut.and(counted).and(ensure(has_moved, "the increments ended before the leader changed"))
+    });
 }
 
 #[test]
 fn a_read_after_an_unknown_outcome_is_final() {
-    each_seed(
-        SEEDS,
-        |seed| with_redis(three(seed)),
-        |world| async move {
-            world.recorder.keep_nothing();
-            let old = leader(&world).await?;
-            let mut connection = connect(&world, old)?;
-            call(&mut connection, "INCR n").await?;
-            (0..3).for_each(|host| world.cluster.isolate(host));
-            for (command, code) in
-                [("INCR n", "-OUTCOME_UNKNOWN"), ("GET n", "-LOADING"), ("INCR n", "-LOADING"), ("PING", "+PONG")]
-            {
-                let reply = call(&mut connection, command).await?;
-                ensure(reply.starts_with(code), format_args!("{command} got {reply}"))?;
-            }
-            world.cluster.net().heal();
-            let mut read = String::from("-");
-            while read.starts_with('-') {
-                read = call(&mut connection, "GET n").await?;
-            }
-            let next = call(&mut connection, "INCR n").await?;
-            ensure(
-                matches!((&*read, &*next), ("$1", ":2") | ("$2", ":3")),
-                format_args!("read {read}, and then {next}"),
-            )
-        },
-    );
+    on_three_nodes(|world| async move {
+        let old = leader(&world).await?;
+        let mut connection = connect(&world, old)?;
+        call(&mut connection, "INCR n").await?;
+        (0..3).for_each(|host| world.cluster.isolate(host));
+        for (command, code) in
+            [("INCR n", "-OUTCOME_UNKNOWN"), ("GET n", "-LOADING"), ("INCR n", "-LOADING"), ("PING", "+PONG")]
+        {
+            let reply = call(&mut connection, command).await?;
+            ensure(reply.starts_with(code), format_args!("{command} got {reply}"))?;
+        }
+        world.cluster.net().heal();
+        let mut read = String::from("-");
+        while read.starts_with('-') {
+            read = call(&mut connection, "GET n").await?;
+        }
+        let next = call(&mut connection, "INCR n").await?;
+        ensure(matches!((&*read, &*next), ("$1", ":2") | ("$2", ":3")), format_args!("read {read}, and then {next}"))
+    });
 }
 
 #[test]
 fn every_node_gets_its_share_of_a_hot_key() {
-    each_seed(
-        SEEDS,
-        |seed| with_redis(three(seed)),
-        |world| async move {
-            world.recorder.keep_nothing();
-            let end = Instant::now() + Duration::from_secs(2);
-            let count = async |client: usize| {
-                let (mut connection, mut count) = (connect(&world, client % 3)?, 0);
-                while Instant::now() < end {
-                    let reply = call(&mut connection, "INCR n").await?;
-                    ensure(reply.starts_with(':'), reply)?;
-                    count += 1;
-                }
-                Ok(count)
-            };
-            let counts = join_all((0..9).map(count)).await.into_iter().collect::<Expected<Vec<u64>>>()?;
-            let total: u64 = counts.iter().sum();
-            ensure(counts.iter().all(|count| *count > total / 9 / 4), format_args!("unfair shares: {counts:?}"))?;
-            let read = call(&mut connect(&world, 0)?, "GET n").await?;
-            ensure(read == format!("${total}"), format_args!("{read} after {total} increments"))
-        },
-    );
+    on_three_nodes(|world| async move {
+        let end = Instant::now() + Duration::from_secs(2);
+        let count = async |client: usize| {
+            let (mut connection, mut count) = (connect(&world, client % 3)?, 0);
+            while Instant::now() < end {
+                let reply = call(&mut connection, "INCR n").await?;
+                ensure(reply.starts_with(':'), reply)?;
+                count += 1;
+            }
+            Ok(count)
+        };
+        let counts = join_all((0..9).map(count)).await.into_iter().collect::<Expected<Vec<u64>>>()?;
+        let total: u64 = counts.iter().sum();
+        ensure(counts.iter().all(|count| *count > total / 9 / 4), format_args!("unfair shares: {counts:?}"))?;
+        let read = call(&mut connect(&world, 0)?, "GET n").await?;
+        ensure(read == format!("${total}"), format_args!("{read} after {total} increments"))
+    });
 }

@@ -79,7 +79,10 @@ fn random_seeds_violate_no_invariant() {
     let reports = reports.into_inner().expect("reports");
     assert_eq!(reports.len(), seeds.len());
     let violations = reports.iter().filter_map(|report| report.violation.as_ref());
-    assert!(violations.filter(|violation| violation.contains(HARMLESS)).count() <= 2, "{HARMLESS} is no longer rare");
+    assert!(
+        violations.filter(|violation| violation.contains(HARMLESS)).count() <= 2,
+        "more than 2 seeds failed with: {HARMLESS}"
+    );
     let broken = reports.iter().filter_map(|report| {
         let violation = report.violation.as_ref().filter(|violation| !violation.contains(HARMLESS))?;
         Some(format!("seed {}: {violation}\nagain: make sim SEED={}\n", report.seed, report.seed))

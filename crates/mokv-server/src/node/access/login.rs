@@ -51,8 +51,8 @@ pub(in crate::node) struct Logins {
     remembered: Arc<RightPasswords>,
 }
 
-/// For each user, a digest of the password that was last found right. A digest includes the stored hash, so it stops
-/// matching when the password is changed.
+/// A cache with a digest of each user's last verified password. The digest covers the stored hash too, so changing the
+/// password invalidates it.
 #[derive(Debug, Default)]
 struct RightPasswords {
     /// A random key that never leaves this process. `None` if the operating system gave no random bytes.
@@ -108,8 +108,8 @@ impl Node {
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
     }
 
-    /// Like [`Node::log_in`], for a protocol without tokens. Its clients send the password on each of their many
-    /// connections, so the node remembers a right one instead of hashing it again.
+    /// Like [`Node::log_in`], but returns no token. Redis clients send the password on every connection, so a correct
+    /// password is cached to avoid hashing it each time.
     ///
     /// # Errors
     ///

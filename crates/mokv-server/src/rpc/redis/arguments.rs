@@ -6,7 +6,7 @@ use super::numbers::parse_integer;
 use super::reply::{Answer, Failure};
 
 /// Number of databases. Redis has as many by default.
-pub(super) const DATABASES: u8 = 16;
+pub const REDIS_DATABASES: u8 = 16;
 
 /// A database. Number 0 holds all keys, and number `n` holds the keys under `db<n>/`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub(super) struct Database(pub(super) u8);
 
 impl Database {
     pub(super) fn parse(text: &[u8]) -> Answer<Self> {
-        let number = u8::try_from(integer(text)?).ok().filter(|number| *number < DATABASES);
+        let number = u8::try_from(integer(text)?).ok().filter(|number| *number < REDIS_DATABASES);
         number.map(Self).ok_or_else(|| Failure::error("DB index is out of range"))
     }
 

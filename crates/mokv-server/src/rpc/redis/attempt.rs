@@ -1,4 +1,4 @@
-//! Runs commands over a view of the store, and turns their effects into one transaction.
+//! Optimistic transactions. An [`Attempt`] runs commands over a snapshot of the store, and collects their reads and writes.
 //!
 //! Each command sees the writes of those before it. The transaction succeeds only if no key that was read has changed,
 //! so the commands behave as if they all ran at the moment of the commit.
@@ -24,7 +24,7 @@ const STEP_BYTES_MAX: usize = 64 << 20;
 /// Fixed overhead in bytes that each read or write adds to the size of its key and value.
 const ACCESS_BYTES: usize = 128;
 
-/// An attempt takes no further commands once it has this many keys, or has read and written this many bytes.
+/// Limits on the keys and bytes of one transaction. Once either is reached, further commands go into the next one.
 const FULL_KEYS: usize = 1000;
 const FULL_BYTES: usize = 1 << 20;
 
@@ -32,12 +32,12 @@ const FULL_BYTES: usize = 1 << 20;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Value {
     pub(super) bytes: Bytes,
-    /// The remaining time to live. It is at least 1, because a key exists until the leader has deleted it.
+    /// The remaining time to live. It is at least 1 ms, because an expired key stays visible until the leader deletes it.
     pub(super) ttl_ms: Option<u64>,
     lease_id: u64,
-    /// Whether `bytes` is what the store has under this key, and so need not be sent again.
+    /// `true` if the value is unchanged, so that the transaction does not need to send it.
     has_stored_bytes: bool,
-    /// Whether the lifetime is what the store has under this key, and so must not start again.
+    /// `true` if the TTL is unchanged, so that the transaction must not restart it.
     has_stored_ttl: bool,
 }
 
@@ -54,7 +54,7 @@ impl Value {
         Self { ttl_ms, lease_id: 0, has_stored_ttl: false, ..self }
     }
 
-    /// Returns this value and its lifetime, to be stored under another key.
+    /// Prepares this value and its TTL to be stored under another key.
     pub(super) fn copied(self) -> Self {
         Self { has_stored_bytes: false, has_stored_ttl: false, ..self }
     }
@@ -74,7 +74,7 @@ pub(super) struct Seen {
 
 #[derive(Debug, Clone)]
 struct Slot {
-    /// The key's `mod_revision` in the view, or `None` if the key was overwritten without being read.
+    /// The key's `mod_revision` in the snapshot, or `None` if the key was overwritten without being read.
     read_revision: Option<u64>,
     value: Option<Value>,
     is_written: bool,
@@ -95,12 +95,12 @@ pub(super) struct Attempt {
     node: Node,
     asker: Asker,
     view: ReadView,
-    /// The wall-clock time, which stands still during an attempt.
+    /// The wall-clock time at the start. All commands in the transaction see this time.
     now: Duration,
     slots: BTreeMap<Bytes, Slot>,
     flushed: Option<KeyRange>,
     totals: Totals,
-    /// The totals before the current step, and the slots that it has replaced.
+    /// The state before the current command, which is needed to roll it back.
     before: Totals,
     undo: Vec<(Bytes, Option<Slot>)>,
 }
@@ -202,14 +202,14 @@ impl Attempt {
         )))
     }
 
-    /// Deletes a range of keys. The attempt must be empty, and is full afterwards.
+    /// Deletes a range of keys. This must be the only operation in the transaction.
     pub(super) fn flush(&mut self, range: KeyRange) -> Answer<()> {
         self.node.let_in(&self.asker, || Needs { write: vec![range.clone()], ..Needs::default() })?;
         self.flushed = Some(range);
         Ok(())
     }
 
-    /// Notes the state of a key, for [`Attempt::has_changed`] of a later attempt.
+    /// Records the revision of a key for `WATCH`. [`Attempt::has_changed`] checks it at `EXEC`.
     pub(super) fn watch(&mut self, key: &Bytes) -> Answer<Seen> {
         self.get(key)?;
         let mod_revision = self.slots.get(key).and_then(|slot| slot.read_revision).unwrap_or_default();
@@ -247,7 +247,7 @@ impl Attempt {
         true
     }
 
-    /// Keeps the effects of the current step, and begins the next one.
+    /// Keeps the effects of the current command, so that a later rollback does not undo them.
     pub(super) fn keep(&mut self) {
         self.undo.clear();
         self.before = self.totals;
@@ -277,7 +277,7 @@ impl Attempt {
         self.totals.keys >= FULL_KEYS || self.used_bytes() >= FULL_BYTES || self.flushed.is_some()
     }
 
-    /// Returns the transaction that commits this attempt. It writes each key once.
+    /// Builds the transaction to commit. It checks every key that was read, and writes each changed key once.
     pub(super) fn into_txn(self) -> Txn {
         let mut txn = Txn { planned: true, ..Txn::default() };
         let mut add = |op| txn.then.push(TxnOp { op: Some(op) });

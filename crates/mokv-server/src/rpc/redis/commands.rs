@@ -7,7 +7,10 @@ use super::attempt::Attempt;
 use super::data::{self, Context, Run, expiry, keys, strings};
 use super::reply::{Answer, Failure};
 
-/// The most that a command does with keys.
+/// The Redis version that mökv reports. Clients use it to decide which commands to send. Valkey reports the same version.
+pub(super) const REDIS_VERSION: &str = "7.2.4";
+
+/// Whether a command may read or write keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
     None,
@@ -15,7 +18,18 @@ pub(super) enum Effect {
     Writes,
 }
 
-/// The commands that the connection handles itself.
+/// Commands that are handled immediately, without waiting for earlier commands on the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pipelined {
+    Discard,
+    Eval,
+    Exec,
+    Flush,
+    Multi,
+    Quit,
+}
+
+/// Commands that run only after all earlier commands on the connection have finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Control {
     Auth,
@@ -24,18 +38,12 @@ pub(super) enum Control {
     Command,
     Config,
     DbSize,
-    Discard,
-    Eval,
-    Exec,
-    Flush,
     Function,
     Hello,
     /// Answers `OK`, and changes nothing.
     Ignored,
     Info,
     Keys,
-    Multi,
-    Quit,
     Reset,
     Role,
     Scan,
@@ -50,6 +58,7 @@ pub(super) enum Control {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     Data(Effect, Run),
+    Pipelined(Pipelined),
     Control(Control),
 }
 
@@ -63,6 +72,10 @@ pub(super) struct Command {
 
 const fn data(name: &'static str, arity: i8, effect: Effect, run: Run) -> Command {
     Command { name, arity, kind: Kind::Data(effect, run) }
+}
+
+const fn pipelined(name: &'static str, arity: i8, which: Pipelined) -> Command {
+    Command { name, arity, kind: Kind::Pipelined(which) }
 }
 
 const fn control(name: &'static str, arity: i8, control: Control) -> Command {
@@ -84,19 +97,19 @@ pub(super) static COMMANDS: &[Command] = &[
     data("del", -2, Effect::Writes, keys::del),
     data("delex", -2, Effect::Writes, keys::delex),
     data("delifeq", 3, Effect::Writes, keys::delex),
-    control("discard", 1, Control::Discard),
+    pipelined("discard", 1, Pipelined::Discard),
     data("echo", 2, Effect::None, data::ping),
-    control("eval", -3, Control::Eval),
-    control("eval_ro", -3, Control::Eval),
-    control("evalsha", -3, Control::Eval),
-    control("evalsha_ro", -3, Control::Eval),
-    control("exec", 1, Control::Exec),
+    pipelined("eval", -3, Pipelined::Eval),
+    pipelined("eval_ro", -3, Pipelined::Eval),
+    pipelined("evalsha", -3, Pipelined::Eval),
+    pipelined("evalsha_ro", -3, Pipelined::Eval),
+    pipelined("exec", 1, Pipelined::Exec),
     data("exists", -2, Effect::Reads, keys::exists),
     data("expire", -3, Effect::Writes, expiry::expire),
     data("expireat", -3, Effect::Writes, expiry::expire),
     data("expiretime", 2, Effect::Reads, expiry::ttl),
-    control("flushall", -1, Control::Flush),
-    control("flushdb", -1, Control::Flush),
+    pipelined("flushall", -1, Pipelined::Flush),
+    pipelined("flushdb", -1, Pipelined::Flush),
     control("function", -2, Control::Function),
     data("get", 2, Effect::Reads, strings::get),
     data("getdel", 2, Effect::Writes, strings::getdel),
@@ -112,7 +125,7 @@ pub(super) static COMMANDS: &[Command] = &[
     data("mget", -2, Effect::Reads, strings::mget),
     data("mset", -3, Effect::Writes, strings::mset),
     data("msetnx", -3, Effect::Writes, strings::msetnx),
-    control("multi", 1, Control::Multi),
+    pipelined("multi", 1, Pipelined::Multi),
     data("persist", 2, Effect::Writes, expiry::persist),
     data("pexpire", -3, Effect::Writes, expiry::expire),
     data("pexpireat", -3, Effect::Writes, expiry::expire),
@@ -120,7 +133,7 @@ pub(super) static COMMANDS: &[Command] = &[
     data("ping", -1, Effect::None, data::ping),
     data("psetex", 4, Effect::Writes, strings::setex),
     data("pttl", 2, Effect::Reads, expiry::ttl),
-    control("quit", -1, Control::Quit),
+    pipelined("quit", -1, Pipelined::Quit),
     control("readonly", 1, Control::Ignored),
     control("readwrite", 1, Control::Ignored),
     data("rename", 3, Effect::Writes, keys::rename),
@@ -147,7 +160,7 @@ pub(super) static COMMANDS: &[Command] = &[
     control("watch", -2, Control::Watch),
 ];
 
-/// Returns the index in [`COMMANDS`] of the command called `name`, in any case.
+/// Returns the index in [`COMMANDS`] of the command called `name`, ignoring case.
 pub(super) fn find(name: &[u8]) -> Option<usize> {
     COMMANDS.binary_search_by(|command| command.name.bytes().cmp(name.iter().map(u8::to_ascii_lowercase))).ok()
 }
@@ -166,7 +179,7 @@ impl Command {
     }
 }
 
-/// A data command with the right number of arguments.
+/// A call of a command on keys. The number of its arguments has been checked.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) name: &'static str,

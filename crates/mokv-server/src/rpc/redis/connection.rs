@@ -18,11 +18,11 @@ use super::step::Step;
 use crate::node::account::{Part, Payer, Reservation};
 use crate::rpc::metrics::redis::RedisMetrics;
 
-/// Waiting commands run once there are this many, or once they have this size.
+/// Limits on the number and total size of the commands in one batch.
 const STEPS_MAX: usize = 1000;
 const STEPS_BYTES_MAX: usize = 256 << 10;
 
-/// Requests or replies up to this size count as part of the connection, and need no reservation.
+/// Requests and replies up to this size need no reservation from the node's memory budget.
 const SMALL_BYTES_MAX: usize = 2 * READ_BYTES;
 
 pub(super) struct Connection {
@@ -35,9 +35,9 @@ pub(super) struct Connection {
     steps: Vec<Step>,
     /// The number of bytes that were decoded since commands last ran.
     steps_bytes: usize,
-    /// The memory of waiting transactions.
+    /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
-    /// Held while large requests are read and run.
+    /// Memory reservations for large requests, held until they have run.
     requests: Vec<Reservation>,
     /// The number of bytes that `requests` were reserved for.
     reserved_bytes: usize,
@@ -49,7 +49,7 @@ impl Connection {
         Self { socket, decoder, session, payer, metrics, steps, steps_bytes, transactions, requests, reserved_bytes }
     }
 
-    /// Serves requests until the client leaves. After `stopping` completes, ends as soon as no request is waiting.
+    /// Serves requests until the client disconnects. Once `stopping` completes, returns as soon as the connection is idle.
     pub(super) async fn serve(
         mut self: Box<Self>,
         mut stopping: Pin<&mut (dyn Future<Output = ()> + Send)>,
@@ -103,7 +103,7 @@ impl Connection {
     async fn read_more(&mut self) -> io::Result<bool> {
         let bytes = self.steps_bytes.max(self.decoder.held_bytes());
         if bytes > self.reserved_bytes.max(SMALL_BYTES_MAX) {
-            // Connections that each hold a part may wait for each other. This lets the account close one of them.
+            // Connections with partial requests could deadlock on memory. This marks ours as one that may be closed.
             let _receiving = self.payer.receiving();
             let more = bytes - self.reserved_bytes + 2 * SMALL_BYTES_MAX;
             self.requests.push(self.payer.reserve(Part::Requests, more).await);
@@ -129,9 +129,9 @@ impl Connection {
                     tokio::task::yield_now().await;
                 }
             }
-            Action::Control(command, control, words) => {
+            Action::Control(control, words) => {
                 self.run_steps().await?;
-                let answer = Box::pin(self.session.control(command, control, &words)).await;
+                let answer = Box::pin(self.session.control(control, &words)).await;
                 self.reply(&[answer.unwrap_or_else(Reply::from)]).await?;
             }
             Action::Close(reply) => {

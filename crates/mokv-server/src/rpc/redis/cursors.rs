@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Memory for the cursors that no client has used yet, and as much again for the used ones.
+/// Memory limit for each of the two tables of cursors, used and unused.
 const TABLE_BYTES_MAX: usize = 2 << 20;
 
-/// Memory that a cursor takes, apart from its key.
+/// Fixed memory overhead of each cursor, in bytes.
 const CURSOR_BYTES: usize = 128;
 
-/// The cursors of one user. When the memory is used up, the oldest ones are forgotten.
+/// The cursors of one user. When the memory limit is reached, the oldest cursors are evicted.
 #[derive(Debug)]
 pub(super) struct Cursors {
     last_number: u64,
     unused: Table,
-    /// These are kept for a client that repeats a command. They are separate, so that a fast scan does not push out the
-    /// cursor of a slow one.
+    /// Cursors that were already used, kept in case a client retries. They have their own table, so that a fast scan
+    /// does not evict the cursor of a slow scan.
     used: Table,
 }
 

@@ -1,6 +1,6 @@
-//! Decodes requests. A request is an array of strings, or a line of words as people type it.
+//! Decodes Redis requests. A request is either an array of strings, or an inline command such as `GET a`.
 //!
-//! The decoder keeps its place between reads, so it looks at each byte of a string once.
+//! The decoder is incremental. It keeps its state between reads, so it never scans a long string twice.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -12,10 +12,10 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// A longer string is a protocol error, as in Redis.
 const STRING_BYTES_MAX: usize = 512 << 20;
 
-/// Memory that an argument takes, apart from its bytes.
+/// Fixed memory overhead of each argument, in bytes.
 pub(super) const ARGUMENT_BYTES: usize = size_of::<Bytes>();
 
-/// Memory for a longer string is allocated only as its bytes arrive.
+/// Maximum size to preallocate for a string. The buffer of a longer string grows as its bytes arrive.
 const PREALLOCATED_BYTES_MAX: usize = 16 << 10;
 
 /// A complete request.
@@ -34,18 +34,18 @@ pub(super) struct ProtocolError(pub(super) String);
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
     words: Vec<Bytes>,
-    /// Number of strings that the current request still lacks.
+    /// Number of strings left to read in the current request.
     missing_words: usize,
     word: Vec<u8>,
-    /// Number of bytes that the current string still lacks, including its line ending.
+    /// Number of bytes left to read in the current string, including its line ending.
     missing_bytes: usize,
-    /// The memory that the strings announced so far will take.
+    /// Total size of the current request's strings, according to their length headers.
     bytes: usize,
     is_too_large: bool,
 }
 
 impl Decoder {
-    /// Returns the memory that the incomplete request takes or is about to take.
+    /// Returns the memory needed for the request that is being read, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         if self.is_too_large { 0 } else { self.bytes }
     }
@@ -177,7 +177,7 @@ fn split_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
     Some(words)
 }
 
-/// Decodes what follows a backslash. Returns the byte and the length of its code.
+/// Decodes the escape sequence after a backslash. Returns the decoded byte and the length of the sequence.
 fn unescape(code: &[u8]) -> Option<(u8, usize)> {
     let digit = |digit: &u8| char::from(*digit).to_digit(16);
     if let [b'x', high, low, ..] = code

@@ -1,6 +1,6 @@
 //! The patterns of `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape.
 
-/// Returns the text that every match of `pattern` begins with.
+/// Returns the literal prefix of `pattern`, up to its first wildcard.
 pub(super) fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
     let mut prefix = Vec::new();
     loop {
@@ -14,9 +14,9 @@ pub(super) fn literal_prefix(mut pattern: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Returns whether `text` matches `pattern`. Takes at most the product of their lengths in steps.
+/// Returns whether `text` matches `pattern`. The worst-case cost is the product of their lengths.
 pub(super) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
-    // The pattern after the latest star, and the text that the star has not taken.
+    // Where to backtrack to: the pattern after the latest `*`, and the text that the `*` has not matched yet.
     let mut star: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', rest @ ..] = pattern {
@@ -50,7 +50,7 @@ fn match_one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     is_match.then_some(rest)
 }
 
-/// Returns whether `byte` is in the set that `pattern` begins with, and the pattern after the closing bracket.
+/// Matches `byte` against a set such as `[a-z]`. Also returns the rest of the pattern after the closing bracket.
 fn match_set(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_member = false;
     loop {

@@ -9,7 +9,7 @@
 //! | `data/` | the commands on keys |
 //! | `script/` | Lua |
 //! | `attempt.rs`, `step.rs` | run commands over a view, and turn their effects into a transaction |
-//! | `lane/` | commits the writes of many connections together |
+//! | `queue/` | commits the writes of many connections together |
 
 mod arguments;
 mod attempt;
@@ -19,8 +19,8 @@ mod cursors;
 mod data;
 mod decode;
 mod glob;
-mod lane;
 mod numbers;
+mod queue;
 mod reply;
 mod script;
 mod session;
@@ -38,6 +38,7 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::sync::watch;
 
+pub use self::arguments::REDIS_DATABASES;
 use self::commands::COMMANDS;
 use self::connection::Connection;
 #[cfg(fuzzing)]
@@ -98,7 +99,7 @@ impl Redis {
             if self.shared.metrics.connections() < self.shared.options.connections_max {
                 self.start(L::address(&io), io);
             } else {
-                // Do not wait, because a client must not hold up the others.
+                // Send the error without waiting, so that a slow client cannot block the accept loop.
                 drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
             }
         }

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crate::rpc::call::status;
 use crate::types::error::RequestError;
 
-/// Upper bound for the encoding of a reply, apart from its text and its elements.
+/// Maximum number of bytes that the encoding adds to the content of a reply.
 const FRAMING_BYTES: usize = 32;
 
 /// The version of the protocol, which a client selects with `HELLO`.
@@ -21,7 +21,7 @@ pub(super) enum Protocol {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Reply {
     Status(Bytes),
-    /// The first word is the code that clients look at.
+    /// An error message. Its first word is the error code, such as `ERR`.
     Error(String),
     /// An error that goes to the audit log.
     Denied(String),
@@ -126,7 +126,7 @@ impl From<RequestError> for Reply {
         Self::Error(match &error {
             E::Unauthenticated(_) => return Self::Denied(format!("NOAUTH {error}")),
             E::PermissionDenied(_) => return Self::Denied(format!("NOPERM {error}")),
-            // Clients repeat a command after `LOADING`, so only errors without an effect may have this code.
+            // Use `LOADING` only if nothing was written, because clients retry the command automatically.
             E::NoLeader { .. } | E::Unavailable { .. } | E::ReadTimeout { .. } | E::RevisionNotReached { .. } => {
                 format!("LOADING nothing was written: {error}")
             }
@@ -145,11 +145,11 @@ impl From<RequestError> for Reply {
 /// Why a command did not succeed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// An error that Redis also has. As in Redis, it does not undo the earlier commands of a transaction or script.
+    /// An ordinary command error. As in Redis, it does not undo the earlier commands of a transaction or script.
     Command(Reply),
     /// A missing permission or an exceeded limit. It undoes the whole transaction or script.
     Abort(Reply),
-    /// A script needs more time or memory than it may take while other commands wait.
+    /// A script is too slow for the current queue, and must run again in the next one.
     Slow,
 }
 

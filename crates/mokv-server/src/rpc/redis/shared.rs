@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rand::RngExt;
-use tokio::sync::Semaphore;
 
 use super::cursors::Cursors;
-use super::lane::Lanes;
+use super::queue::{Queues, Turns};
 use super::script::Cache;
 use crate::node::Node;
 use crate::rpc::metrics::redis::RedisMetrics;
@@ -39,25 +38,25 @@ pub(super) struct Shared {
     pub(super) node: Node,
     pub(super) options: RedisOptions,
     pub(super) metrics: Arc<RedisMetrics>,
-    /// The users who have sent a command, by name and fingerprint of their password.
+    /// The state of each user, keyed by user name and password fingerprint.
     users: Mutex<BTreeMap<(String, u64), Arc<User>>>,
-    /// Lets one slow script run at a time.
-    slow_turns: Arc<Semaphore>,
+    turns: Turns,
     last_client_id: AtomicU64,
 }
 
-/// What the connections of one user share. It outlives them, because some programs connect for each request.
+/// State shared by the connections of one user. It is kept after they close, because some programs reconnect for
+/// each request.
 #[derive(Debug)]
 pub(super) struct User {
-    pub(super) lanes: Lanes,
+    pub(super) queues: Queues,
     scripts: Mutex<Cache>,
     cursors: Mutex<Cursors>,
 }
 
 impl Shared {
     pub(super) fn new(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Self {
-        let (users, last_client_id) = Default::default();
-        Self { node, options, metrics, users, slow_turns: Arc::new(Semaphore::new(1)), last_client_id }
+        let (users, turns, last_client_id) = Default::default();
+        Self { node, options, metrics, users, turns, last_client_id }
     }
 
     pub(super) fn next_client_id(&self) -> u64 {
@@ -71,7 +70,7 @@ impl Shared {
             users.retain(|(other, earlier), _| *other != name || [0, password].contains(earlier));
         }
         let start = || User {
-            lanes: Lanes::start(&self.node, asker, &self.metrics, &self.slow_turns),
+            queues: Queues::start(&self.node, asker, &self.metrics, &self.turns),
             scripts: Mutex::default(),
             cursors: Mutex::new(Cursors::new(self.node.tasks().rng().random())),
         };

@@ -1,4 +1,4 @@
-//! The buffers of a connection. An idle connection has none.
+//! Buffered reads and writes for a connection. The buffers are freed while the connection is idle.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,8 +14,8 @@ use crate::node::account::{Payer, Reservation};
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
 
-/// Maximum size of the requests that are read while the client takes no replies. Many clients send a whole pipeline
-/// before they read, and would otherwise wait for ever.
+/// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
+/// before they read, and would deadlock without this buffer.
 const READ_AHEAD_BYTES_MAX: usize = 64 << 20;
 
 /// The connection to a client, with or without TLS.
@@ -28,7 +28,7 @@ pub(super) struct Socket {
     payer: Payer,
     pub(super) input: BytesMut,
     pub(super) output: BytesMut,
-    /// Whether the latest read filled its buffer, so that more has probably arrived.
+    /// Whether the latest read filled its buffer, which means that more data is probably available.
     pub(super) has_more: bool,
     read_ahead: Vec<Reservation>,
 }
@@ -59,7 +59,7 @@ impl Socket {
         Poll::Ready(Ok(!buffer.filled().is_empty()))
     }
 
-    /// Sends `output`. If the client takes none of it and `reads_ahead`, keeps reading its requests.
+    /// Sends `output`. If `reads_ahead` is `true`, keeps reading requests while the write is blocked.
     pub(super) async fn flush(&mut self, reads_ahead: bool) -> io::Result<()> {
         if self.output.is_empty() {
             return Ok(());

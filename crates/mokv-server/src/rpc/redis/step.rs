@@ -1,4 +1,4 @@
-//! Steps: the units that take effect atomically and get one reply.
+//! A step is a command, script or `MULTI` transaction. It takes effect atomically and gets one reply.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::store::KeyRange;
 
 #[derive(Debug)]
 pub(super) enum Step {
-    /// A reply that is already known, and only waits for the replies before it.
+    /// A reply that needs no data, such as `QUEUED`. It is kept here so that replies stay in order.
     Known(Reply),
     Call(Call),
     Eval(Eval),

@@ -91,7 +91,7 @@ pub(super) fn add_redis_ports(plan: &mut [NodePlan], first: Option<u16>) -> Resu
     let taken: Vec<u16> = plan.iter().flat_map(|node| [node.rpc_port, node.gossip_port, node.metrics_port]).collect();
     let is_free = |port: &u16| {
         let address = (Ipv4Addr::LOCALHOST, *port);
-        // On macOS, binding succeeds even if a Redis listens on all addresses. The node would then get its clients.
+        // On macOS, binding succeeds even if a Redis listens on all addresses. The node would then steal that server's clients.
         !taken.contains(port) && TcpListener::bind(address).is_ok() && TcpStream::connect(address).is_err()
     };
     let free_from = |first: u16| -> Option<Vec<u16>> {

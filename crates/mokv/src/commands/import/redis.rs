@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use mokv_client::{Client, ClientTls, Error, TlsFiles};
-
+use mokv_server::rpc::REDIS_DATABASES;
 use percent_encoding::percent_decode_str;
 use tokio::time::timeout;
 
@@ -21,11 +21,11 @@ use crate::transfer::redis::{Connection, Reply};
 const PAGE_KEYS: usize = 100;
 
 /// The highest database that mökv's Redis clients can select.
-const DATABASE_MAX: u32 = 15;
+const DATABASE_MAX: u32 = REDIS_DATABASES as u32 - 1;
 
 const REDIS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE` says.
+/// The parts of a URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Source {
     address: String,

@@ -1,4 +1,4 @@
-//! The commands that run inside an attempt, and so also in transactions and scripts.
+//! Commands on keys. They can run on their own, in a transaction, or in a script.
 
 pub(super) mod expiry;
 pub(super) mod keys;
@@ -18,7 +18,7 @@ pub(super) struct Context<'a> {
     pub(super) name: &'static str,
 }
 
-/// Runs a command. The arguments follow the name, and their number matches the table of commands.
+/// The function that implements a command. It receives the arguments without the command's name.
 pub(super) type Run = fn(&mut Context<'_>, &[Bytes]) -> Answer;
 
 impl Context<'_> {

@@ -2,26 +2,28 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
+use super::Pace;
 use crate::rpc::redis::reply::{Answer, Failure};
 
 /// Maximum size of a script. Compiling cannot be interrupted, and takes a few milliseconds at this size.
 const SCRIPT_BYTES_MAX: usize = 256 << 10;
 
-/// Memory for the scripts of one user.
+/// Maximum total size of the cached scripts of one user.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 
-/// Memory that a script takes, apart from its source.
+/// Fixed memory overhead of each cached script, in bytes.
 const ENTRY_BYTES: usize = 320;
 
 #[derive(Debug)]
 pub(in crate::rpc::redis) struct Script {
     sha: String,
     pub(super) source: Bytes,
+    pace: Mutex<Pace>,
 }
 
 impl Script {
@@ -29,11 +31,23 @@ impl Script {
         if source.len() > SCRIPT_BYTES_MAX {
             return Err(Failure::error(format_args!("a script may have {SCRIPT_BYTES_MAX} bytes at most")));
         }
-        Ok(Self { sha: sha1_hex(source), source: source.clone() })
+        Ok(Self { sha: sha1_hex(source), source: source.clone(), pace: Mutex::new(Pace::Quick) })
     }
 
     pub(in crate::rpc::redis) fn sha(&self) -> &str {
         &self.sha
+    }
+}
+
+#[cfg_attr(not(feature = "lua"), expect(dead_code))]
+impl Script {
+    /// Returns how long the script has recently taken.
+    pub(super) fn pace(&self) -> Pace {
+        *self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set_pace(&self, pace: Pace) {
+        *self.pace.lock().unwrap_or_else(PoisonError::into_inner) = pace;
     }
 }
 
@@ -45,8 +59,8 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Scripts by their hash. When `recent` has half of the memory, it replaces `older`. A script that is used in the
-/// meantime moves back to `recent`, so only unused scripts are forgotten.
+/// A cache of scripts by their hash, in two generations. When `recent` is full, it replaces `older`. Using a script moves
+/// it to `recent`, so only unused scripts are evicted.
 #[derive(Debug, Default)]
 pub(in crate::rpc::redis) struct Cache {
     recent: BTreeMap<Vec<u8>, Arc<Script>>,

@@ -1,4 +1,4 @@
-//! Lua scripts. They run inside an attempt, so only their writes reach the log.
+//! Lua scripts. A script runs on the node that received it, and only its writes are replicated.
 
 mod cache;
 #[cfg(feature = "lua")]
@@ -31,22 +31,48 @@ pub(super) struct Eval {
     pub(super) is_read_only: bool,
 }
 
-/// What the scripts of one step may use together.
+/// Classifies a script by how long it runs. Each class has its own commit queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Pace {
+    Quick,
+    /// The script exceeds [`Budget::QUICK`].
+    Slow,
+    /// The script exceeded [`Budget::SLOW`] and was stopped.
+    Runaway,
+}
+
+/// The limits on time and memory for one script, or for all scripts of one transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Budget {
-    /// Lua instructions. The work of library functions is estimated in the same unit.
+    pace: Pace,
+    /// Maximum number of Lua instructions. The work of library functions is estimated in the same unit.
     steps: u64,
     time: Duration,
     bytes: usize,
-    /// The time is checked after this many instructions. One instruction can compare strings that fill the memory.
+    /// Number of instructions between two checks of the time. It is small, because comparing two long strings is a single
+    /// instruction.
     steps_per_check: u32,
 }
 
 impl Budget {
-    /// The budget of a script's first try, which delays other commands. If it is exceeded, the script is undone and runs
-    /// again with [`Self::SLOW`].
-    pub(super) const QUICK: Self =
-        Self { steps: 100_000, time: Duration::from_millis(10), bytes: 2 << 20, steps_per_check: 10 };
-    pub(super) const SLOW: Self =
-        Self { steps: 100_000_000, time: Duration::from_secs(1), bytes: 32 << 20, steps_per_check: 4 };
+    /// The limits for the first try of a script, while other commands wait. A script that exceeds them is undone, and
+    /// runs again with [`Self::SLOW`].
+    pub(super) const QUICK: Self = Self {
+        pace: Pace::Quick,
+        steps: 100_000,
+        time: Duration::from_millis(10),
+        bytes: 2 << 20,
+        steps_per_check: 10,
+    };
+
+    /// The limits for a slow script. After a conflict, it has enough time to run again before the command times out.
+    pub(super) const SLOW: Self = Self {
+        pace: Pace::Slow,
+        steps: 100_000_000,
+        time: Duration::from_millis(750),
+        bytes: 32 << 20,
+        steps_per_check: 4,
+    };
+
+    pub(super) const RUNAWAY: Self = Self { pace: Pace::Runaway, ..Self::SLOW };
 }

@@ -1,4 +1,4 @@
-//! Takes the interpreter's place in a build without the feature `lua`. Such a build refuses scripts when they arrive.
+//! A placeholder for the interpreter in builds without the `lua` feature. Such builds reject all scripts.
 
 use rand::rngs::SmallRng;
 

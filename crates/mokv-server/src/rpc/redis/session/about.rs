@@ -1,18 +1,15 @@
-//! The commands by which clients introduce themselves and ask about the server.
+//! Commands for the handshake and for information about the server, such as `HELLO` and `INFO`.
 
 use bytes::Bytes;
 
 use super::Session;
-use crate::rpc::redis::arguments::{DATABASES, keyword, shown};
-use crate::rpc::redis::commands::{self, COMMANDS, Command, Effect, Kind};
+use crate::rpc::redis::arguments::{REDIS_DATABASES, keyword, shown};
+use crate::rpc::redis::commands::{self, COMMANDS, Command, Effect, Kind, REDIS_VERSION};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::numbers::parse_integer;
 use crate::rpc::redis::reply::{Answer, Failure, OK, Protocol, Reply};
 use crate::store::KeyRange;
 use crate::store::access::Needs;
-
-/// The version that clients are told, so that they use the commands that mökv has. Valkey reports the same.
-const REDIS_VERSION: &str = "7.2.4";
 
 const NAME_BYTES_MAX: usize = 256;
 
@@ -118,7 +115,7 @@ impl Session {
         Reply::text(texts.join("\r\n"))
     }
 
-    /// `CONFIG GET`, with the values that describe mökv best.
+    /// Answers `CONFIG GET` with the Redis settings that come closest to mökv's behaviour.
     pub(super) fn config(&self, arguments: &[Bytes]) -> Answer {
         if keyword(&arguments[0]) != "get" || arguments.len() < 2 {
             return Err(unknown_subcommand("CONFIG", arguments));
@@ -126,7 +123,7 @@ impl Session {
         let settings = [
             ("appendfsync", "always".into()),
             ("appendonly", "yes".into()),
-            ("databases", DATABASES.to_string()),
+            ("databases", REDIS_DATABASES.to_string()),
             ("maxmemory", self.node().options().memory_quota.unwrap_or(0).to_string()),
             ("maxmemory-policy", "noeviction".into()),
             ("notify-keyspace-events", String::new()),
@@ -140,7 +137,7 @@ impl Session {
         Ok(Reply::Map(wanted.flat_map(|(name, value)| [Reply::text(name), Reply::text(value)]).collect()))
     }
 
-    /// `WAIT`: returns the number of other nodes that have every acknowledged write for certain.
+    /// Answers `WAIT` with the number of other nodes that are guaranteed to have each acknowledged write.
     pub(super) fn replicas(&self) -> Reply {
         Reply::number(self.node().raft().members().iter().filter(|member| member.is_voter).count() / 2)
     }
@@ -152,7 +149,7 @@ pub(super) fn command(arguments: &[Bytes]) -> Answer {
         let flag = match command.kind {
             Kind::Data(Effect::Reads, _) => Some(Reply::status("readonly")),
             Kind::Data(Effect::Writes, _) => Some(Reply::status("write")),
-            Kind::Data(Effect::None, _) | Kind::Control(_) => None,
+            Kind::Data(Effect::None, _) | Kind::Pipelined(_) | Kind::Control(_) => None,
         };
         let fields =
             [Reply::text(command.name), Reply::number(command.arity), Reply::Array(flag.into_iter().collect())];

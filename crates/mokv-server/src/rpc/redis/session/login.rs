@@ -35,7 +35,7 @@ impl Session {
         }
     }
 
-    /// Says how to get in. The reasons that all APIs share speak of the flags of `mokv`.
+    /// Returns advice on how a Redis client can authenticate. The general error message mentions only the `mokv` command.
     fn advice(&self) -> &'static str {
         match Link::of_connection(self.node(), Some(&self.connection)) {
             Link::PlainRefused => "Connect with rediss:// or redis-cli --tls",

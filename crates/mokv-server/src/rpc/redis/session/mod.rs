@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use self::multi::Multi;
 use super::arguments::{Database, integer, keyword};
 use super::attempt::Attempt;
-use super::commands::{self, COMMANDS, Call, Command, Control, Effect, Kind};
+use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
 use super::decode::{ARGUMENT_BYTES, Request};
-use super::lane::REPLY_TIMEOUT;
+use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::Step;
@@ -28,16 +28,16 @@ use crate::store::KeyRange;
 use crate::store::access::Asker;
 use crate::types::error::RequestError;
 
-/// Reads stop sharing a view once their replies have this size, so that the client gets them first.
+/// Maximum size of the replies to one batch of reads. They are sent before further reads run.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// What the connection must do for a request.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Run the step together with its neighbours. The memory is needed until then.
+    /// Add the step to the current batch. The memory reservations must be held until it has run.
     Step(Step, Vec<Reservation>),
     /// Finish the earlier commands, and then call [`Session::control`].
-    Control(&'static Command, Control, Vec<Bytes>),
+    Control(Control, Vec<Bytes>),
     /// Finish the earlier commands, send this reply if there is one, and close the connection.
     Close(Option<Reply>),
 }
@@ -56,10 +56,12 @@ pub(super) struct Session {
     id: u64,
     asker: Asker,
     has_logged_in: bool,
-    /// The reply to every command while the client is not admitted.
+    /// The error that commands get until the client has authenticated.
     refusal: Option<Box<Reply>>,
-    /// What the connections of `asker` share. It is looked up on first use.
+    /// State shared by all connections of this user. It is looked up on first use.
     user: Option<Arc<User>>,
+    /// The queue in which a write of this connection ended with an unknown outcome.
+    unsettled: Option<Queue>,
     protocol: Protocol,
     database: Database,
     name: Bytes,
@@ -78,6 +80,7 @@ impl Session {
             has_logged_in: false,
             refusal: Some(Box::new(Reply::Denied("NOAUTH Authentication required.".into()))),
             user: None,
+            unsettled: None,
             protocol: Protocol::default(),
             database: Database::default(),
             name: Bytes::new(),
@@ -132,36 +135,43 @@ impl Session {
         let index = commands::find(&words[0]);
         self.server.metrics.count_command(index);
         let Some(command) = index.map(|index| &COMMANDS[index]) else {
-            // A web page can make a browser send an HTTP request whose body has commands.
+            // Close on HTTP, because a web page could make a browser send commands in a request body.
             let is_http = matches!(&*keyword(&words[0]), "post" | "host:");
             return if is_http { Ok(Action::Close(None)) } else { Err(commands::unknown(&words[0])) };
         };
         command.check_arity(words.len())?;
-        if !matches!(command.kind, Kind::Control(Control::Auth | Control::Hello | Control::Quit | Control::Reset)) {
+        if !matches!(
+            command.kind,
+            Kind::Control(Control::Auth | Control::Hello | Control::Reset) | Kind::Pipelined(Pipelined::Quit)
+        ) {
             self.check_admitted().inspect_err(|_| {
                 // End the transaction, because `AUTH` is not allowed inside one.
-                if matches!(command.kind, Kind::Control(Control::Exec | Control::Discard)) {
+                if matches!(command.kind, Kind::Pipelined(Pipelined::Exec | Pipelined::Discard)) {
                     self.multi = Multi::default();
                 }
             })?;
         }
         let bytes = words.iter().map(|word| ARGUMENT_BYTES + word.len()).sum();
         let reply = |answer: Answer| Ok(Action::reply(answer.unwrap_or_else(Reply::from)));
+        let outside_only = || Failure::error(format_args!("'{}' is not allowed inside a transaction", command.name));
         let step = match command.kind {
             Kind::Data(effect, run) => {
                 Step::Call(Call { name: command.name, effect, run, database: self.database, words })
             }
-            Kind::Control(Control::Eval) => Step::Eval(self.eval(command.name, words)?),
-            Kind::Control(Control::Multi) => return reply(self.multi.begin()),
-            Kind::Control(Control::Discard) => return reply(self.multi.discard()),
-            Kind::Control(Control::Exec) => return self.multi.exec().map(|(step, memory)| Action::Step(step, memory)),
-            Kind::Control(Control::Quit) => return Ok(Action::Close(Some(OK))),
+            Kind::Pipelined(Pipelined::Eval) => Step::Eval(self.eval(command.name, words)?),
+            Kind::Pipelined(Pipelined::Multi) => return reply(self.multi.begin()),
+            Kind::Pipelined(Pipelined::Discard) => return reply(self.multi.discard()),
+            Kind::Pipelined(Pipelined::Exec) => {
+                return self.multi.exec().map(|(step, memory)| Action::Step(step, memory));
+            }
+            Kind::Pipelined(Pipelined::Quit) => return Ok(Action::Close(Some(OK))),
             Kind::Control(Control::Unwatch) if self.multi.is_open() => Step::Known(OK),
             Kind::Control(control) if self.multi.is_open() && !matches!(control, Control::Watch | Control::Reset) => {
-                return Err(Failure::error(format_args!("'{}' is not allowed inside a transaction", command.name)));
+                return Err(outside_only());
             }
-            Kind::Control(Control::Flush) => Step::Flush(self.flushed_range(command.name, &words[1..])?),
-            Kind::Control(control) => return Ok(Action::Control(command, control, words)),
+            Kind::Pipelined(Pipelined::Flush) if self.multi.is_open() => return Err(outside_only()),
+            Kind::Pipelined(Pipelined::Flush) => Step::Flush(self.flushed_range(command.name, &words[1..])?),
+            Kind::Control(control) => return Ok(Action::Control(control, words)),
         };
         if self.multi.is_open() {
             self.queue(step, bytes).map(Action::reply)
@@ -184,8 +194,8 @@ impl Session {
         }
     }
 
-    /// Runs a command that changes the session, or that cannot be part of an attempt.
-    pub(super) async fn control(&mut self, command: &Command, control: Control, words: &[Bytes]) -> Answer {
+    /// Runs a command that is handled outside of the commit queue, such as `AUTH` or `SCAN`.
+    pub(super) async fn control(&mut self, control: Control, words: &[Bytes]) -> Answer {
         let arguments = &words[1..];
         match control {
             Control::Auth => self.auth(arguments).await,
@@ -203,8 +213,8 @@ impl Session {
             Control::Ignored => Ok(OK),
             Control::Select => Database::parse(&arguments[0]).map(|database| self.database = database).map(|()| OK),
             Control::Reset => {
-                *self =
-                    Self { id: self.id, ..Self::new(self.server.clone(), self.connection.clone(), self.payer.clone()) };
+                let new = Self::new(self.server.clone(), self.connection.clone(), self.payer.clone());
+                *self = Self { id: self.id, unsettled: self.unsettled.take(), ..new };
                 self.admit().await;
                 Ok(Reply::status("RESET"))
             }
@@ -217,7 +227,7 @@ impl Session {
             Control::Keys => self.keys(&arguments[0]).await,
             Control::DbSize => self.count_keys().await,
             Control::Script => self.script(arguments).await,
-            _ => Err(about::unknown_subcommand(&command.name.to_uppercase(), arguments)),
+            Control::Function => Err(about::unknown_subcommand("FUNCTION", arguments)),
         }
     }
 
@@ -225,8 +235,12 @@ impl Session {
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
         let (rest, deadline, address) = (&steps[first..], self.deadline(), self.connection.address());
         let ready = match rest.iter().map(Step::effect).max() {
-            Some(Effect::Writes) => match self.user().lanes.settle(deadline).await {
-                Ok(()) => return self.user().lanes.run(steps, first, address, deadline).await,
+            Some(Effect::Writes) => match self.settle(deadline).await {
+                Ok(()) => {
+                    let (replies, unsettled) = self.user().queues.run(steps, first, address, deadline).await;
+                    self.unsettled = unsettled;
+                    return replies;
+                }
                 Err(error) => Err(error),
             },
             Some(Effect::Reads) => self.read_barrier().await,
@@ -245,15 +259,24 @@ impl Session {
         rest.iter().map_while(read).collect()
     }
 
+    /// Waits until a write that got `OUTCOME_UNKNOWN` can no longer take effect, so that a read shows its outcome.
+    async fn settle(&mut self, deadline: Instant) -> Result<(), RequestError> {
+        if let Some(queue) = &self.unsettled {
+            queue.settle(deadline).await?;
+            self.unsettled = None;
+        }
+        Ok(())
+    }
+
     /// Waits until the store has every write that was acknowledged before.
     async fn read_barrier(&mut self) -> Result<(), RequestError> {
         let deadline = self.deadline();
-        self.user().lanes.settle(deadline).await?;
+        self.settle(deadline).await?;
         self.node().key_barrier(Freshness::LINEARIZABLE, deadline).await.map(drop)
     }
 }
 
-/// Returns whether `options` are valid for a command that flushes. Both modes do the same.
+/// Returns `true` if `options` is empty, `SYNC` or `ASYNC`. mökv treats all three alike.
 fn is_flush_mode(options: &[Bytes]) -> bool {
     options.len() <= 1 && options.iter().all(|mode| matches!(&*keyword(mode), "sync" | "async"))
 }

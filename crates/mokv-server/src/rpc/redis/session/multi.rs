@@ -10,18 +10,18 @@ use crate::rpc::redis::attempt::{Attempt, STEP_KEYS_MAX, Seen};
 use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
 use crate::rpc::redis::step::Step;
 
-/// Memory that a queued command or a watched key takes, apart from its bytes.
+/// Fixed memory overhead of each queued command or watched key, in bytes.
 const ENTRY_BYTES: usize = 128;
 
-/// What a connection has prepared for its next `EXEC`.
+/// The queued commands and watched keys of a connection, until its next `EXEC`.
 #[derive(Debug, Default)]
 pub(super) struct Multi {
-    /// The commands since `MULTI`, or `None` before it.
+    /// The commands queued since `MULTI`, or `None` if no transaction is open.
     queued: Option<Vec<Step>>,
     watched: BTreeMap<Bytes, Seen>,
     /// Whether a command was refused after `MULTI`.
     has_error: bool,
-    /// Whether a `WATCH` failed. The client may not have noticed, so `EXEC` must not run unprotected.
+    /// Whether a `WATCH` failed. `EXEC` then aborts, because the client may have ignored the error.
     has_failed_watch: bool,
     bytes: usize,
     memory: Vec<Reservation>,
@@ -55,7 +55,7 @@ impl Multi {
         Ok(OK)
     }
 
-    /// Ends the transaction. Also returns its memory, to be kept until the step has run.
+    /// Closes the transaction and returns it. The caller must hold the memory reservations until it has run.
     pub(super) fn exec(&mut self) -> Answer<(Step, Vec<Reservation>)> {
         let steps = self.queued.take().ok_or_else(|| Failure::error("EXEC without MULTI"))?;
         let Self { watched, has_error, has_failed_watch, memory, .. } = std::mem::take(self);
@@ -71,7 +71,7 @@ impl Multi {
 }
 
 impl Session {
-    /// Adds a command of `bytes` to the open transaction.
+    /// Adds a command to the open transaction. `bytes` is the size of the command.
     pub(super) fn queue(&mut self, step: Step, bytes: usize) -> Answer {
         if !self.multi.has_error {
             self.reserve(bytes)?;

@@ -14,13 +14,13 @@ use crate::store::{ChunkLimit, KeyRange, ReadView};
 /// Maximum size of a list of keys.
 const LIST_BYTES_MAX: usize = 16 << 20;
 
-/// Matching takes up to the length of the pattern times the length of the key.
+/// Maximum length of a pattern. It is limited because long patterns are slow to match.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 
 /// A search for the keys that match a pattern.
 struct Search {
     range: KeyRange,
-    /// The length of the database's prefix, which clients do not see.
+    /// Length of the database's prefix, which is removed from the returned keys.
     prefix_bytes: usize,
     pattern: Bytes,
     /// The number of keys to look at.

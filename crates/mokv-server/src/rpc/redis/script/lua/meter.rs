@@ -4,21 +4,25 @@ use mlua::{Error, Lua, Result};
 use tokio::time::Instant;
 
 use crate::rpc::redis::reply::Failure;
-use crate::rpc::redis::script::Budget;
+use crate::rpc::redis::script::{Budget, Pace};
 
 /// Copying this many bytes costs as much as one Lua instruction.
 const BYTES_PER_STEP: usize = 32;
 
-/// What is left of the budget of the current step. The Lua state holds it as its application data.
+/// Divisor of the budget for [`Meter::shorten`].
+const SHORTENED_BY: u32 = 20;
+
+/// Tracks the remaining budget of a script. It is stored in the Lua state as application data.
 #[derive(Debug)]
 pub(super) struct Meter {
     budget: Budget,
     steps: u64,
     deadline: Instant,
-    /// The memory left for replies, which lives outside of Lua.
+    /// Remaining memory for the script's reply, which Lua's own limit does not count.
     reply_bytes: usize,
-    /// Why the script must stop. It cannot catch this.
+    /// Set when the script must stop. The script cannot catch this error with `pcall`.
     pub(super) stop: Option<Failure>,
+    is_exhausted: bool,
 }
 
 impl Meter {
@@ -29,12 +33,32 @@ impl Meter {
             deadline: Instant::now() + budget.time,
             reply_bytes: budget.bytes,
             stop: None,
+            is_exhausted: false,
+        }
+    }
+
+    /// Reduces the budget for a script that was slow before, so that many calls of it do not delay other commands.
+    pub(super) fn shorten(&mut self) {
+        self.steps = self.steps.min(self.budget.steps / u64::from(SHORTENED_BY));
+        self.deadline = self.deadline.min(Instant::now() + self.budget.time / SHORTENED_BY);
+    }
+
+    /// Classifies the script that has just run. `earlier` is its class before this run.
+    pub(super) fn pace(&self, earlier: Pace) -> Pace {
+        match (self.budget.pace, self.is_exhausted) {
+            (Pace::Quick, true) => earlier.max(Pace::Slow),
+            (_, true) => Pace::Runaway,
+            // A script may loop only for some arguments, so a quick run does not prove that it has stopped doing so.
+            (Pace::Quick, false) if earlier == Pace::Runaway => Pace::Runaway,
+            (Pace::Quick, false) => Pace::Quick,
+            (_, false) if self.budget.steps - self.steps < Budget::QUICK.steps => Pace::Quick,
+            (_, false) => Pace::Slow,
         }
     }
 
     /// Returns the failure of a script that needs more time or memory than it has.
-    pub(super) fn exhausted(&self) -> Failure {
-        if self.budget == Budget::QUICK {
+    fn exhausted(&self) -> Failure {
+        if self.budget.pace == Pace::Quick {
             return Failure::Slow;
         }
         let Budget { steps, time, bytes, .. } = self.budget;
@@ -49,7 +73,7 @@ impl Meter {
 fn update(lua: &Lua, is_within: impl FnOnce(&mut Meter) -> bool) -> Result<()> {
     let mut meter = lua.app_data_mut::<Meter>().ok_or_else(|| Error::runtime("no script is running"))?;
     if meter.stop.is_none() && !is_within(&mut meter) {
-        meter.stop = Some(meter.exhausted());
+        (meter.stop, meter.is_exhausted) = (Some(meter.exhausted()), true);
     }
     if meter.stop.is_some() { Err(Error::runtime("the script was stopped")) } else { Ok(()) }
 }
@@ -90,7 +114,7 @@ pub(super) fn stop(lua: &Lua, failure: Failure) -> Result<()> {
     })
 }
 
-/// Fails, and stops the script, if `is_out_of_memory`. Also fails if the script was stopped before.
+/// Returns an error if the script has been stopped. Stops it first if `is_out_of_memory` is `true`.
 pub(super) fn check(lua: &Lua, is_out_of_memory: bool) -> Result<()> {
     update(lua, |_| !is_out_of_memory)
 }

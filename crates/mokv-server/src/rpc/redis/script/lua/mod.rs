@@ -19,34 +19,33 @@ use rand::rngs::SmallRng;
 
 use self::meter::Meter;
 use super::cache::sha1_hex;
-use super::{Budget, Eval, Script};
+use super::{Budget, Eval, Pace, Script};
 use crate::rpc::redis::arguments::shown;
 use crate::rpc::redis::attempt::Attempt;
-use crate::rpc::redis::commands::{self, COMMANDS, Call, Effect, Kind};
+use crate::rpc::redis::commands::{self, COMMANDS, Call, Effect, Kind, REDIS_VERSION};
 use crate::rpc::redis::decode::ARGUMENT_BYTES;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
 
-/// What `redis.call` costs, apart from its bytes.
+/// Fixed cost of one `redis.call`, in Lua instructions.
 const STEPS_PER_COMMAND: u64 = 100;
 
 /// Maximum length of the error message of a failed script.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// Runs the scripts of one lane, one at a time.
+/// Runs the scripts of one queue, one at a time.
 pub(in crate::rpc::redis) struct Interpreter {
     budget: Budget,
     rng: SmallRng,
-    /// Created for the first script, and again after a script was stopped.
+    /// The Lua state. It is created on first use, and discarded when it holds too much memory.
     sandbox: Option<Sandbox>,
-    /// The meter of the current step. `None` before its first script.
+    /// Tracks the budget that the scripts of one transaction share. `None` until the first of them runs.
     meter: Option<Meter>,
 }
 
 struct Sandbox {
     lua: Lua,
-    environment: Table,
     run: Function,
-    /// Compiled scripts by their hash, and whether they declare that they do not write.
+    /// Compiled scripts by their hash. The flag is `true` for a script that declares itself read-only.
     compiled: BTreeMap<String, (Function, bool)>,
 }
 
@@ -63,14 +62,25 @@ impl Interpreter {
     pub(in crate::rpc::redis) fn run(&mut self, eval: &Eval, attempt: &mut Attempt) -> Answer {
         let unknown = || Failure::Command(Reply::error("NOSCRIPT No matching script. Please use EVAL."));
         let script = eval.script.as_deref().ok_or_else(unknown)?;
+        let pace = script.pace();
+        if pace == Pace::Runaway && self.budget.pace == Pace::Slow {
+            return Err(Failure::Slow);
+        }
         let sandbox = self.sandbox.take().map_or_else(|| Sandbox::new(self.budget), Ok);
         let mut sandbox = sandbox.map_err(|error| Failure::abort(format_args!("cannot start Lua: {error}")))?;
-        sandbox.lua.set_app_data(self.meter.take().unwrap_or_else(|| Meter::new(self.budget)));
-        // A bug that one script runs into must not fail the other commands of its group.
+        let mut meter = self.meter.take().unwrap_or_else(|| Meter::new(self.budget));
+        if pace != Pace::Quick && self.budget.pace == Pace::Quick {
+            meter.shorten();
+        }
+        sandbox.lua.set_app_data(meter);
+        // Catch panics, so that one script cannot fail the other commands in its batch.
         let answer = catch_unwind(AssertUnwindSafe(|| sandbox.eval(script, eval, attempt, self.rng.random())));
         let answer = answer
             .map_err(|_| Failure::abort("nothing was written: the script ran into a bug of mökv, see its log"))?;
         self.meter = sandbox.lua.remove_app_data();
+        if let Some(meter) = &self.meter {
+            script.set_pace(meter.pace(pace));
+        }
         let stop = self.meter.as_mut().and_then(|meter| meter.stop.take());
         if sandbox.has_room(self.budget) {
             self.sandbox = Some(sandbox);
@@ -82,15 +92,15 @@ impl Interpreter {
 impl Sandbox {
     fn new(budget: Budget) -> Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
-        let (environment, run) = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(host(&lua)?)?;
+        let run = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(host(&lua)?)?;
         lua.set_memory_limit(budget.bytes)?;
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(budget.steps_per_check), move |lua, _| {
             meter::charge(lua, budget.steps_per_check.into()).map(|()| VmState::Continue)
         })?;
-        Ok(Self { lua, environment, run, compiled: BTreeMap::new() })
+        Ok(Self { lua, run, compiled: BTreeMap::new() })
     }
 
-    /// Returns whether compiled scripts and leftovers leave the next script half of the memory.
+    /// Returns `true` if at least half of the memory limit is free for the next script.
     fn has_room(&self, budget: Budget) -> bool {
         let is_small = || self.lua.used_memory() < budget.bytes / 2;
         is_small() || (self.lua.gc_collect().is_ok() && is_small())
@@ -99,7 +109,7 @@ impl Sandbox {
     fn eval(&mut self, script: &Script, eval: &Eval, attempt: &mut Attempt, seed: i64) -> Answer {
         let lua = &self.lua;
         if !self.compiled.contains_key(script.sha()) {
-            self.compiled.insert(script.sha().into(), compile(lua, script, self.environment.clone())?);
+            self.compiled.insert(script.sha().into(), compile(lua, script)?);
         }
         let (function, declares_read_only) = &self.compiled[script.sha()];
         let is_read_only = eval.is_read_only || *declares_read_only;
@@ -141,12 +151,13 @@ fn host(lua: &Lua) -> Result<Table> {
     let sha1hex = |lua: &Lua, text: LuaString| {
         meter::charge_copy(lua, text.as_bytes().len()).map(|()| sha1_hex(&text.as_bytes()))
     };
-    let log = |_: &Lua, (_level, text): (i64, LuaString)| {
+    let log = |_: &Lua, text: LuaString| {
         tracing::debug!(text = shown(&text.as_bytes()), "a script called redis.log");
         Ok(())
     };
     let host = lua.create_table_from([
         ("find", lua.create_function(pattern::find)?),
+        ("parse_unsigned", lua.create_function(values::parse_unsigned)?),
         ("check", lua.create_function(check)?),
         ("message", lua.create_function(|_, error: Error| Ok(message(&error)))?),
         ("sha1hex", lua.create_function(sha1hex)?),
@@ -154,6 +165,7 @@ fn host(lua: &Lua) -> Result<Table> {
         ("encode", lua.create_function(json::encode)?),
         ("decode", lua.create_function(json::decode)?),
     ])?;
+    host.raw_set("version", REDIS_VERSION)?;
     host.raw_set("null", Value::NULL).map(|()| host)
 }
 
@@ -184,16 +196,18 @@ fn parse_call(words: &MultiValue, eval: &Eval, is_read_only: bool) -> Answer<Cal
             Err(Failure::error("Write commands are not allowed from read-only scripts."))
         }
         Kind::Data(effect, run) => Ok(Call { name: command.name, effect, run, database: eval.database, words }),
-        Kind::Control(_) => {
+        Kind::Pipelined(_) | Kind::Control(_) => {
             Err(Failure::error(format_args!("This Redis command is not allowed from script: {}", command.name)))
         }
     }
 }
 
-/// Compiles a script. Also returns whether it declares that it does not write.
-fn compile(lua: &Lua, script: &Script, environment: Table) -> Answer<(Function, bool)> {
+/// Compiles a script. Also returns `true` if the script declares itself read-only.
+fn compile(lua: &Lua, script: &Script) -> Answer<(Function, bool)> {
     let (text, is_read_only) = source::prepare(&script.source)?;
-    let chunk = lua.load(text).set_name("@user_script").set_mode(ChunkMode::Text).set_environment(environment);
+    // The script gets its globals as an argument. The empty table makes sure that it has no others.
+    let empty = lua.create_table().map_err(Failure::error)?;
+    let chunk = lua.load(text).set_environment(empty).set_name("@user_script").set_mode(ChunkMode::Text);
     chunk.into_function().map(|function| (function, is_read_only)).map_err(|error| {
         drop(meter::check(lua, is_out_of_memory(&error)));
         Failure::error(format_args!("Error compiling script (new function): {}", message(&error)))
@@ -202,7 +216,7 @@ fn compile(lua: &Lua, script: &Script, environment: Table) -> Answer<(Function, 
 
 pub(in crate::rpc::redis) fn check_syntax(script: &Script) -> Answer<()> {
     let lua = Lua::new_with(StdLib::NONE, LuaOptions::default()).map_err(Failure::error)?;
-    compile(&lua, script, lua.globals()).map(drop)
+    compile(&lua, script).map(drop)
 }
 
 fn cause(error: &Error) -> &Error {

@@ -4,7 +4,7 @@ use mlua::{Error, IntoLua, Lua, LuaString, MultiValue, Result};
 
 use super::meter;
 
-/// Limits the recursion, which grows with the number of repetitions and captures in a pattern.
+/// Maximum recursion depth of the matcher. Each repetition or capture in a pattern adds one level.
 const DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
 
@@ -24,11 +24,11 @@ struct Matcher<'a> {
     lua: &'a Lua,
     text: &'a [u8],
     captures: Vec<Capture>,
-    /// The reads that are not charged yet.
+    /// Number of bytes that were read but not yet charged to the script's budget.
     reads: usize,
 }
 
-/// `string.find`, with a start that counts from 1. Returns the first and last position of the match, and its captures.
+/// Implements `string.find`. Positions count from 1. Returns the first and last position of the match, and its captures.
 pub(super) fn find(
     lua: &Lua,
     (text, pattern, first, is_plain): (LuaString, LuaString, usize, bool),
@@ -76,7 +76,7 @@ impl Matcher<'_> {
         Ok(None)
     }
 
-    /// Returns where a match of `pattern` at `at` ends. If there is none, the captures are as they were.
+    /// Matches `pattern` at position `at`, and returns the end of the match. A failed match adds no captures.
     fn end_of(&mut self, mut pattern: &[u8], mut at: usize, depth: usize) -> Result<Option<usize>> {
         if depth > DEPTH_MAX {
             return Err(Error::runtime("pattern too complex"));
@@ -184,7 +184,7 @@ impl Matcher<'_> {
     }
 }
 
-/// Splits off the class that `pattern` begins with, such as `a`, `%d` or `[^a-z]`.
+/// Splits off the character class at the start of `pattern`, such as `a`, `%d` or `[^a-z]`.
 fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8])> {
     let length = match pattern {
         [] | [b'%'] => return Err(malformed("ends with '%'")),
@@ -228,7 +228,7 @@ fn is_in_set(mut set: &[u8], byte: u8) -> bool {
     }
 }
 
-/// A capital letter names the opposite class. Any other character stands for itself.
+/// Matches `byte` against a class such as `%d`. An uppercase letter negates the class, and other characters are literals.
 fn is_in_named_class(name: u8, byte: u8) -> bool {
     let is_member = match name.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

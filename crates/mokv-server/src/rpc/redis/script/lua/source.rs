@@ -1,18 +1,19 @@
 //! Prepares the source of a script that was written for Redis' Lua 5.1.
 //!
-//! Lua 5.4 would silently give other results in three places, so these are rewritten:
+//! Lua 5.4 would silently give other results in four places, so these are rewritten:
 //!
 //! - Whole numbers are integers, which overflow. So `4` becomes `4.0`.
-//! - `"n" .. 4.0` is `n4.0` instead of `n4`. So `a .. b` becomes `a .. __join .. b`, and `sandbox.lua` gives `__join` a
-//!   metamethod that formats numbers the old way.
+//! - `"n" .. 4.0` is `n4.0` instead of `n4`. So `a .. b` becomes `a .. __operand .. b`. `sandbox.lua` gives `__operand`
+//!   metamethods that compute the old result.
+//! - `a % b` is exact, while Lua 5.1 rounds above 2^53. So it becomes `a % __operand ^ b`.
 //! - `"\x41"` is `A` instead of `x41`. So a backslash that means nothing in Lua 5.1 is removed.
 
 use crate::rpc::redis::reply::{Answer, Failure};
 
-/// Receives what `sandbox.lua` passes to a script. It has no line break, so that errors name the right line.
-const PREFIX: &[u8] = b"local KEYS, ARGV, __join = ...; ";
+/// Code that is put before each script to receive its arguments. It has no line break, to keep line numbers right.
+const PREFIX: &[u8] = b"local _ENV, KEYS, ARGV, __operand = ...; ";
 
-/// Returns the text to compile, and whether the script declares that it does not write.
+/// Rewrites a script for Lua 5.4. Also returns `true` if the script declares itself read-only.
 pub(super) fn prepare(source: &[u8]) -> Answer<(Vec<u8>, bool)> {
     let (mut rest, is_read_only) = read_shebang(source)?;
     let mut text = PREFIX.to_vec();
@@ -26,7 +27,8 @@ pub(super) fn prepare(source: &[u8]) -> Answer<(Vec<u8>, bool)> {
 
 fn rewrite(token: &[u8], text: &mut Vec<u8>) {
     match token {
-        b".." => text.extend(b" .. __join .. "),
+        b".." => text.extend(b" .. __operand .. "),
+        b"%" => text.extend(b" % __operand ^ "),
         [b'0', b'x' | b'X', digits @ ..] if digits.iter().all(u8::is_ascii_hexdigit) => {
             text.extend([token, b"p0"].concat())
         }
@@ -71,7 +73,7 @@ fn read_shebang(source: &[u8]) -> Answer<(&[u8], bool)> {
     Ok((rest, is_read_only))
 }
 
-/// Returns the length of the comment, string, name, number or run of dots that `text` begins with, or else 1.
+/// Returns the length of the first token in `text`. Operators other than `..` and `...` count as single bytes.
 fn token_length(text: &[u8]) -> usize {
     match text {
         [b'-', b'-', comment @ ..] => 2 + long_string_length(comment).unwrap_or_else(|| line_length(comment)),
@@ -116,7 +118,7 @@ mod tests {
     #[test]
     fn only_the_operator_is_rewritten() {
         let source = "a..'..\\'..'..[=[]]..]=] -- it's ..\n--[[\n..]] f(...)..\"..\"";
-        let expected = "a@'..\\'..'@[=[]]..]=] -- it's ..\n--[[\n..]] f(...)@\"..\"".replace('@', " .. __join .. ");
+        let expected = "a@'..\\'..'@[=[]]..]=] -- it's ..\n--[[\n..]] f(...)@\"..\"".replace('@', " .. __operand .. ");
         let (text, _) = prepare(source.as_bytes()).expect("a script");
         assert_eq!(String::from_utf8_lossy(&text[PREFIX.len()..]), expected);
     }

@@ -1,7 +1,9 @@
 //! Converts between Lua values and replies, by the rules of Redis.
 
+use std::num::IntErrorKind;
+
 use bytes::Bytes;
-use mlua::{Error, Lua, Result, Table, Value};
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use super::meter;
 use crate::rpc::redis::reply::Reply;
@@ -19,6 +21,23 @@ pub(super) fn argument(value: &Value) -> Option<Bytes> {
         Value::Number(number) => Some(number.to_string().into()),
         _ => None,
     }
+}
+
+/// Implements `tonumber` with a base. Like Lua 5.1, it follows the rules of C's `strtoul`.
+pub(super) fn parse_unsigned(lua: &Lua, (text, base): (LuaString, u32)) -> Result<Option<f64>> {
+    if !(2..=36).contains(&base) {
+        return Err(Error::runtime("bad argument to 'tonumber' (base out of range)"));
+    }
+    meter::charge_copy(lua, text.as_bytes().len())?;
+    let text = String::from_utf8_lossy(text.as_bytes().trim_ascii()).to_ascii_lowercase();
+    let digits = text.strip_prefix(['-', '+']).unwrap_or(&text);
+    let digits = digits.strip_prefix("0x").filter(|_| base == 16).unwrap_or(digits);
+    Ok(match u64::from_str_radix(digits, base) {
+        _ if !digits.chars().all(|digit| digit.is_digit(base)) => None,
+        Ok(number) if text.starts_with('-') => Some(number.wrapping_neg() as f64),
+        Ok(number) => Some(number as f64),
+        Err(error) => (*error.kind() == IntErrorKind::PosOverflow).then_some(u64::MAX as f64),
+    })
 }
 
 pub(super) fn from_reply(lua: &Lua, reply: &Reply) -> Result<Value> {
@@ -43,7 +62,9 @@ pub(super) fn to_reply(lua: &Lua, value: &Value, depth: usize) -> Result<Reply> 
     Ok(match value {
         Value::Boolean(true) => Reply::Integer(1),
         Value::Integer(number) => Reply::Integer(*number),
-        Value::Number(number) => Reply::Integer(*number as i64),
+        Value::Number(number) if number.abs() < i64::MAX as f64 => Reply::Integer(*number as i64),
+        // Redis on x86 returns this for NaN, and for a number that does not fit.
+        Value::Number(_) => Reply::Integer(i64::MIN),
         Value::String(_) => Reply::Bulk(text(lua, value)?),
         Value::Table(_) if depth >= DEPTH_MAX => return Err(Error::runtime("the reply is nested too deeply")),
         Value::Table(table) => table_to_reply(lua, table, depth + 1)?,
@@ -60,15 +81,16 @@ fn table_to_reply(lua: &Lua, table: &Table, depth: usize) -> Result<Reply> {
     meter::charge(lua, 10)?;
     for name in ["err", "ok", "double", "big_number", "map", "set", "verbatim_string"] {
         return Ok(match (name, &table.raw_get(name)?) {
-            (_, Value::Nil) => continue,
             ("err", value @ Value::String(_)) => Reply::Error(String::from_utf8_lossy(&text(lua, value)?).into_owned()),
             ("ok", value @ Value::String(_)) => Reply::Status(text(lua, value)?),
-            ("err" | "ok", _) => continue,
-            _ => {
+            ("double", Value::Integer(_) | Value::Number(_))
+            | ("big_number", Value::String(_))
+            | ("map" | "set" | "verbatim_string", Value::Table(_)) => {
                 return Err(Error::runtime(format!(
                     "the script returned the RESP3 type '{name}': return a string, number or array instead"
                 )));
             }
+            _ => continue,
         });
     }
     table.sequence_values().map(|element| to_reply(lua, &element?, depth)).collect::<Result<_>>().map(Reply::Array)

@@ -1,8 +1,8 @@
-//! The steps that a connection has handed to a lane.
+//! Jobs: the commands that a connection has submitted to a commit queue.
 
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::oneshot;
@@ -14,16 +14,16 @@ use crate::types::error::RequestError;
 /// Marks a job whose connection no longer waits.
 const ABANDONED: usize = usize::MAX;
 
-/// What a connection and a lane share.
+/// The state of a job, which is shared between the connection and the queue.
 ///
-/// The connection may give up at any time. It then learns from `sent` which steps may still take effect, and the lane
-/// never sends the others.
+/// The connection may time out at any moment. It then reads `sent` to learn which commands may still take effect. The
+/// queue never sends the remaining commands.
 #[derive(Debug)]
 pub(super) struct Ticket {
     steps: Arc<Vec<Step>>,
     /// Which of `steps` to run.
     range: Range<usize>,
-    /// The number of steps that are on their way to the leader, or [`ABANDONED`].
+    /// Number of steps that have been sent to the leader, or [`ABANDONED`].
     sent: AtomicUsize,
     pub(super) address: Option<SocketAddr>,
 }
@@ -56,8 +56,10 @@ impl Ticket {
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub(super) replies: Vec<Reply>,
-    /// Whether the next step is a script that is too slow for this lane.
+    /// Whether the next step is a script that is too slow for this queue.
     pub(super) is_next_slow: bool,
+    /// Whether a write with an unknown outcome may still take effect.
+    pub(super) is_in_doubt: bool,
 }
 
 #[derive(Debug)]
@@ -66,21 +68,16 @@ pub(super) struct Job {
     pub(super) done: oneshot::Sender<Done>,
 }
 
-/// What a lane tells all of its connections.
+/// The latest error that keeps a queue from committing. Commands that time out report it.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
-    /// Whether a client was told `OUTCOME_UNKNOWN` about a write that may still take effect.
-    pub(super) is_in_doubt: AtomicBool,
-    /// Why the lane makes no progress.
-    obstacle: Mutex<Option<RequestError>>,
-}
+pub(super) struct Obstacle(Mutex<Option<RequestError>>);
 
-impl Shared {
-    pub(super) fn set_obstacle(&self, error: Option<RequestError>) {
-        *self.obstacle.lock().unwrap_or_else(PoisonError::into_inner) = error;
+impl Obstacle {
+    pub(super) fn set(&self, error: Option<RequestError>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
-    pub(super) fn obstacle(&self) -> Option<RequestError> {
-        self.obstacle.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn get(&self) -> Option<RequestError> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

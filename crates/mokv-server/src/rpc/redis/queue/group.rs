@@ -1,4 +1,4 @@
-//! Runs the steps of several jobs over one view.
+//! Runs the commands of several jobs over one snapshot of the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,18 +12,19 @@ use crate::rpc::redis::reply::Failure;
 use crate::rpc::redis::script::Interpreter;
 use crate::rpc::redis::step::Step;
 
-/// A group takes no further steps after this time, or once its replies have this size.
+/// Limits on a group's running time and on the size of its replies. Further commands wait for the next group.
 const RUNNING_TIME_MAX: Duration = Duration::from_millis(5);
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// The result of running steps. The replies are valid only if the transaction succeeds.
 #[derive(Debug, Default)]
 pub(super) struct Group {
-    /// One entry for each of the first jobs.
+    /// The replies for each job that ran, in the order of the queue.
     pub(super) done: Vec<Done>,
     pub(super) txn: Txn,
-    /// Whether a step was refused, perhaps because the view or the access rules were out of date.
+    /// Whether a command was refused. The cause may be stale data or stale access rules on this node.
     pub(super) has_refusal: bool,
+    pub(super) running_time: Duration,
 }
 
 impl Group {
@@ -71,7 +72,7 @@ impl Group {
             }
             group.done.push(done);
         }
-        Self { txn: attempt.into_txn(), ..group }
+        Self { txn: attempt.into_txn(), running_time: began.elapsed(), ..group }
     }
 
     pub(super) fn steps(&self) -> usize {

@@ -1,8 +1,7 @@
-//! The task of a lane. It runs the waiting jobs as a group, commits the group, and hands out the replies.
+//! The task that serves a commit queue. It runs the waiting jobs as a group, commits them, and sends the replies.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -11,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
 use super::group::Group;
-use super::job::{Done, Job, Shared, Ticket};
+use super::job::{Done, Job, Obstacle, Ticket};
 use crate::node::{Consistency, Freshness, Node};
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::rpc::redis::attempt::Attempt;
@@ -22,37 +21,48 @@ use crate::store::access::Asker;
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection, RequestId};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
+use crate::types::units::millis;
 
 /// Maximum number of steps in a group.
 const STEPS_MAX: usize = 4096;
 
-/// A request to the leader is repeated after this time. A leader that hangs never answers, even once it is replaced.
+/// Timeout for one request to the leader. The request is then retried, because the leader may have been replaced.
 const TRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pause after an error that may pass.
+/// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Maximum time that a group waits for more jobs, in total and since the latest one arrived.
+const GATHER_TIME_MAX: Duration = Duration::from_millis(1);
+const GATHER_GAP_MAX: Duration = Duration::from_micros(100);
+
+/// Maximum number of polls without a new job. It ends the wait in the simulator, whose clock stands still meanwhile.
+const GATHER_POLLS_MAX: usize = 200;
 
 pub(super) struct Worker {
     node: Node,
     asker: Asker,
-    shared: Arc<Shared>,
+    obstacle: Arc<Obstacle>,
     metrics: Arc<RedisMetrics>,
-    /// Set in a lane for slow scripts. Only one of them runs on a node at a time.
+    budget: Budget,
+    /// The semaphore that slow scripts of all users share. `None` in the queue for quick commands.
     slow_turns: Option<Arc<Semaphore>>,
     jobs: VecDeque<Job>,
+    /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.
+    answered: usize,
     interpreter: Option<Interpreter>,
-    /// The session that makes a repeated commit take effect once.
+    /// The ID of the client session, which lets the store deduplicate retried commits.
     session: Option<u64>,
     sequence: u64,
-    /// The revision of the latest commit. A view before it would certainly conflict.
+    /// The revision of the latest commit. The next group must read from this revision or a later one.
     revision: u64,
-    /// Halved when a group is refused, until the step that causes the refusal is alone.
+    /// Current limit on the size of a group. It is halved when a group is rejected, to find the command at fault.
     steps_max: usize,
-    /// Whether the next group waits until the node has a leader and has caught up.
+    /// Whether the next group must wait until this node has caught up with the leader.
     needs_barrier: bool,
-    /// Whether the leader keeps keys free for the next commit, because the latest one had a conflict.
+    /// Whether the latest commit had a conflict. The leader then reserves its keys for the retry.
     has_claim: bool,
-    /// Whether the latest commit has an unknown outcome. It cannot take effect after the next one.
+    /// Whether the latest commit has an unknown outcome. Any later commit prevents it from taking effect afterwards.
     is_unresolved: bool,
 }
 
@@ -60,17 +70,20 @@ impl Worker {
     pub(super) fn new(
         node: Node,
         asker: Asker,
-        shared: Arc<Shared>,
+        obstacle: Arc<Obstacle>,
         metrics: Arc<RedisMetrics>,
+        budget: Budget,
         slow_turns: Option<Arc<Semaphore>>,
     ) -> Self {
         Self {
             node,
             asker,
-            shared,
+            obstacle,
             metrics,
+            budget,
             slow_turns,
             jobs: VecDeque::new(),
+            answered: 0,
             interpreter: None,
             session: None,
             sequence: 0,
@@ -85,27 +98,53 @@ impl Worker {
     pub(super) async fn run(mut self, mut submitted: mpsc::UnboundedReceiver<Job>) {
         loop {
             self.jobs.retain(|job| !job.ticket.is_abandoned());
+            let expected = self.jobs.len() + std::mem::take(&mut self.answered);
             if self.jobs.is_empty() {
                 let Some(job) = submitted.recv().await else { return };
                 self.jobs.push_back(job);
             }
-            self.jobs.extend(std::iter::from_fn(|| submitted.try_recv().ok()));
+            self.gather(&mut submitted, expected).await;
             match self.serve_group().await {
-                Ok(()) => self.shared.set_obstacle(self.has_claim.then(|| RequestError::Unavailable {
+                Ok(()) => self.obstacle.set(self.has_claim.then(|| RequestError::Unavailable {
                     reason: "other clients kept changing the keys that the command reads".into(),
                 })),
                 Err(error) => {
                     self.needs_barrier = true;
-                    self.shared.set_obstacle(Some(error));
+                    self.obstacle.set(Some(error));
                     sleep(RETRY_PAUSE).await;
                 }
             }
         }
     }
 
+    /// Takes the submitted jobs. While more keep arriving, waits until there are `expected` of them.
+    ///
+    /// Without this wait, busy connections split into two groups that alternate, which doubles the number of commits.
+    async fn gather(&mut self, submitted: &mut mpsc::UnboundedReceiver<Job>, expected: usize) {
+        let began = Instant::now();
+        let (mut latest, mut idle_polls) = (began, 0);
+        loop {
+            let known = self.jobs.len();
+            self.jobs.extend(std::iter::from_fn(|| submitted.try_recv().ok()));
+            let now = Instant::now();
+            (latest, idle_polls) = if self.jobs.len() > known { (now, 0) } else { (latest, idle_polls + 1) };
+            // It takes two polls for a command to get from its socket into this queue.
+            let has_dried_up = (idle_polls > 2 && now - latest >= GATHER_GAP_MAX) || idle_polls >= GATHER_POLLS_MAX;
+            if self.jobs.len() >= expected || has_dried_up || now - began >= GATHER_TIME_MAX {
+                return;
+            }
+            // Yield instead of sleeping, because the shortest sleep takes a millisecond.
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Tries to serve the first jobs. Returns an error if the cluster cannot be reached.
     async fn serve_group(&mut self) -> Result<(), RequestError> {
-        // A group that commits needs no barrier, because the commit fails if the view was out of date.
+        if self.has_claim && self.slow_turns.is_some() {
+            // Wait for writes that were already in flight, because a slow script has no time for a second conflict.
+            sleep(RETRY_PAUSE).await;
+        }
+        // Skip the read barrier if possible. It is not needed for a commit, which fails if its reads were stale.
         let mut is_fresh = self.needs_barrier || self.slow_turns.is_some();
         let mut group = self.run_group(is_fresh).await?;
         if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.must_commit(&group))) {
@@ -118,7 +157,7 @@ impl Worker {
             return Ok(());
         }
         let (steps, writes) = (group.steps(), !group.txn.then.is_empty());
-        match self.commit(group.txn, &group.done).await {
+        match self.commit(group.txn, &group.done, group.running_time).await {
             Ok(Some(outcome)) => {
                 (self.revision, self.has_claim, self.is_unresolved) = (outcome.revision, !outcome.succeeded, false);
                 self.metrics.count_commit(outcome.succeeded);
@@ -156,7 +195,7 @@ impl Worker {
         !group.txn.then.is_empty() || self.has_claim || self.is_unresolved
     }
 
-    /// Runs the first jobs over a new view. If `is_fresh`, the view has every write that was acknowledged before.
+    /// Runs the first jobs over a new snapshot. If `is_fresh` is `true`, first waits for all acknowledged writes.
     async fn run_group(&mut self, is_fresh: bool) -> Result<Group, RequestError> {
         let deadline = Instant::now() + TRY_TIMEOUT;
         if is_fresh {
@@ -173,9 +212,8 @@ impl Worker {
         self.jobs.retain(|job| !job.ticket.is_abandoned());
         let tickets: Vec<Arc<Ticket>> = self.jobs.iter().take(self.steps_max).map(|job| job.ticket.clone()).collect();
         let has_script = tickets.iter().any(|ticket| ticket.steps().iter().any(Step::has_script));
-        let budget = if self.slow_turns.is_some() { Budget::SLOW } else { Budget::QUICK };
         let mut interpreter =
-            self.interpreter.take().unwrap_or_else(|| Interpreter::new(budget, self.node.tasks().rng()));
+            self.interpreter.take().unwrap_or_else(|| Interpreter::new(self.budget, self.node.tasks().rng()));
         let (attempt, steps_max, is_kept) =
             (Attempt::new(&self.node, &self.asker), self.steps_max, self.slow_turns.is_none());
         let run = move || (Group::run(attempt, &tickets, steps_max, &mut interpreter), is_kept.then_some(interpreter));
@@ -186,7 +224,12 @@ impl Worker {
     }
 
     /// Commits a group. Returns `None` if one of its connections has given up, so that the group must run again.
-    async fn commit(&mut self, txn: Txn, done: &[Done]) -> Result<Option<TxnOutcome>, RequestError> {
+    async fn commit(
+        &mut self,
+        txn: Txn,
+        done: &[Done],
+        running_time: Duration,
+    ) -> Result<Option<TxnOutcome>, RequestError> {
         let client_id = self.session().await?;
         let tickets = || self.jobs.iter().take(done.len()).map(|job| &job.ticket);
         if !tickets().zip(done).all(|(ticket, done)| ticket.send(done.replies.len())) {
@@ -196,7 +239,8 @@ impl Worker {
         let id = RequestId { client_id, sequence: self.sequence, first_unanswered: self.sequence };
         let addresses =
             tickets().filter(|_| self.node.options().audits_writes).filter_map(|ticket| ticket.address).join(" ");
-        let command = Command { address: addresses, ..command::with_id(Some(id), Op::Txn(txn)) };
+        let running_ms = if self.slow_turns.is_some() { millis(running_time) } else { 0 };
+        let command = Command { address: addresses, running_ms, ..command::with_id(Some(id), Op::Txn(txn)) };
         let mut unknown = None;
         loop {
             match self.node.write(&self.asker, command.clone(), Instant::now() + TRY_TIMEOUT).await {
@@ -254,10 +298,10 @@ impl Worker {
     }
 
     fn answer(&mut self, done: Vec<Done>) {
-        self.shared.is_in_doubt.store(self.is_unresolved, Ordering::SeqCst);
+        self.answered = done.len();
         for (job, done) in self.jobs.drain(..done.len()).zip(done) {
             // The connection may have given up.
-            drop(job.done.send(done));
+            drop(job.done.send(Done { is_in_doubt: self.is_unresolved, ..done }));
         }
     }
 }
