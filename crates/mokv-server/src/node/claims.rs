@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::store::access::Needs;
 use crate::store::command::{Command, Op, Outcome, OutcomeResult};
 
-/// Lifetime of a claim, in case its node never retries.
+/// A claim expires after this time, so that it does not block writes if the transaction is never retried.
 const CLAIM_TIME: Duration = Duration::from_millis(250);
 
 /// Maximum lifetime of a slow script's claim, and maximum time that one request waits for claims.

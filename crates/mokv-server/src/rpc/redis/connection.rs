@@ -33,13 +33,13 @@ pub(super) struct Connection {
     metrics: Arc<RedisMetrics>,
     /// The commands that wait to run.
     steps: Vec<Step>,
-    /// The number of bytes that were decoded since commands last ran.
+    /// Total size of the commands in `steps`, in bytes.
     steps_bytes: usize,
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
     /// Memory reservations for large requests, held until they have run.
     requests: Vec<Reservation>,
-    /// The number of bytes that `requests` were reserved for.
+    /// Total size of the reservations in `requests`, in bytes.
     reserved_bytes: usize,
 }
 

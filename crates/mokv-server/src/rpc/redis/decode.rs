@@ -9,7 +9,7 @@ use super::numbers::parse_integer;
 /// Maximum length of a line. Redis has the same limit.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// A longer string is a protocol error, as in Redis.
+/// Maximum length of a string. As in Redis, a longer string is a protocol error.
 const STRING_BYTES_MAX: usize = 512 << 20;
 
 /// Fixed memory overhead of each argument, in bytes.

@@ -8,7 +8,7 @@ use crate::rpc::redis::arguments::{integer, keyword, shown};
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
 use crate::types::units::millis;
 
-/// How a command or an option gives a time.
+/// The unit of an expiry time: seconds or milliseconds, and relative or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Unit {
     millis: i64,

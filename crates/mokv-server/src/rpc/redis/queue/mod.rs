@@ -66,7 +66,7 @@ impl Queues {
         ])
     }
 
-    /// Runs steps from index `first` on, and returns the replies of at least one of them.
+    /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     ///
     /// If a write has an unknown outcome, also returns its queue. The connection must then call [`Queue::settle`] before
     /// its next command.

@@ -45,7 +45,7 @@ pub(super) struct Worker {
     obstacle: Arc<Obstacle>,
     metrics: Arc<RedisMetrics>,
     budget: Budget,
-    /// The semaphore that slow scripts of all users share. `None` in the queue for quick commands.
+    /// Lets only one slow script run on the node at a time. It is `None` if this worker serves quick commands.
     slow_turns: Option<Arc<Semaphore>>,
     jobs: VecDeque<Job>,
     /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.

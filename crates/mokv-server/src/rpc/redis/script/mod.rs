@@ -49,8 +49,8 @@ pub(super) struct Budget {
     steps: u64,
     time: Duration,
     bytes: usize,
-    /// Number of instructions between two checks of the time. It is small, because comparing two long strings is a single
-    /// instruction.
+    /// Number of instructions between two checks of the deadline. It is small, because a single instruction can take long,
+    /// for example to compare two large strings.
     steps_per_check: u32,
 }
 

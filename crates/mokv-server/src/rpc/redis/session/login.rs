@@ -26,7 +26,7 @@ impl Session {
         };
         let mut admitted = check(self);
         if admitted.is_err() && self.asker.user().is_some() {
-            // This node's copy of the access rules may be out of date.
+            // Check again with the latest access rules, because this node's copy may be out of date.
             admitted = Box::pin(self.node().newest_access(self.deadline())).await.and_then(|_| check(self));
         }
         self.refusal = admitted.err().map(|error| Box::new(error.into()));

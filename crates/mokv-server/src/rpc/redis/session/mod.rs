@@ -231,7 +231,7 @@ impl Session {
         }
     }
 
-    /// Runs steps from index `first` on, and returns the replies of at least one of them.
+    /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
         let (rest, deadline, address) = (&steps[first..], self.deadline(), self.connection.address());
         let ready = match rest.iter().map(Step::effect).max() {

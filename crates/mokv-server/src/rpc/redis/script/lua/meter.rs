@@ -18,7 +18,7 @@ pub(super) struct Meter {
     budget: Budget,
     steps: u64,
     deadline: Instant,
-    /// Remaining memory for the script's reply, which Lua's own limit does not count.
+    /// Number of bytes still allowed for the reply. The reply is built outside of Lua, so it needs a separate limit.
     reply_bytes: usize,
     /// Set when the script must stop. The script cannot catch this error with `pcall`.
     pub(super) stop: Option<Failure>,
@@ -48,7 +48,7 @@ impl Meter {
         match (self.budget.pace, self.is_exhausted) {
             (Pace::Quick, true) => earlier.max(Pace::Slow),
             (_, true) => Pace::Runaway,
-            // A script may loop only for some arguments, so a quick run does not prove that it has stopped doing so.
+            // Keep the class, because the script may still loop forever with other arguments.
             (Pace::Quick, false) if earlier == Pace::Runaway => Pace::Runaway,
             (Pace::Quick, false) => Pace::Quick,
             (_, false) if self.budget.steps - self.steps < Budget::QUICK.steps => Pace::Quick,

@@ -134,7 +134,10 @@ impl Sandbox {
             }
         };
         let text: String = text.chars().take(MESSAGE_CHARS_MAX).collect();
-        let has_code = text.split_once(' ').is_some_and(|(code, _)| code.bytes().all(|byte| byte.is_ascii_uppercase()));
+        let has_code = text
+            .split(' ')
+            .next()
+            .is_some_and(|code| !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()));
         Ok(Reply::Error(format!("{}{text} script: {}", if has_code { "" } else { "ERR " }, script.sha())))
     }
 }

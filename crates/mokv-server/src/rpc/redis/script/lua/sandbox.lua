@@ -27,7 +27,7 @@ end
 
 -- Numbers
 
-local SPECIAL_NUMBERS = { nan = math.abs(0 / 0) }
+local SPECIAL_NUMBERS = { nan = math.abs(0 / 0), ["-nan"] = -math.abs(0 / 0) }
 for _, name in ipairs({ "inf", "infinity" }) do
   SPECIAL_NUMBERS[name], SPECIAL_NUMBERS["+" .. name], SPECIAL_NUMBERS["-" .. name] = math.huge, math.huge, -math.huge
 end
@@ -173,7 +173,7 @@ function safe_math.fmod(a, b) return math.fmod(float(a), float(b)) end
 safe_math.atan2, safe_math.mod = math.atan, safe_math.fmod
 function safe_math.pow(base, exponent) return base ^ exponent end
 function safe_math.log10(number) return math.log(number, 10) end
-function safe_math.ldexp(number, exponent) return number * 2.0 ^ exponent end
+function safe_math.ldexp(number, exponent) return number * 2.0 ^ truncate(exponent) end
 
 -- This is the generator of Redis, `lrand48`, so that a script that sets a seed gets the same numbers.
 local random_state
@@ -386,7 +386,9 @@ local function sorted_pairs(subject)
   end
   if not is_array then table.sort(keys, is_key_less) end
   local index = 0
-  return function()
+  return function(other, last_key)
+    -- Scripts may use this function on another table, because in Lua 5.1 it is `next`.
+    if other and not rawequal(other, subject) then return next(other, last_key) end
     while index < count do
       index = index + 1
       local key = keys[index]
@@ -434,7 +436,9 @@ function redis.call(...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
-function redis.status_reply(message) return { ok = message } end
+function redis.status_reply(message)
+  return type(message) == "string" and { ok = message } or { err = "ERR wrong number or type of arguments" }
+end
 function redis.error_reply(message)
   if string.sub(message, 1, 1) == "-" then message = string.sub(message, 2) end
   return { err = string.find(message, " ", 1, true) and message or "ERR " .. message }

@@ -18,7 +18,8 @@ pub(super) fn argument(value: &Value) -> Option<Bytes> {
         Value::Integer(number) => Some(number.to_string().into()),
         // Like Redis, write a huge number with an exponent.
         Value::Number(number) if number.abs() >= 1e17 => Some(format!("{number:e}").replace('e', "e+").into()),
-        Value::Number(number) => Some(number.to_string().into()),
+        // Adding zero turns -0 into 0, which `INCRBY` accepts.
+        Value::Number(number) => Some((number + 0.0).to_string().into()),
         _ => None,
     }
 }
