@@ -59,7 +59,7 @@ pub fn check_counters(history: &History) -> Result<usize, CounterViolation> {
 }
 
 fn check_counter(key: &str, calls: &[&Call<'_>]) -> Result<usize, CounterViolation> {
-    // At equal times, calls begin before others end, because their order is unknown.
+    // If one call starts at the moment when another ends, sort the start first, so that they count as concurrent.
     let ends = calls.iter().filter_map(|call| Some((call.returned?, true, *call)));
     let mut events: Vec<_> = calls.iter().map(|call| (call.at, false, *call)).chain(ends).collect();
     events.sort_by_key(|(at, is_end, _)| (*at, *is_end));

@@ -45,7 +45,8 @@ struct CheckArgs {
     #[arg(long, value_name = "N", default_value_t = Limits::default().steps_max)]
     steps_max: u64,
 
-    /// Ignore revisions, and check only values and counters. For clients of Redis' protocol, which learn no revisions
+    /// Check only values and counters, and ignore revisions. Use this for Redis clients, whose replies have no
+    /// revisions
     #[arg(long)]
     without_revisions: bool,
 }

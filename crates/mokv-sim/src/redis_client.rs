@@ -1,4 +1,4 @@
-//! Simulated clients of Redis' protocol. They write, read and count, in all the ways that programs do.
+//! Simulated Redis clients. They read, write and increment keys with plain commands, transactions and scripts.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::recorder::Recorder;
 use crate::seed;
 
-/// A node answers sooner than this unless it is paused.
+/// Timeout for a reply. Only a paused node takes this long.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to one node.
@@ -97,7 +97,8 @@ impl Client {
         self.recorder.answer(call, outcome);
     }
 
-    /// Returns an operation and its commands. They are `None` for an increment with `WATCH`.
+    /// Returns a random operation and its Redis commands. The commands are `None` for an increment with `WATCH`, because
+    /// they depend on the value that is read.
     fn any_call(&mut self) -> (Op, Option<String>) {
         let key = format!("key-{}", self.rng.random_range(0..self.cluster.plan().load.keys));
         let get = |key: &str| (Op::Get { key: key.into(), read: Read::linearizable() }, Some(format!("GET {key}")));

@@ -15,8 +15,8 @@ pub enum Audience {
     Clients,
     /// Only nodes. No certificate identifies a user.
     Nodes {
-        /// A certificate counts as a node's if it names one of these hosts. With an empty list, it must have the name
-        /// that all nodes share.
+        /// The host names that identify a certificate as a node certificate. If the list is empty, a node certificate
+        /// must have the shared node name instead.
         hosts: Vec<String>,
     },
 }

@@ -46,7 +46,7 @@ struct Claim {
 impl Claim {
     /// Returns the claim that `command` would get. Returns `None` if it is not a transaction from the Redis port.
     fn of(command: &Command, from: Instant) -> Option<Self> {
-        // Only the Redis port sends planned transactions with a request ID.
+        // Transactions from the Redis port are the only ones that have both the `planned` flag and a request ID.
         let (Some(Op::Txn(txn @ Txn { planned: true, .. })), Some(id)) = (&command.op, command.id) else { return None };
         let time = CLAIM_TIME_MAX.min(CLAIM_TIME + 2 * Duration::from_millis(command.running_ms));
         Some(Self {

@@ -102,7 +102,7 @@ pub(in crate::rpc) fn translated(refusal: &Status) -> Status {
         // Keep lock and election errors unchanged, because they have their own format.
         Code::Unknown => refusal.clone(),
         Code::DeadlineExceeded if refusal.message() == CALLER_GAVE_UP => refusal.clone(),
-        // etcd has no error for a refused certificate or missing TLS, so keep our message, which names the cause.
+        // Keep mökv's own message for a rejected certificate or missing TLS, because etcd has no equivalent error.
         Code::Unauthenticated
             if [CERTIFICATE_REQUIRED, PLAIN_REFUSED, "your certificate"]
                 .iter()

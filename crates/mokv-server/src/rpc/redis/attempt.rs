@@ -37,7 +37,7 @@ pub(super) struct Value {
     lease_id: u64,
     /// `true` if the value is unchanged, so that the transaction does not need to send it.
     has_stored_bytes: bool,
-    /// `true` if the TTL is unchanged, so that the transaction must not restart it.
+    /// `true` if the TTL is unchanged. The transaction then keeps the key's current expiry time.
     has_stored_ttl: bool,
 }
 

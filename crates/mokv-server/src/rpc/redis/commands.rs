@@ -179,7 +179,7 @@ impl Command {
     }
 }
 
-/// A call of a command on keys. The number of its arguments has been checked.
+/// A data command, such as `GET` or `SET`, with its arguments. The argument count has been checked.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) name: &'static str,

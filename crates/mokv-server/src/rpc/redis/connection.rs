@@ -103,7 +103,8 @@ impl Connection {
     async fn read_more(&mut self) -> io::Result<bool> {
         let bytes = self.steps_bytes.max(self.decoder.held_bytes());
         if bytes > self.reserved_bytes.max(SMALL_BYTES_MAX) {
-            // Connections with partial requests could deadlock on memory. This marks ours as one that may be closed.
+            // Let the node close this connection while it waits for memory. Otherwise, connections with half-read
+            // requests could hold all of the memory and block each other forever.
             let _receiving = self.payer.receiving();
             let more = bytes - self.reserved_bytes + 2 * SMALL_BYTES_MAX;
             self.requests.push(self.payer.reserve(Part::Requests, more).await);

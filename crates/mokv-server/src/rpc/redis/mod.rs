@@ -128,7 +128,7 @@ impl Redis {
             let mut serving = pin!(connection.serve(stopping));
             tokio::select! {
                 biased;
-                // An error means that the client has gone.
+                // Ignore I/O errors, which only mean that the client has disconnected.
                 _ = poll_fn(|cx| payer.poll_in_turn(cx, &mut Duration::default(), |cx| serving.as_mut().poll(cx))) => {}
                 () = payer.evicted() => {}
                 Ok(()) = displaced => {}

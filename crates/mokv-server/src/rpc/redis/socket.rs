@@ -73,7 +73,7 @@ impl Socket {
     }
 
     fn has_room_ahead(&mut self) -> bool {
-        // The buffer may be twice as large as its content.
+        // Reserve twice the size of each step, because the buffer doubles its capacity when it grows.
         const STEP_BYTES: usize = 4 * READ_BYTES;
         if self.input.len() >= self.read_ahead.len() * STEP_BYTES && self.input.len() < READ_AHEAD_BYTES_MAX {
             self.read_ahead.extend(self.payer.try_borrow(2 * STEP_BYTES));

@@ -27,7 +27,8 @@ pub struct TlsConfig {
 pub struct PeerTlsConfig {
     /// Paths of the certificate and key files.
     pub files: Files,
-    /// A certificate counts as a node's if it names one of these hosts. With an empty list, it must name `tls-node-name`.
+    /// The host names that identify a certificate as a node certificate. If the list is empty, `tls-node-name` is used
+    /// instead.
     pub hosts: Vec<String>,
     /// Options for verifying the certificates of other nodes.
     pub options: ServerTlsOptions,

@@ -65,8 +65,8 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "PORT", default_value = "4000", value_parser = clap::value_parser!(u16).range(1..))]
     metrics_port: u16,
 
-    /// Port of the first node for Redis clients. The port increases by 10 for each additional node [default: 6379. If
-    /// that is taken or --rpc-port is changed, the gRPC port plus 2]
+    /// Redis port of the first node. The port increases by 10 for each additional node. The default is 6379. If
+    /// that port is taken or --rpc-port is changed, the default is the gRPC port plus 2
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     redis_port: Option<u16>,
 

@@ -83,15 +83,15 @@ pub(super) fn plan(nodes: u16, rpc_port: u16, metrics_port: u16, dir: &Path) -> 
     Ok(plan)
 }
 
-/// Gives the nodes ports for Redis clients, beginning at `first`.
-///
-/// By default, a cluster on the default gRPC port gets Redis' usual port if that is free. Otherwise, each node gets the
-/// port after its gossip port. If those are taken too, the cluster starts without them.
+/// Assigns a Redis port to each node, starting at `first`. If `first` is `None`, uses the first choice that is possible:
+/// 1. Port 6379, if the cluster has the default gRPC port.
+/// 2. Each node's gRPC port plus 2.
+/// 3. No Redis ports.
 pub(super) fn add_redis_ports(plan: &mut [NodePlan], first: Option<u16>) -> Result<(), Failure> {
     let taken: Vec<u16> = plan.iter().flat_map(|node| [node.rpc_port, node.gossip_port, node.metrics_port]).collect();
     let is_free = |port: &u16| {
         let address = (Ipv4Addr::LOCALHOST, *port);
-        // On macOS, binding succeeds even if a Redis listens on all addresses. The node would then steal that server's clients.
+        // Also try to connect, because on macOS `bind` succeeds even if another server listens on all addresses.
         !taken.contains(port) && TcpListener::bind(address).is_ok() && TcpStream::connect(address).is_err()
     };
     let free_from = |first: u16| -> Option<Vec<u16>> {

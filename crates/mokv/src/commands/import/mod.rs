@@ -108,8 +108,8 @@ pub(crate) struct ImportArgs {
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     overwrite: bool,
 
-    /// Put this prefix before each key of the file. A slash is added if it ends in a letter or digit. With --from-etcd
-    /// or --from-redis, copy only keys with this prefix
+    /// Add this prefix to each key read from a file. If the prefix ends in a letter or digit, a slash is appended.
+    /// With --from-etcd or --from-redis, copy only the keys that have this prefix
     #[arg(long)]
     prefix: Option<String>,
 

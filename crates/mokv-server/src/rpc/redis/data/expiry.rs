@@ -37,7 +37,7 @@ impl Unit {
         }
     }
 
-    /// Parses a positive time, and returns the milliseconds until then. They are zero if the time has passed.
+    /// Parses an expiry time, which must be positive. Returns the TTL in milliseconds, or 0 if the time is in the past.
     pub(super) fn parse(self, context: &Context<'_>, time: &[u8]) -> Answer<u64> {
         match integer(time)? {
             ..=0 => Err(invalid_time(context)),

@@ -32,7 +32,7 @@ use crate::types::error::RequestError;
 /// count twice.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_millis(1800);
 
-/// Limits a node to one running script from each of the two slow queues, across all users.
+/// Semaphores that all users of a node share. They let one slow script and one runaway script run at a time.
 #[derive(Debug)]
 pub(super) struct Turns {
     slow: Arc<Semaphore>,
@@ -92,7 +92,7 @@ impl Queues {
 
 #[derive(Debug, Clone)]
 pub(super) struct Queue {
-    /// The channel is unbounded, because each connection waits for at most one job.
+    /// The channel needs no size limit, because each connection submits only one job at a time.
     jobs: mpsc::UnboundedSender<Job>,
     obstacle: Arc<Obstacle>,
 }
@@ -127,11 +127,12 @@ impl Queue {
         answer.try_recv().map_err(|_| sent)
     }
 
-    /// Returns the error replies for `steps`, of which the first `sent` may still take effect.
+    /// Returns the error replies for a job that timed out. `sent` is the number of its steps sent to the leader.
     fn timed_out(&self, steps: &[Step], sent: usize) -> Done {
         let reason = format!("the cluster did not confirm it within {REPLY_TIMEOUT:?}");
         let (unknown, unsent) = (RequestError::OutcomeUnknown { reason }.into(), self.obstacle().into());
-        // Reads that were sent with a write get its error too, because `LOADING` makes clients repeat the whole pipeline.
+        // If a write was sent, report an unknown outcome for the reads in its pipeline too. With `LOADING`, the client
+        // would retry the whole pipeline, including the write.
         let has_write = steps[..sent].iter().any(|step| step.effect() == Effect::Writes);
         let error = |index| if index < sent && has_write { &unknown } else { &unsent };
         let replies = steps.iter().enumerate().map(|(index, step)| step.failed(error(index)));

@@ -32,11 +32,14 @@ const TRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum time that a group waits for more jobs, in total and since the latest one arrived.
+/// Maximum time that a group waits for more jobs.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(1);
+
+/// A group stops waiting if no new job has arrived for this long.
 const GATHER_GAP_MAX: Duration = Duration::from_micros(100);
 
-/// Maximum number of polls without a new job. It ends the wait in the simulator, whose clock stands still meanwhile.
+/// Maximum number of polls without a new job. The simulator needs this limit, because its clock does not advance while
+/// a task is polling.
 const GATHER_POLLS_MAX: usize = 200;
 
 pub(super) struct Worker {
@@ -62,7 +65,8 @@ pub(super) struct Worker {
     needs_barrier: bool,
     /// Whether the latest commit had a conflict. The leader then reserves its keys for the retry.
     has_claim: bool,
-    /// Whether the latest commit has an unknown outcome. Any later commit prevents it from taking effect afterwards.
+    /// Whether the latest commit has an unknown outcome. The next commit resolves this, because the store then rejects
+    /// the older one.
     is_unresolved: bool,
 }
 
@@ -117,9 +121,10 @@ impl Worker {
         }
     }
 
-    /// Takes the submitted jobs. While more keep arriving, waits until there are `expected` of them.
+    /// Moves new jobs into the queue, and waits briefly until it has `expected` jobs.
     ///
-    /// Without this wait, busy connections split into two groups that alternate, which doubles the number of commits.
+    /// The wait lets clients that just got a reply join the next commit. Without it, each commit would serve only half
+    /// of the busy clients.
     async fn gather(&mut self, submitted: &mut mpsc::UnboundedReceiver<Job>, expected: usize) {
         let began = Instant::now();
         let (mut latest, mut idle_polls) = (began, 0);
@@ -128,7 +133,7 @@ impl Worker {
             self.jobs.extend(std::iter::from_fn(|| submitted.try_recv().ok()));
             let now = Instant::now();
             (latest, idle_polls) = if self.jobs.len() > known { (now, 0) } else { (latest, idle_polls + 1) };
-            // It takes two polls for a command to get from its socket into this queue.
+            // Poll at least three times, because a new command must first be read from its socket and then be queued.
             let has_dried_up = (idle_polls > 2 && now - latest >= GATHER_GAP_MAX) || idle_polls >= GATHER_POLLS_MAX;
             if self.jobs.len() >= expected || has_dried_up || now - began >= GATHER_TIME_MAX {
                 return;
@@ -138,13 +143,14 @@ impl Worker {
         }
     }
 
-    /// Tries to serve the first jobs. Returns an error if the cluster cannot be reached.
+    /// Runs and commits one group of jobs from the front of the queue. Returns an error if the cluster is unreachable.
     async fn serve_group(&mut self) -> Result<(), RequestError> {
         if self.has_claim && self.slow_turns.is_some() {
-            // Wait for writes that were already in flight, because a slow script has no time for a second conflict.
+            // Before the retry, let writes that are in flight finish. They would cause a second conflict, and the slow
+            // script would then time out.
             sleep(RETRY_PAUSE).await;
         }
-        // Skip the read barrier if possible. It is not needed for a commit, which fails if its reads were stale.
+        // Try without a read barrier first. This is safe for writes, because the commit fails if it read stale data.
         let mut is_fresh = self.needs_barrier || self.slow_turns.is_some();
         let mut group = self.run_group(is_fresh).await?;
         if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.must_commit(&group))) {
@@ -223,7 +229,8 @@ impl Worker {
         Ok(group)
     }
 
-    /// Commits a group. Returns `None` if one of its connections has given up, so that the group must run again.
+    /// Commits a group. Returns `None` without committing if one of its commands has already timed out. The caller must
+    /// then run the group again without that command.
     async fn commit(
         &mut self,
         txn: Txn,

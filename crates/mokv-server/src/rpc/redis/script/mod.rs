@@ -65,7 +65,8 @@ impl Budget {
         steps_per_check: 10,
     };
 
-    /// The limits for a slow script. After a conflict, it has enough time to run again before the command times out.
+    /// The limits for a slow script. The time limit is below half of the command timeout, so that a script can be
+    /// retried once after a conflict.
     pub(super) const SLOW: Self = Self {
         pace: Pace::Slow,
         steps: 100_000_000,

@@ -135,7 +135,8 @@ impl Session {
         let index = commands::find(&words[0]);
         self.server.metrics.count_command(index);
         let Some(command) = index.map(|index| &COMMANDS[index]) else {
-            // Close on HTTP, because a web page could make a browser send commands in a request body.
+            // Close the connection if this is an HTTP request. A malicious web page could use one to send Redis
+            // commands.
             let is_http = matches!(&*keyword(&words[0]), "post" | "host:");
             return if is_http { Ok(Action::Close(None)) } else { Err(commands::unknown(&words[0])) };
         };
@@ -268,7 +269,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the store has every write that was acknowledged before.
+    /// Waits until this node has applied all acknowledged writes, so that the next read is linearizable.
     async fn read_barrier(&mut self) -> Result<(), RequestError> {
         let deadline = self.deadline();
         self.settle(deadline).await?;

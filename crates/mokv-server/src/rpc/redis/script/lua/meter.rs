@@ -48,7 +48,7 @@ impl Meter {
         match (self.budget.pace, self.is_exhausted) {
             (Pace::Quick, true) => earlier.max(Pace::Slow),
             (_, true) => Pace::Runaway,
-            // Keep the class, because the script may still loop forever with other arguments.
+            // One quick run does not clear a runaway, because the script may loop forever with other arguments.
             (Pace::Quick, false) if earlier == Pace::Runaway => Pace::Runaway,
             (Pace::Quick, false) => Pace::Quick,
             (_, false) if self.budget.steps - self.steps < Budget::QUICK.steps => Pace::Quick,
@@ -114,7 +114,7 @@ pub(super) fn stop(lua: &Lua, failure: Failure) -> Result<()> {
     })
 }
 
-/// Returns an error if the script has been stopped. Stops it first if `is_out_of_memory` is `true`.
+/// Returns an error if the script must stop. If `is_out_of_memory` is `true`, marks the script as stopped.
 pub(super) fn check(lua: &Lua, is_out_of_memory: bool) -> Result<()> {
     update(lua, |_| !is_out_of_memory)
 }

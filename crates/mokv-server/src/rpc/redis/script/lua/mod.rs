@@ -208,7 +208,7 @@ fn parse_call(words: &MultiValue, eval: &Eval, is_read_only: bool) -> Answer<Cal
 /// Compiles a script. Also returns `true` if the script declares itself read-only.
 fn compile(lua: &Lua, script: &Script) -> Answer<(Function, bool)> {
     let (text, is_read_only) = source::prepare(&script.source)?;
-    // The script gets its globals as an argument. The empty table makes sure that it has no others.
+    // Compile with an empty environment, so that Lua's real globals are unreachable. The sandbox passes in its own.
     let empty = lua.create_table().map_err(Failure::error)?;
     let chunk = lua.load(text).set_environment(empty).set_name("@user_script").set_mode(ChunkMode::Text);
     chunk.into_function().map(|function| (function, is_read_only)).map_err(|error| {

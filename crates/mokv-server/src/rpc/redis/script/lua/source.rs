@@ -1,12 +1,13 @@
-//! Prepares the source of a script that was written for Redis' Lua 5.1.
+//! Rewrites a script for Redis' Lua 5.1, so that it gives the same results in Lua 5.4.
 //!
-//! Lua 5.4 would silently give other results in four places, so these are rewritten:
+//! | source | rewritten | reason |
+//! |---|---|---|
+//! | `4` | `4.0` | Integers overflow. Lua 5.1 has only floats. |
+//! | `a .. b` | `a .. __operand .. b` | Lua 5.4 writes the float 4 as `4.0`, and Lua 5.1 as `4`. |
+//! | `a % b` | `a % __operand ^ b` | The two versions round differently above 2^53. |
+//! | `"\x41"` | `"x41"` | Lua 5.1 ignores a backslash before an unknown letter. |
 //!
-//! - Whole numbers are integers, which overflow. So `4` becomes `4.0`.
-//! - `"n" .. 4.0` is `n4.0` instead of `n4`. So `a .. b` becomes `a .. __operand .. b`. `sandbox.lua` gives `__operand`
-//!   metamethods that compute the old result.
-//! - `a % b` is exact, while Lua 5.1 rounds above 2^53. So it becomes `a % __operand ^ b`.
-//! - `"\x41"` is `A` instead of `x41`. So a backslash that means nothing in Lua 5.1 is removed.
+//! `__operand` is defined in `sandbox.lua`. Its metamethods compute the result of Lua 5.1.
 
 use crate::rpc::redis::reply::{Answer, Failure};
 
