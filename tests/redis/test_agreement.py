@@ -83,7 +83,7 @@ type(rawget(_G, 'cjson')), next(redis) ~= nil, #_G.KEYS, _VERSION
 #setmetatable({1}, {__len = tostring}), tostring(setmetatable({}, {__tostring = type})), getmetatable(setmetatable({}, {__metatable = 3}))
 (function(m) local a, b = setmetatable({1}, m), setmetatable({2}, m) return a < b, b <= a, a == b end)({__lt = function(a, b) return a[1] < b[1] end, __eq = function() return 1 end})
 (function(log) setmetatable({}, {__newindex = log}).x = 1 return log.x end)({})
-math.ldexp(1, 2.5), pairs({})({9}), redis.status_reply(5).err, tonumber('-nan') ~= nil
+math.ldexp(1, 2.5), pairs({})({9}), redis.status_reply(5).err, tonumber('-nan') ~= nil, (pcall(redis.sha1hex))
 """.strip().splitlines()
 PATTERN_PARTS = [
     "a",

@@ -101,6 +101,7 @@ class Server(ClusterTest):
         self.assertIn('mokv_client_memory_waiters{part="requests"} 0\n', self.metrics())
 
     def test_a_script_that_never_ends_is_undone_while_others_are_served(self):
+        loop = "local function loop() while true do end end"
         bodies = [
             "while true do pcall(function() while true do end end) end",
             "local t = {} while true do xpcall(function() t[#t + 1] = ('x'):rep(1e6) end, type) end",
@@ -109,10 +110,8 @@ class Server(ClusterTest):
             "local t = {} for _ = 1, 90 do t = {t, t} end return t",
             "local t = {} for _ = 1, 90 do t = {t, t} end return cjson.encode(t)",
             "table.insert({}, -1e18, 0)",
-            "local function loop() while true do end end "
-            "pcall(function() local _ <close> = setmetatable({}, {__close = loop}) loop() end) loop()",
-            "local function loop() while true do end end "
-            "pcall(function() for _ in loop, nil, nil, setmetatable({}, {__close = loop}) do end end) loop()",
+            f"{loop} pcall(function() local _ <close> = setmetatable({{}}, {{__close = loop}}) loop() end) loop()",
+            f"{loop} pcall(function() for _ in loop, nil, nil, setmetatable({{}}, {{__close = loop}}) do end end)",
             "while true do setmetatable({}, {__gc = function() while true do end end}) end",
         ]
         with self.repeating("EVAL", "return redis.call('incr', 'served')", 0) as counts:

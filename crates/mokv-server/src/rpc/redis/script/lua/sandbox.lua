@@ -428,7 +428,10 @@ redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = host.version, 0
 for part in host.version:gmatch("%d+") do redis.REDIS_VERSION_NUM = redis.REDIS_VERSION_NUM * 256.0 + part end
 -- Redis treats every value but a string or a number as an empty string here.
 local function text_or_empty(value) return (type(value) == "string" or math_type(value)) and text(value) or "" end
-function redis.sha1hex(value) return host.sha1hex(text_or_empty(value)) end
+function redis.sha1hex(...)
+  if select("#", ...) ~= 1 then error("wrong number of arguments", 2) end
+  return host.sha1hex(text_or_empty(...))
+end
 function redis.log(_, ...) host.log(table.concat({ map(text_or_empty, ...) }, " ")) end
 function redis.pcall(...) return run_command(...) end
 function redis.call(...)
