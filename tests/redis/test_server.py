@@ -111,7 +111,7 @@ class Server(ClusterTest):
             "local t = {} for _ = 1, 90 do t = {t, t} end return cjson.encode(t)",
             "table.insert({}, -1e18, 0)",
             f"{loop} pcall(function() local _ <close> = setmetatable({{}}, {{__close = loop}}) loop() end) loop()",
-            f"{loop} pcall(function() for _ in loop, nil, nil, setmetatable({{}}, {{__close = loop}}) do end end)",
+            f"{loop} pcall(function() for _ in loop, 1, 1, setmetatable({{}}, {{__close = loop}}) do end end) loop()",
             "while true do setmetatable({}, {__gc = function() while true do end end}) end",
         ]
         with self.repeating("EVAL", "return redis.call('incr', 'served')", 0) as counts:
