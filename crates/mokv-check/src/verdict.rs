@@ -44,8 +44,7 @@ pub fn check(history: &History, limits: Limits) -> Verdict {
     Verdict { revisions: check_revisions(history), values: check_values(history, limits) }
 }
 
-/// Checks a history whose revisions are unknown, with the value checker and the counter checker. Also returns a
-/// summary to print.
+/// Checks the values and counters of a history that has no revisions. Returns the verdict and a summary to print.
 pub fn check_without_revisions(history: &History, limits: Limits) -> (Ruling, String) {
     match (check_values(history, limits), check_counters(history)) {
         (Err(ValueViolation::Malformed(malformed)), _) => (Ruling::Malformed, malformed.to_string()),

@@ -69,7 +69,7 @@ impl Claims {
         !self.has_claims.load(Ordering::Relaxed)
     }
 
-    /// Waits until no earlier claim covers a key that `command` writes.
+    /// Delays `command` while another transaction has reserved one of the keys that it writes.
     pub(super) async fn wait_for_turn(&self, command: &Command) {
         let (ranges, session) = (Needs::of_command(command).write, command.id.map(|id| id.client_id));
         let written = || ranges.iter().filter_map(|range| range.only_key());
@@ -98,7 +98,7 @@ impl Claims {
         }
     }
 
-    /// Adds or renews the claim of `command` if it had a conflict, and removes the claim otherwise.
+    /// Records the outcome of `command`. After a conflict, reserves its keys for the retry. Otherwise, releases them.
     pub(super) fn note(&self, command: &Command, outcome: &Outcome) {
         let has_lost = matches!(&outcome.result, Some(OutcomeResult::Txn(outcome)) if !outcome.succeeded);
         if !has_lost && self.is_empty() {

@@ -11,7 +11,7 @@ use crate::rpc::redis::reply::Reply;
 use crate::rpc::redis::step::Step;
 use crate::types::error::RequestError;
 
-/// Marks a job whose connection no longer waits.
+/// The value of `Ticket::sent` after the connection has timed out or closed.
 const ABANDONED: usize = usize::MAX;
 
 /// The state of a job, which is shared between the connection and the queue.
@@ -42,7 +42,7 @@ impl Ticket {
         self.sent.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |sent| (sent != ABANDONED).then_some(steps)).is_ok()
     }
 
-    /// Gives up, and returns the number of steps that may take effect.
+    /// Cancels the job. Returns the number of steps that were already sent to the leader, and so may still take effect.
     pub(super) fn abandon(&self) -> usize {
         Some(self.sent.swap(ABANDONED, Ordering::SeqCst)).filter(|sent| *sent != ABANDONED).unwrap_or(0)
     }

@@ -150,7 +150,8 @@ impl Worker {
             // script would then time out.
             sleep(RETRY_PAUSE).await;
         }
-        // Try without a read barrier first. This is safe for writes, because the commit fails if it read stale data.
+        // Run on this node's data first, without asking the leader whether it is current. If the data is stale, the
+        // commit fails and is retried.
         let mut is_fresh = self.needs_barrier || self.slow_turns.is_some();
         let mut group = self.run_group(is_fresh).await?;
         if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.must_commit(&group))) {

@@ -48,7 +48,7 @@ impl Meter {
         match (self.budget.pace, self.is_exhausted) {
             (Pace::Quick, true) => earlier.max(Pace::Slow),
             (_, true) => Pace::Runaway,
-            // One quick run does not clear a runaway, because the script may loop forever with other arguments.
+            // Keep treating the script as a runaway, because it may still loop forever with other arguments.
             (Pace::Quick, false) if earlier == Pace::Runaway => Pace::Runaway,
             (Pace::Quick, false) => Pace::Quick,
             (_, false) if self.budget.steps - self.steps < Budget::QUICK.steps => Pace::Quick,
