@@ -40,7 +40,7 @@ mod active {
                 pub fn is_for_seeds(self) -> bool {
                     !matches!(self,
                         Self::RefusalHidesAttempt
-                            | Self::LateAnswerConfirmsRead
+                            | Self::LeaderRestored
                             | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
@@ -93,7 +93,7 @@ mod active {
         TruncationForgotten,
         /// A corrupt record is treated as a torn final write, even if durable records follow it.
         DamageTakenForTornTail,
-        /// A restarted leader resumes its old term without an election.
+        /// A restarted leader stands for election before it has checked that its disk is current.
         LeaderRestored,
         /// The leader treats a rejected append request as successful.
         ConflictTakenForMatch,
@@ -161,8 +161,6 @@ mod active {
         ForgottenUnsearched,
         /// A local read ignores its staleness limit.
         StaleReadServed,
-        /// An answer to a request that was sent before a read began can confirm the leader for that read.
-        LateAnswerConfirmsRead,
         /// A restarted node votes without waiting for the previous leader's lease to expire.
         LeaseForgotten,
         /// A leader that is slow to respond is treated as if its process had exited.

@@ -164,13 +164,13 @@ impl PeerService {
         if let Some(refusal) = rejoin_check.refusal(&request, self.node.raft().term()) {
             return Ok(refusal);
         }
-        if self.node.failover().is_leader_gone() {
+        // Raft normally refuses to vote shortly after a heartbeat from the leader. Bypass that rule if the leader is known
+        // to be dead or has sent no heartbeat to this process, by marking the request as a transfer from that leader.
+        if let Some(leader) = self.node.failover().gone_leader().or_else(|| self.node.raft().leader_before_restart()) {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));
             }
-            // Raft normally refuses to vote shortly after a heartbeat from the leader. The leader is known to be dead,
-            // so bypass that rule by marking the request as a leadership transfer.
-            request.leadership_transfer = true;
+            request.leadership_transfer_from = Some(leader);
         }
         self.node.raft().vote(request).await
     }

@@ -36,6 +36,11 @@ impl LeaderContact {
         self.is_recent(*self.last.borrow())
     }
 
+    /// Returns `true` if a request from any leader has arrived since this node started.
+    pub(super) fn has_begun(&self) -> bool {
+        self.last.borrow().is_some()
+    }
+
     /// Returns `true` if a request from the leader arrived after `moment`.
     pub fn was_after(&self, moment: Instant) -> bool {
         self.last.borrow().is_some_and(|last| last > moment)

@@ -49,10 +49,12 @@ impl Raft {
             .vote
             .as_ref()
             .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
+        // An older node does not name the leader that handed over, so assume the leader that this node follows.
+        let own_vote = || request.leadership_transfer.then(|| self.raft.metrics().borrow_watched().vote);
         let question = VoteRequest {
             vote: vote_from_proto(vote),
             last_log_id: request.last_log_id.as_ref().map(log_id_from_proto),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_from_proto).or_else(own_vote),
         };
         let answer = if request.pre_vote { self.raft.pre_vote(question).await } else { self.raft.vote(question).await };
         let answer = answer.map_err(stopped)?;

@@ -1,15 +1,18 @@
 //! Tracks which node leads, starts elections and transfers leadership.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use mokv_proto::internal;
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
 use openraft::{RaftMetrics, ServerState};
 use tokio::sync::watch;
 
 use super::Raft;
 use super::state_machine::StateMachine;
 use super::term_state::TermState;
-use super::types::{MemberInfo, NodeId, TypeConfig};
+use super::types::{MemberInfo, NodeId, TypeConfig, vote_to_proto};
 
 /// The Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +100,16 @@ impl Raft {
         vote.committed.then_some(vote.leader_id.voted_for)
     }
 
+    /// Returns the vote of the leader that this node followed before its restart, unless a leader has reached it since.
+    ///
+    /// openraft takes a restart for a heartbeat of that leader, and refuses votes for an election timeout. That protects
+    /// openraft's lease reads, which mökv does not use.
+    pub(crate) fn leader_before_restart(&self) -> Option<internal::Vote> {
+        let vote = self.raft.metrics().borrow_watched().vote;
+        let is_following = vote.committed && vote.leader_id.voted_for != self.node_id;
+        (is_following && !self.contact.has_begun()).then(|| vote_to_proto(&vote))
+    }
+
     /// Waits until this node is no longer the leader of `term`.
     pub(crate) async fn until_deposed(&self, term: u64) {
         drop(self.leadership().wait_for(|now| !now.is_leader() || now.term != term).await);
@@ -164,6 +177,7 @@ pub(super) async fn publish_leadership(
     raft: openraft::Raft<TypeConfig, StateMachine>,
     publish: watch::Sender<Leadership>,
     term_state: TermState,
+    is_stop_requested: Arc<AtomicBool>,
 ) {
     let mut metrics = raft.metrics();
     // Count at most one leader change per term, since a term has at most one leader.
@@ -177,7 +191,7 @@ pub(super) async fn publish_leadership(
                 term_state.settle(term, index, metrics.membership_config.membership().voter_ids().collect());
             }
             last_settled = settled;
-            leadership(&metrics)
+            leadership(&metrics, is_stop_requested.load(Ordering::SeqCst))
         };
         publish.send_if_modified(|last| {
             let another = now.leader.is_some() && Some(now.term) > last_led;
@@ -207,10 +221,13 @@ fn settled_membership(metrics: &RaftMetrics<TypeConfig>) -> Option<(u64, u64)> {
     Some((metrics.current_term, entry.index))
 }
 
-pub(super) fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
+pub(super) fn leadership(metrics: &RaftMetrics<TypeConfig>, is_stop_requested: bool) -> Leadership {
     let info = |id: NodeId| Some((id, metrics.membership_config.membership().get_node(&id)?.clone()));
     let failure = match &metrics.running_state {
-        Ok(()) | Err(openraft::errors::Fatal::Stopped) => None,
+        Ok(()) => None,
+        Err(Fatal::Stopped) if is_stop_requested => None,
+        // openraft can report a panic in the state machine as a normal stop.
+        Err(Fatal::Stopped) => Some("Raft stopped unexpectedly".into()),
         Err(fatal) => Some(fatal.to_string()),
     };
     let role = match (&metrics.running_state, metrics.state) {

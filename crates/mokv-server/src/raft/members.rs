@@ -108,7 +108,8 @@ pub enum MembersChange {
     AddLearner(NodeId, MemberInfo),
     /// Updates a member's name or address.
     SetInfo(NodeId, MemberInfo),
-    /// Adds and removes voters atomically, using joint consensus.
+    /// Adds and removes voters atomically. Uses joint consensus if the old and the new voters could form separate
+    /// majorities.
     Voters {
         /// Learners to promote to voters.
         add: BTreeSet<NodeId>,
@@ -132,8 +133,8 @@ pub enum ChangeError {
     /// This node is not the leader. The change had no effect.
     #[error("this node is not the leader")]
     NotLeader,
-    /// Another change is in progress, or the membership has changed since the caller read it. The request had no
-    /// effect.
+    /// Another change is in progress, the membership has changed since the caller read it, or a new leader has not
+    /// committed its first entry yet. The request had no effect.
     #[error("another membership change is in progress")]
     InProgress,
     /// The change is invalid for the current membership and had no effect.
@@ -233,7 +234,9 @@ impl Raft {
                     ChangeError::Unknown("the leader changed during the membership change; retry the request".into())
                 }
                 ClientWriteError::ForwardToLeader(_) => ChangeError::NotLeader,
-                ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
+                ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                )
                 | ClientWriteError::PreconditionFailed(_) => ChangeError::InProgress,
                 ClientWriteError::ChangeMembershipError(error) => ChangeError::Refused(error.to_string()),
                 error @ ClientWriteError::LogEntryDiscarded(_) => ChangeError::Unknown(error.to_string()),

@@ -11,7 +11,6 @@
 
 pub mod admission;
 mod commit_news;
-mod confirmations;
 mod contact;
 mod early_commit;
 mod handlers;
@@ -34,7 +33,7 @@ mod transfer;
 pub mod types;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mokv_proto::internal;
@@ -46,7 +45,6 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::watch;
 
-use self::confirmations::{Confirmations, Stamp};
 pub use self::contact::LeaderContact;
 pub use self::leadership::{Leader, Leadership, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
@@ -127,7 +125,6 @@ pub struct Raft {
     leadership: watch::Receiver<Leadership>,
     transfer_retry: Duration,
     contact: LeaderContact,
-    confirmations: Confirmations,
     /// Time within which a healthy member answers the leader.
     answer_timeout: Duration,
     /// Lock held while this node is changing the membership. It distinguishes a change that is still running from one
@@ -145,6 +142,8 @@ pub struct Raft {
     links: Arc<RoundLinks>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
+    /// Whether [`Raft::shutdown`] has been called. Any other stop is a failure.
+    is_stop_requested: Arc<AtomicBool>,
 }
 
 impl Raft {
@@ -178,12 +177,12 @@ impl Raft {
             StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let awaited = state_machine.awaited();
         let network = Network::new(caller, peers, snapshots, options.network, counters.clone(), term_state.clone());
-        let confirmations = network.confirmations();
         let raft = openraft::Raft::new(node_id, config, network, log.reporting_to(term_state.clone()), state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
-        let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched()));
-        tasks.spawn(publish_leadership(raft.clone(), publish, term_state.clone()));
+        let is_stop_requested = Arc::<AtomicBool>::default();
+        let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
+        tasks.spawn(publish_leadership(raft.clone(), publish, term_state.clone(), is_stop_requested.clone()));
         let transfer_retry = options.election_timeout_min / 2;
         let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
         Ok(Self {
@@ -192,7 +191,6 @@ impl Raft {
             leadership,
             transfer_retry,
             contact,
-            confirmations,
             answer_timeout: options.election_timeout_max,
             changing: Arc::default(),
             counters,
@@ -204,6 +202,7 @@ impl Raft {
             term_state,
             links,
             rounds: Arc::default(),
+            is_stop_requested,
         })
     }
 
@@ -287,28 +286,13 @@ impl Raft {
         }
         // A follower may have committed entries early, which openraft does not know of yet.
         let mark = self.term_state.mark().filter(|_| !mutant!(FallbackIgnoresMark)).as_ref().map(log_id_from_proto);
-        let round = self.confirmations.begin_round();
-        let index = match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => {
                 let committed = *linearizer.read_log_id().log_id();
-                log_id_to_proto(&mark.map_or(committed, |mark| mark.max(committed)))
+                Ok(log_id_to_proto(&mark.map_or(committed, |mark| mark.max(committed))))
             }
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                return Err(ReadIndexError::NotLeader);
-            }
-            Err(error) => return Err(ReadIndexError::NoQuorum(error.to_string())),
-        };
-        if mutant!(LateAnswerConfirmsRead) {
-            return Ok(index);
-        }
-        // Check openraft's confirmation, which can be wrong (see `confirmations`). This needs no further request,
-        // because openraft has just sent heartbeats. A read index always belongs to the leader's own term.
-        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
-        let voters = membership.membership().get_joint_config();
-        let confirmed = self.confirmations.of_majority(Stamp { term: index.term, round }, self.node_id, voters);
-        match tokio::time::timeout(self.answer_timeout, confirmed).await {
-            Ok(()) => Ok(index),
-            Err(_) => Err(ReadIndexError::NoQuorum(format!("no majority answered within {:?}", self.answer_timeout))),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadIndexError::NotLeader),
+            Err(error) => Err(ReadIndexError::NoQuorum(error.to_string())),
         }
     }
 
@@ -342,7 +326,8 @@ impl Raft {
 
     /// Shuts down Raft on this node. The caller is responsible for closing the log.
     pub async fn shutdown(&self) {
-        if let Err(error) = self.raft.shutdown().await {
+        self.is_stop_requested.store(true, Ordering::SeqCst);
+        if let Err(error) = self.raft.try_shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
     }
@@ -377,10 +362,7 @@ mod tests {
     use crate::store::ClusterTime;
     use crate::store::command;
 
-    /// A batch prepared in an earlier term must be rejected, because its timestamp may be ahead of the current cluster
-    /// time.
-    #[tokio::test(start_paused = true)]
-    async fn rejects_proposal_for_stale_term() {
+    async fn single_node() -> Node {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let environment = Environment {
             tasks: tasks.clone(),
@@ -391,6 +373,38 @@ mod tests {
         let options = NodeOptions { mode: Mode::Alone, ..NodeOptions::new("node-0", "node-0:8400", "/data") };
         let node = tasks.scope(Node::start(environment, options)).await.expect("start");
         node.readiness().wait_for(|readiness| *readiness == Readiness::Ready).await.expect("ready");
+        node
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stop_is_a_failure_unless_it_was_requested() {
+        for is_requested in [true, false] {
+            let node = single_node().await;
+            match is_requested {
+                true => node.raft().shutdown().await,
+                false => node.raft().raft.try_shutdown().await.expect("stopped"),
+            }
+            let mut leadership = node.raft().leadership();
+            let stopped = leadership.wait_for(|now| now.role == Role::Stopped).await.expect("stopped");
+            assert_eq!(stopped.failure.is_none(), is_requested, "{:?}", stopped.failure);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_in_the_state_machine_fails_the_node() {
+        let node = single_node().await;
+        let raft = node.raft();
+        raft.raft.with_state_machine::<_, ()>(|_| panic!("a bug")).await.expect_err("panicked");
+        let batch = Batch::new(&[command::set("key", "value")], ClusterTime::from_millis(1));
+        assert!(matches!(raft.propose(batch, None).await, Err(ProposeError::Unknown(_))));
+        tokio::time::timeout(Duration::from_secs(1), node.failed()).await.expect("the node should fail");
+    }
+
+    /// A batch prepared in an earlier term must be rejected, because its timestamp may be ahead of the current cluster
+    /// time.
+    #[tokio::test(start_paused = true)]
+    async fn rejects_proposal_for_stale_term() {
+        let node = single_node().await;
         let raft = node.raft();
         let batch = || Batch::new(&[command::set("key", "value")], ClusterTime::from_millis(1));
         raft.propose(batch(), Some(raft.term())).await.expect("its own term");

@@ -7,6 +7,7 @@
 //!
 //! - An append stream fails when its oldest pending request exceeds [`NetworkOptions::append_timeout`].
 //! - A snapshot transfer fails when it stalls for [`NetworkOptions::snapshot_idle_timeout`].
+//! - A heartbeat fails after a few heartbeat intervals.
 //! - All other RPCs use the timeout supplied by openraft.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,12 +18,12 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, FutureExt, select};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
-use mokv_proto::internal::{self, snapshot_chunk::Part};
+use mokv_proto::internal::{self, append_response::Result as Answer, snapshot_chunk::Part};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::mpsc;
@@ -30,7 +31,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use super::commit_news;
-use super::confirmations::{Confirmations, Stamp};
 use super::term_state::TermState;
 use super::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
@@ -40,6 +40,10 @@ use crate::environment::mutants::mutant;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target};
 use crate::raft::metrics::ConsensusMetrics;
 use crate::raft::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
+
+/// Timeout for a heartbeat, in heartbeat intervals. openraft sends no heartbeat while one is pending, so a lost heartbeat
+/// must fail before the follower's election timeout.
+const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// Timeouts for Raft RPCs.
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +75,6 @@ pub struct Network {
     options: NetworkOptions,
     detours: Detours,
     counters: Arc<ConsensusMetrics>,
-    confirmations: Confirmations,
     term_state: TermState,
 }
 
@@ -98,21 +101,7 @@ impl Network {
         counters: Arc<ConsensusMetrics>,
         term_state: TermState,
     ) -> Self {
-        Self {
-            caller,
-            peers,
-            snapshots,
-            options,
-            detours: Detours::default(),
-            counters,
-            confirmations: Confirmations::default(),
-            term_state,
-        }
-    }
-
-    /// Returns the record of the requests that each member has accepted.
-    pub(super) fn confirmations(&self) -> Confirmations {
-        self.confirmations.clone()
+        Self { caller, peers, snapshots, options, detours: Detours::default(), counters, term_state }
     }
 
     fn client(&self, target: NodeId, node: &MemberInfo, class: ConnectionClass) -> MemberClient {
@@ -130,7 +119,6 @@ impl Network {
             snapshots: self.snapshots.clone(),
             options: self.options,
             counters: self.counters.clone(),
-            confirmations: self.confirmations.clone(),
             term_state: self.term_state.clone(),
         }
     }
@@ -172,7 +160,6 @@ pub struct MemberClient {
     snapshots: Snapshots,
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
-    confirmations: Confirmations,
     term_state: TermState,
 }
 
@@ -275,7 +262,8 @@ impl MemberClient {
         let message = internal::VoteRequest {
             vote: Some(vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(log_id_to_proto),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
+            leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_proto),
             pre_vote,
         };
         let answer = self.call(RPCTypes::Vote, option, self.peer().vote(message)).await?;
@@ -289,9 +277,12 @@ impl MemberClient {
 
     /// Sends a heartbeat and waits for the response. The stream is only reused after a success, because the follower
     /// closes it after a rejection.
-    async fn heartbeat(&mut self, request: internal::AppendRequest) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        let (limit, began) = (self.options.append_timeout, Instant::now());
-        let stamp = stamp_of(&request, &self.confirmations);
+    async fn heartbeat(
+        &mut self,
+        request: internal::AppendRequest,
+        limit: Duration,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let began = Instant::now();
         let kept = self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let asked = async {
             // Try the existing stream first and fall back to a new one. The stream may have broken while idle, for
@@ -309,22 +300,9 @@ impl MemberClient {
         };
         let (heartbeats, answer) = answered?;
         self.counters.heard(self.target, began.elapsed(), !self.term_state.is_learner(self.target));
-        let result = self.note_answer(Ok(answer), Some(stamp))?;
+        let result = append_result(Ok(answer))?;
         if result.is_ok() {
             *self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner) = Some(heartbeats);
-        }
-        Ok(result)
-    }
-
-    /// Converts the response to the request with `stamp`, and records whether the member accepted this leader.
-    fn note_answer(
-        &self,
-        answer: Result<internal::AppendResponse, Status>,
-        stamp: Option<Stamp>,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        let result = append_result(answer)?;
-        if let (Ok(_) | Err(StreamAppendError::Conflict(_)), Some(stamp)) = (&result, stamp) {
-            self.confirmations.note(self.target, stamp);
         }
         Ok(result)
     }
@@ -363,39 +341,36 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let requests = stream::once(async { request }).boxed();
         let mut answers = self.stream_append(requests, option).await?;
-        match answers.next().await {
-            Some(answer) => Ok(answer?.into()),
-            None => Err(malformed("the append stream closed without a response")),
-        }
+        answers.next().await.unwrap_or_else(|| Err(malformed("the append stream closed without a response")))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+        option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         if self.class == ConnectionClass::Heartbeat {
-            let results = stream::unfold(Some((self, input)), |state| async move {
+            let limit = HEARTBEAT_TIMEOUT_INTERVALS * option.hard_ttl();
+            let results = stream::unfold(Some((self, input)), move |state| async move {
                 let (this, mut input) = state?;
                 let request = append_to_proto(&input.next().await?);
-                let result = this.heartbeat(request).await;
+                let result = this.heartbeat(request, limit).await;
                 let goes_on = matches!(result, Ok(Ok(_)));
                 Some((result, goes_on.then_some((this, input))))
             });
             return async move { Ok(results.boxed()) }.boxed();
         }
         let unanswered = Unanswered::default();
-        let (sent, confirmations) = (unanswered.clone(), self.confirmations.clone());
+        let sent = unanswered.clone();
         let requests = commit_news::with_entries(input).map(move |request| {
-            let request = append_to_proto(&request);
-            sent.sent(stamp_of(&request, &confirmations));
-            request
+            sent.sent();
+            append_to_proto(&request)
         });
         let mut requests = requests.boxed();
         let limit = self.options.append_timeout;
@@ -418,7 +393,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             let results = stream::unfold(Some((answers, unanswered)), move |state| async move {
                 let (mut answers, unanswered) = state?;
                 let result = match next_answer(&mut answers, &unanswered, limit).await {
-                    Ok(Some(answer)) => this.note_answer(answer, unanswered.answered()),
+                    Ok(Some(answer)) => {
+                        unanswered.answered();
+                        append_result(answer)
+                    }
                     // The stream ended with no requests pending, which means that openraft closed it normally.
                     Ok(None) if unanswered.oldest().is_none() => return None,
                     Ok(None) => Err(unreachable(Status::unavailable("the append stream closed unexpectedly"))),
@@ -508,23 +486,22 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     }
 }
 
-/// Send times and stamps of the requests that are still awaiting a response, oldest first. A follower answers each
+/// Send times of the requests that are still awaiting a response, oldest first. A follower answers each
 /// request once, in order.
 #[derive(Clone, Default)]
-struct Unanswered(Arc<Mutex<VecDeque<(Instant, Stamp)>>>);
+struct Unanswered(Arc<Mutex<VecDeque<Instant>>>);
 
 impl Unanswered {
-    fn sent(&self, stamp: Stamp) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), stamp));
+    fn sent(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(Instant::now());
     }
 
-    /// Removes the oldest request and returns its stamp.
-    fn answered(&self) -> Option<Stamp> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front().map(|(_, stamp)| stamp)
+    fn answered(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
     }
 
     fn oldest(&self) -> Option<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).front().map(|(sent, _)| *sent)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).front().copied()
     }
 }
 
@@ -561,20 +538,12 @@ async fn stalled(mut progress: tokio::sync::watch::Receiver<u64>, idle: Duration
     }
 }
 
-fn stamp_of(request: &internal::AppendRequest, confirmations: &Confirmations) -> Stamp {
-    confirmations.stamp(request.vote.as_ref().map_or(0, |vote| vote.term))
-}
-
 fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> internal::AppendRequest {
-    let vote = vote_to_proto(&request.vote);
-    // openraft 0.10.0-alpha.37 reads the commit index after it has checked the term, so a stalled thread can pair an
-    // old term with a later commit. A follower would then apply entries of the old term that were overwritten.
-    let leader_commit = request.leader_commit.as_ref().map(log_id_to_proto).filter(|commit| commit.term <= vote.term);
     internal::AppendRequest {
-        vote: Some(vote),
+        vote: Some(vote_to_proto(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_proto),
         entries: request.entries.iter().map(entry_to_proto).collect(),
-        leader_commit,
+        leader_commit: request.leader_commit.as_ref().map(log_id_to_proto),
     }
 }
 
@@ -595,24 +564,23 @@ pub(super) fn append_from_proto(
     })
 }
 
-fn append_result(answer: Result<internal::AppendResponse, Status>) -> RpcResult<StreamAppendResult<TypeConfig>> {
-    use internal::append_response::Result as AppendResult;
+fn append_result(answer: Result<internal::AppendResponse, Status>) -> RpcResult<AppendResult<TypeConfig>> {
     match answer.map_err(unreachable)?.result {
-        Some(AppendResult::Matched(matched)) => Ok(Ok(matched.log_id.as_ref().map(log_id_from_proto))),
-        Some(AppendResult::Conflict(at)) if mutant!(ConflictTakenForMatch) => Ok(Ok(Some(log_id_from_proto(&at)))),
-        Some(AppendResult::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(log_id_from_proto(&at)))),
-        Some(AppendResult::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote_from_proto(&vote)))),
+        Some(Answer::Matched(matched)) => Ok(Ok(matched.log_id.as_ref().map(log_id_from_proto))),
+        Some(Answer::Conflict(at)) if mutant!(ConflictTakenForMatch) => Ok(Ok(Some(log_id_from_proto(&at)))),
+        Some(Answer::Conflict(at)) => Ok(Err(AppendError::Conflict { log_id: log_id_from_proto(&at), hint: None })),
+        Some(Answer::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote_from_proto(&vote)))),
         None => Err(malformed("the append response is missing the `result` field")),
     }
 }
 
-/// Converts openraft's append result to a protobuf response.
-pub(super) fn append_result_to_proto(result: StreamAppendResult<TypeConfig>) -> internal::AppendResponse {
-    use internal::append_response::Result as AppendResult;
+/// Converts openraft's append result to a protobuf response. Drops the hint of a conflict, because the leader can find
+/// the last common entry without it.
+pub(super) fn append_result_to_proto(result: AppendResult<TypeConfig>) -> internal::AppendResponse {
     let answer = match result {
-        Ok(matched) => AppendResult::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto) }),
-        Err(StreamAppendError::Conflict(at)) => AppendResult::Conflict(log_id_to_proto(&at)),
-        Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote(vote_to_proto(&vote)),
+        Ok(matched) => Answer::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto) }),
+        Err(AppendError::Conflict { log_id, hint: _ }) => Answer::Conflict(log_id_to_proto(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Answer::HigherVote(vote_to_proto(&vote)),
     };
     internal::AppendResponse { result: Some(answer) }
 }
@@ -624,19 +592,4 @@ fn unreachable(status: Status) -> RPCError<TypeConfig> {
 
 fn malformed(what: &'static str) -> RPCError<TypeConfig> {
     unreachable(Status::internal(what))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_request_carries_no_commit_of_a_later_term() {
-        let sent_commit = |term| {
-            let (vote, leader_commit) = (Vote::new_committed(2, 1), Some(types::log_id(term, 7)));
-            let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit };
-            append_to_proto(&request).leader_commit.map(|commit| commit.index)
-        };
-        assert_eq!([1, 2, 3].map(sent_commit), [Some(7), Some(7), None]);
-    }
 }

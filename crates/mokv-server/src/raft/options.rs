@@ -62,8 +62,7 @@ impl RaftOptions {
             // Keep elections disabled until this node has checked with its peers that it has not lost data (see
             // `rejoin_check`). Before that, it must not vote, even for itself.
             enable_elect: false,
-            // Require a restarted leader to win a new election. It may have lost entries that it had replicated but not
-            // yet synced. If it resumed its old term, it could write different entries with the same log IDs.
+            // With this option, a restarted leader would start an election at once, although elections are disabled.
             enable_leader_restore: Some(mutant!(LeaderRestored)),
             ..Config::default()
         }

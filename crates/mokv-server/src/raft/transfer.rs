@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::metrics::RaftMetrics;
-use tokio::time::{Instant, timeout, timeout_at};
+use openraft::type_config::TypeConfigExt;
+use tokio::time::{Instant, timeout_at};
 
-use super::confirmations::Stamp;
 use super::types::{NodeId, TypeConfig, log_id_to_proto};
 use super::{Member, Raft};
 
@@ -49,9 +49,13 @@ impl Raft {
     /// Check this before a transfer. The leader stops serving when a transfer begins, so a transfer to a member that is
     /// down leaves the cluster without a leader until the next election.
     pub(crate) async fn is_answering(&self, member: NodeId) -> bool {
-        let stamp = Stamp { term: self.term(), round: self.confirmations.begin_round() };
-        let only_member = [BTreeSet::from([member])];
-        timeout(self.answer_timeout, self.confirmations.of_majority(stamp, self.node_id, &only_member)).await.is_ok()
+        let began = TypeConfig::now();
+        // openraft records when the last acknowledged request was sent.
+        let has_answered = move |metrics: &RaftMetrics<TypeConfig>| {
+            let sent = metrics.heartbeat.as_ref().and_then(|sent| *sent.get(&member)?);
+            sent.is_some_and(|sent| *sent > began)
+        };
+        self.raft.wait(Some(self.answer_timeout)).metrics(has_answered, "an answer to a heartbeat").await.is_ok()
     }
 
     /// Waits until this node has applied a log entry from the new leader, which proves that the leader has connected to

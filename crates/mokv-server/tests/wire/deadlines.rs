@@ -12,7 +12,7 @@ use mokv_server::raft::{LeaseOptions, TermState};
 use mokv_server::rpc::peer::GrpcNetwork;
 use openraft::errors::RPCError;
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendResult, VoteRequest};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -35,14 +35,16 @@ fn vote(term: u64, committed: bool) -> Vote {
 
 /// Returns a Raft RPC client for node `index`. The client poses as a cluster member and uses its own connections.
 async fn member(world: &World, index: usize) -> MemberClient {
+    network(world, index).new_client(world.node(index).node_id(), &MemberInfo::new(name(index), address(index))).await
+}
+
+fn network(world: &World, index: usize) -> Network {
     let options = NetworkOptions { append_timeout: APPEND_TIMEOUT, snapshot_idle_timeout: Duration::from_secs(60) };
     let peers = Arc::new(GrpcNetwork::new(sockets::connect));
     let node = world.node(index);
     let (caller, snapshots) = (world.impostor(STRANGER), node.snapshots().clone());
     let term_state = TermState::new(STRANGER, 0, LeaseOptions::default(), Duration::ZERO);
-    let mut network = Network::new(caller, peers, snapshots, options, Arc::default(), term_state);
-    let info = MemberInfo::new(name(index), address(index));
-    network.new_client(node.node_id(), &info).await
+    Network::new(caller, peers, snapshots, options, Arc::default(), term_state)
 }
 
 #[track_caller]
@@ -77,6 +79,27 @@ fn rpc_to_unresponsive_member_times_out() {
 }
 
 #[test]
+fn a_lost_heartbeat_fails_after_three_intervals() {
+    Setup { nodes: 1, ..Setup::default() }.run(|world| async move {
+        let info = MemberInfo::new(name(0), address(0));
+        let mut client = network(&world, 0).new_heartbeat_client(world.node(0).node_id(), &info).await;
+        let heartbeat = || AppendEntriesRequest {
+            vote: vote(0, true),
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        client.vote(VoteRequest::new(vote(0, false), None), RPCOption::new(APPEND_TIMEOUT)).await.expect("connected");
+        turmoil::hold(CLIENTS, name(0));
+        let (began, interval) = (Instant::now(), Duration::from_millis(100));
+        let error = client.append_entries(heartbeat(), RPCOption::new(interval)).await.expect_err("held");
+        assert!(matches!(error, RPCError::Timeout(_)), "{error}");
+        assert_took(began, 3 * interval);
+        turmoil::release(CLIENTS, name(0));
+    });
+}
+
+#[test]
 fn a_stream_of_appends_fails_when_its_oldest_request_is_too_old() {
     Setup { nodes: 2, form: false, ..Setup::default() }.run(|world| async move {
         // Use an isolated learner as the target, because it never starts an election that would disturb the test.
@@ -97,7 +120,7 @@ fn a_stream_of_appends_fails_when_its_oldest_request_is_too_old() {
         ask().await;
         let option = RPCOption::new(Duration::from_millis(150));
         let mut answers = client.stream_append(requests.boxed(), option).await.expect("a stream");
-        let taken = |answer: Option<Result<StreamAppendResult<_>, RPCError<_>>>| {
+        let taken = |answer: Option<Result<AppendResult<_>, RPCError<_>>>| {
             assert!(matches!(answer, Some(Ok(Ok(_)))), "{answer:?}");
         };
         taken(answers.next().await);

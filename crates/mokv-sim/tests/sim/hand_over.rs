@@ -1,11 +1,15 @@
-//! Tests leadership transfer during a graceful shutdown on a lossy network.
+//! Tests leadership transfers.
 
 use std::time::Duration;
 
+use mokv_proto::internal::{Vote, VoteRequest};
+use mokv_server::raft::types::log_id_to_proto;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::Plan;
 use mokv_sim::run;
 use tokio::time::{Instant, sleep};
+
+use crate::scenario::{self, each_seed, ensure, leader, node_id, three, until};
 
 const SEEDS: u64 = 30;
 
@@ -49,4 +53,29 @@ fn a_hand_over_survives_lost_messages() {
     let (usual, seldom) = spans.split_at(spans.len() * 9 / 10);
     assert!(usual.iter().all(|span| *span <= USUAL_MAX), "{spans:?}");
     assert!(seldom.iter().all(|span| *span <= SELDOM_MAX), "{spans:?}");
+}
+
+/// Release `17572ca` and older ones ask for the vote without naming the leader that handed over.
+#[test]
+fn a_follower_votes_at_once_only_if_its_own_leader_handed_over() {
+    each_seed(scenario::SEEDS, three, |world| async move {
+        let old = leader(&world).await?;
+        let voter = world.cluster.running((old + 1) % 3).ok_or("the voter is down")?.node;
+        let old_id = node_id(&world, old)?;
+        until(&world, "the voter follows", || voter.raft().acknowledged_leader() == Some(old_id)).await?;
+        let own_leader = Vote { term: voter.raft().term(), node_id: old_id, committed: true };
+        let ordinary = VoteRequest {
+            vote: Some(Vote { term: own_leader.term + 1, node_id: node_id(&world, (old + 2) % 3)?, committed: false }),
+            last_log_id: voter.log().last().as_ref().map(log_id_to_proto),
+            ..VoteRequest::default()
+        };
+        let from = |leader| VoteRequest { leadership_transfer: true, leadership_transfer_from: leader, ..ordinary };
+        let earlier_leader = Vote { term: own_leader.term - 1, ..own_leader };
+        let valid = from((world.cluster.plan().seed % 2 == 0).then_some(own_leader));
+        for (request, expected) in [(ordinary, false), (from(Some(earlier_leader)), false), (valid, true)] {
+            let answer = voter.raft().vote(request).await.map_err(|status| status.to_string())?;
+            ensure(answer.granted == expected, format_args!("{request:?} got {answer:?}"))?;
+        }
+        Ok(())
+    });
 }

@@ -4,11 +4,11 @@ use mokv_server::environment::disk::sim::SimDisk;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::run::World;
 use rand::RngExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::scenario::{
-    Expected, PATIENCE, SEEDS, all_ready, each_seed, ensure, generator, leader, node_id, progress, refused, replace,
-    serves, three, until,
+    Expected, PATIENCE, SEEDS, all_ready, each_seed, ensure, generator, leader, node_id, planted, progress, refused,
+    replace, serves, three, until,
 };
 
 /// Number of times that a stale copy is started in isolation, so that its incarnation number overtakes the original's.
@@ -122,6 +122,28 @@ fn planted_first_vote_unasked() {
     use mokv_server::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::FirstVoteUnasked));
     s22_an_old_backup_joins_no_second_majority();
+}
+
+/// A node whose disk went back in time may have voted in the next term already.
+#[test]
+fn a_restarted_leader_starts_no_election_during_its_startup_check() {
+    each_seed(SEEDS, three, |world| async move {
+        let (cluster, host) = (&world.cluster, leader(&world).await?);
+        let term = || cluster.running(host).map(|running| running.node.raft().term());
+        let before = term();
+        cluster.kill(host);
+        cluster.isolate(host);
+        cluster.start(host);
+        until(&world, "the node runs", || term().is_some()).await?;
+        sleep(cluster.plan().heartbeat).await;
+        let after = term();
+        cluster.net().heal();
+        ensure(after == before, format_args!("the node raised its term from {before:?} to {after:?}"))
+    });
+}
+
+planted! {
+    planted_leader_restored: LeaderRestored by a_restarted_leader_starts_no_election_during_its_startup_check, "raised its term";
 }
 
 #[test]

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::calls::{SessionWrite, open_session, reason, transfer};
 use crate::scenario::{
-    Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, get, leader, node_id, planted, progress, set,
-    three, until,
+    Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, get, leader, node_id, progress, set, three,
+    until,
 };
 
 /// Time for which the test keeps sending reads to a deposed leader.
@@ -114,10 +114,6 @@ fn s01_late_acknowledgements_confirm_no_read() {
             format_args!("overwritten after {overwritten:?}; a read after {delay:?} on the old leader gets {found:?}"),
         )
     });
-}
-
-planted! {
-    planted_late_answer_confirms_read: LateAnswerConfirmsRead by s01_late_acknowledgements_confirm_no_read, "on the old leader gets";
 }
 
 /// Returns the node's term if it is the leader and hasn't applied an entry from that term yet.

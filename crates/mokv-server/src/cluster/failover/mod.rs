@@ -58,10 +58,11 @@ pub struct Failover {
     favourite: Arc<Mutex<Favourite>>,
 }
 
-/// Records that the leader of `term` was found to be dead.
+/// Records that a leader was found to be dead.
 #[derive(Debug, Clone, Copy)]
 struct Gone {
-    term: u64,
+    /// The vote that elected the leader.
+    vote: Vote,
     /// The time at which the leader's exit was detected.
     at: Instant,
 }
@@ -77,12 +78,16 @@ impl Failover {
 
     /// Returns whether this node has detected that the current leader's process has exited.
     pub fn is_leader_gone(&self) -> bool {
-        let gone = *self.gone.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Gone { term, at }) = gone else { return false };
-        term == self.parts.raft.term() && !self.parts.raft.leader_contact().was_after(at)
+        self.gone_leader().is_some()
     }
 
-    /// Handles a pre-vote request after this node has detected that the leader is dead.
+    /// Returns the current leader's vote if this node has detected that the leader's process has exited.
+    pub(crate) fn gone_leader(&self) -> Option<Vote> {
+        let Gone { vote, at } = (*self.gone.lock().unwrap_or_else(PoisonError::into_inner))?;
+        (vote.term == self.parts.raft.term() && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
+    }
+
+    /// Handles a pre-vote request without waiting for the leader to time out.
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
         let (vote, last) = (self.parts.raft.greeting(0).vote, self.parts.log.last());
         let candidate = request.vote.map_or(0, |vote| vote.node_id);
@@ -138,7 +143,8 @@ impl Failover {
             }
             if self.is_gone(leader, &info, held).await {
                 tracing::info!(leader = info.name, term = now.term, "the leader's process is gone");
-                let gone = Gone { term: now.term, at: Instant::now() };
+                let vote = Vote { term: now.term, node_id: leader, committed: true };
+                let gone = Gone { vote, at: Instant::now() };
                 *self.gone.lock().unwrap_or_else(PoisonError::into_inner) = Some(gone);
                 if !*self.stopping.borrow() {
                     self.stand(leader).await;
@@ -212,8 +218,8 @@ impl Failover {
             let request = VoteRequest {
                 vote: Some(Vote { term: raft.term() + 1, node_id: me, committed: false }),
                 last_log_id: self.parts.log.last().as_ref().map(log_id_to_proto),
-                leadership_transfer: false,
                 pre_vote: true,
+                ..VoteRequest::default()
             };
             let asked = voters.iter().map(|voter| async {
                 let peer = self.peer(voter.node_id, voter.info.rpc_addr.clone());
