@@ -17,9 +17,6 @@ const SEEDS: u64 = 100;
 /// its own regression test.
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
-/// A debug assertion of openraft that fires in rare runs, and has no effect in a release. See `docs/testing.md`.
-const HARMLESS: &str = "read_log_entries received reversed range";
-
 /// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
 const EXPECTED: [&str; 37] = [
     "rpc.Get",
@@ -78,13 +75,8 @@ fn random_seeds_violate_no_invariant() {
     });
     let reports = reports.into_inner().expect("reports");
     assert_eq!(reports.len(), seeds.len());
-    let violations = reports.iter().filter_map(|report| report.violation.as_ref());
-    assert!(
-        violations.filter(|violation| violation.contains(HARMLESS)).count() <= 2,
-        "more than 2 seeds failed with: {HARMLESS}"
-    );
     let broken = reports.iter().filter_map(|report| {
-        let violation = report.violation.as_ref().filter(|violation| !violation.contains(HARMLESS))?;
+        let violation = report.violation.as_ref()?;
         Some(format!("seed {}: {violation}\nagain: make sim SEED={}\n", report.seed, report.seed))
     });
     assert_eq!(broken.collect::<String>(), "");
