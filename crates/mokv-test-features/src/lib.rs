@@ -1,0 +1,5 @@
+//! Gives the tests of all crates the same features of their dependencies. This crate has no code.
+//!
+//! Cargo enables only the features that the selected crates need. Without this shared development dependency,
+//! `cargo test -p mokv-server` would compile the server and most of its dependencies again after
+//! `cargo test --workspace`. `tests/lint/features` finds features that are missing from this crate's `Cargo.toml`.
