@@ -22,7 +22,7 @@ use tonic_types::StatusExt;
 
 use crate::cluster::{Cluster, Running};
 use crate::messages::{self, brief};
-use crate::plan::Load;
+use crate::plan::{Load, PAGE_KEYS};
 use crate::recorder::Recorder;
 use crate::redis_client;
 use crate::seed;
@@ -225,6 +225,9 @@ impl Client {
     }
 
     fn any_write(&mut self) -> Op {
+        if self.load.keys > PAGE_KEYS && self.draw(10) {
+            return Op::Txn(self.many_sets());
+        }
         match self.rng.random_range(0..100) {
             0..=44 => Op::Set(self.any_set()),
             45..=59 => {
@@ -244,6 +247,15 @@ impl Client {
                 lease => Op::RevokeLease { lease },
             },
         }
+    }
+
+    /// Generates a transaction that sets half a page of keys. Single writes would never fill a page, because a range
+    /// delete removes their keys first.
+    fn many_sets(&mut self) -> Txn {
+        let first = self.rng.random_range(0..self.load.keys - PAGE_KEYS / 2);
+        let value = self.token().trim_end_matches('.').to_owned();
+        let set = |key| TxnOp::Set(Set { key: format!("key-{key}"), value: format!("{value}{key}"), ..Set::default() });
+        Txn { then: (first..first + PAGE_KEYS / 2).map(set).collect(), ..Txn::default() }
     }
 
     fn any_life(&mut self) -> u64 {
@@ -761,6 +773,7 @@ fn failure(reason: &str, status: &Status) -> Failure {
         | "REVISION_NOT_REACHED"
         | "DISK_FULL"
         | "QUOTA_EXCEEDED"
+        | "PREFIX_FULL"
         | "SESSION_FULL"
         | "LIST_TOO_SLOW"
         | "INVALID"

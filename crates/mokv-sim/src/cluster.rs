@@ -666,11 +666,11 @@ impl Cluster {
         .await
     }
 
-    /// Makes `prefix` keep `count` versions of each key.
-    pub async fn keep_versions(&self, prefix: &'static str, count: u32) -> Result<(), Status> {
-        self.change(|mut operator| async move {
-            let rule = SetPrefixRequest { prefix: prefix.into(), keep_versions: Some(count), ..Default::default() };
-            operator.set_prefix(with_timeout(rule)).await.map(drop)
+    /// Sets the rule of a prefix.
+    pub async fn set_prefix(&self, rule: &SetPrefixRequest) -> Result<(), Status> {
+        self.change(|mut operator| {
+            let request = with_timeout(rule.clone());
+            async move { operator.set_prefix(request).await.map(drop) }
         })
         .await
     }

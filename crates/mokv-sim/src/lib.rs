@@ -29,6 +29,7 @@ pub mod nemesis;
 pub mod net;
 pub mod observer;
 pub mod plan;
+mod prefix;
 pub mod recorder;
 pub mod redis_client;
 pub mod run;

@@ -31,6 +31,9 @@ const BACKUP_SEEDS: std::ops::Range<u64> = 1_000_000_000..2_000_000_000;
 /// it.
 const LIVES_MS: Range<u64> = 1000..6000;
 
+/// Maximum number of keys in one page of the store's map. A page splits when it gets more.
+pub(crate) const PAGE_KEYS: usize = 128;
+
 /// A type of fault that the simulator can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -176,6 +179,10 @@ pub struct Plan {
     pub backup: bool,
     /// Number of versions that the clients' keys begin to keep during the run, or 0 for none.
     pub keep_versions: u32,
+    /// Limit on the number of the clients' keys that is set during the run, or 0 for none.
+    pub max_keys: u64,
+    /// Limit on the size of the clients' keys, values and kept versions that is set during the run, or 0 for none.
+    pub max_bytes: u64,
     /// The client workload.
     pub load: Load,
 }
@@ -257,6 +264,8 @@ impl Plan {
             auth: false,
             backup: false,
             keep_versions: 0,
+            max_keys: 0,
+            max_bytes: 0,
         };
         if plan.memory_quota.is_some() || plan.faults.contains(&Fault::FullDisk) {
             // Use sessions and kill nodes frequently, so that clients retry their writes. This tests a tricky case: the
@@ -276,6 +285,16 @@ impl Plan {
         }
         plan.backup = rng.random_bool(0.2) || BACKUP_SEEDS.contains(&seed);
         plan.keep_versions = one_of(rng, &[0, 0, 1, 3, 20]);
+        plan.load.redis = rng.random_bool(0.15);
+        if rng.random_bool(0.1) {
+            plan.load.keys = rng.random_range(2 * PAGE_KEYS..4 * PAGE_KEYS);
+        }
+        if rng.random_bool(0.15) {
+            plan.max_keys = rng.random_range(1..=plan.load.keys) as u64;
+        }
+        if rng.random_bool(0.1) {
+            plan.max_bytes = rng.random_range(100..10_000);
+        }
         plan
     }
 
@@ -319,6 +338,8 @@ impl Plan {
             auth: false,
             backup: false,
             keep_versions: 0,
+            max_keys: 0,
+            max_bytes: 0,
             load: Load {
                 clients: 5,
                 per_session: 1,

@@ -20,6 +20,7 @@ use crate::nemesis::Nemesis;
 use crate::net::Net;
 use crate::observer::Observer;
 use crate::plan::Plan;
+use crate::prefix;
 use crate::recorder::Recorder;
 use crate::seed;
 use crate::trace::Trace;
@@ -151,17 +152,7 @@ async fn safety(world: &World) {
         tokio::join!(end, nemesis.run(stopped.clone()));
         nemesis.relent().await;
     };
-    let keeping = async {
-        let count = world.cluster.plan().keep_versions;
-        while count > 0 && !*stopped.borrow() {
-            // Wait first, so that some keys are older than the rule.
-            sleep(10 * POLL).await;
-            if world.cluster.keep_versions("key-", count).await.is_ok() {
-                return world.trace.count("versions kept");
-            }
-        }
-    };
-    tokio::join!(forming, faults, keeping);
+    tokio::join!(forming, faults, prefix::set_rule(&world.cluster, &stopped), prefix::check(&world.cluster, &stopped));
     // Wait for all clients to finish their last call.
     while clients.changed().await.is_ok() {}
 }

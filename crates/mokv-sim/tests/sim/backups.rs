@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mokv_proto::cluster::SetPrefixRequest;
 use mokv_server::environment::disk::sim::SimDisk;
 use mokv_server::environment::disk::{self, Disk};
 use mokv_server::store::{ChunkLimit, KeyRange};
@@ -38,7 +39,8 @@ fn lost_cluster(seed: u64, idle: Duration) -> (SimDisk, Vec<String>) {
         async move {
             let mut client = client_at(&world, 0, 900);
             set(&mut client, "kept-00").await?;
-            world.cluster.keep_versions("kept-0", 3).await.map_err(|status| status.to_string())?;
+            let rule = SetPrefixRequest { prefix: "kept-0".into(), keep_versions: Some(3), ..Default::default() };
+            world.cluster.set_prefix(&rule).await.map_err(|status| status.to_string())?;
             for number in 0..KEYS {
                 set(&mut client, &format!("kept-{number:02}")).await?;
                 // Spread the keys over several log objects.

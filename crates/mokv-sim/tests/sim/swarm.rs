@@ -18,7 +18,7 @@ const SEEDS: u64 = 100;
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
 /// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
-const EXPECTED: [&str; 37] = [
+const EXPECTED: [&str; 41] = [
     "rpc.Get",
     "rpc.Set",
     "rpc.Delete",
@@ -46,7 +46,9 @@ const EXPECTED: [&str; 37] = [
     "error.REVISION_NOT_REACHED",
     "error.DISK_FULL",
     "error.QUOTA_EXCEEDED",
+    "error.PREFIX_FULL",
     "error.UNAVAILABLE",
+    "redis.ok",
     "client.retry",
     "client.timeout",
     "client.answer lost",
@@ -56,6 +58,8 @@ const EXPECTED: [&str; 37] = [
     "ended by itself",
     "leaders",
     "check.durable on a majority",
+    "check.several pages",
+    "check.versions kept",
 ];
 
 #[test]

@@ -1,0 +1,72 @@
+//! Gives the clients' keys a prefix rule during a run, and checks that every node obeys its limit on keys.
+
+use std::time::Duration;
+
+use mokv_proto::cluster::SetPrefixRequest;
+use mokv_server::store::{ChunkLimit, KeyRange};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+use crate::plan::PAGE_KEYS;
+
+const PREFIX: &str = "key-";
+
+/// Delay before each attempt to set the rule. It lets the clients write some keys that are older than the rule.
+const RULE_DELAY: Duration = Duration::from_millis(500);
+
+/// Interval between two checks of the nodes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sets the plan's rule, if it has one. Retries until the run stops.
+pub(crate) async fn set_rule(cluster: &Cluster, stopped: &watch::Receiver<bool>) {
+    let plan = cluster.plan();
+    if plan.keep_versions == 0 && plan.max_keys == 0 && plan.max_bytes == 0 {
+        return;
+    }
+    let rule = SetPrefixRequest {
+        prefix: PREFIX.into(),
+        max_keys: Some(plan.max_keys),
+        max_bytes: Some(plan.max_bytes),
+        keep_versions: Some(plan.keep_versions),
+    };
+    while !*stopped.borrow() {
+        sleep(RULE_DELAY).await;
+        if cluster.set_prefix(&rule).await.is_ok() {
+            return;
+        }
+    }
+}
+
+/// Counts each node's keys until the run stops. The node's own count must agree. The prefix may begin over its limit,
+/// but once it is within the limit, it must stay there.
+pub(crate) async fn check(cluster: &Cluster, stopped: &watch::Receiver<bool>) {
+    let trace = cluster.trace();
+    let mut within_limit_since = u64::MAX;
+    while !*stopped.borrow() {
+        sleep(CHECK_INTERVAL).await;
+        for (host, running) in cluster.all_running() {
+            let store = running.node.store();
+            let (keys, _) = store.pin().count(&KeyRange::prefix(PREFIX), ChunkLimit::default());
+            if keys > PAGE_KEYS as u64 {
+                trace.count("check.several pages");
+            }
+            if store.version_bytes() > 0 {
+                trace.count("check.versions kept");
+            }
+            let Some(prefix) = store.prefixes().pop() else { continue };
+            if prefix.used.keys != keys {
+                trace.violate(format_args!(
+                    "node {host} counts {} keys in the prefix, but has {keys}",
+                    prefix.used.keys
+                ));
+            }
+            let limit = prefix.rule.max_keys;
+            if limit == 0 || keys <= limit {
+                within_limit_since = within_limit_since.min(store.revision());
+            } else if store.revision() > within_limit_since {
+                trace.violate(format_args!("node {host} has {keys} keys in a prefix that is limited to {limit}"));
+            }
+        }
+    }
+}
