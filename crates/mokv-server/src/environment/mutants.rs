@@ -63,6 +63,9 @@ mod active {
                             | Self::NewPromiseEndsHold
                             | Self::PromiseLostAtRestart
                             | Self::ChangeUnderLease
+                            | Self::WaitersInOrderOfArrival
+                            | Self::CancelledWaiterBlocks
+                            | Self::VersionsNeverDropped
                     )
                 }
 
@@ -224,6 +227,20 @@ mod active {
         PromiseLostAtRestart,
         /// A read lease stays valid while the voters change.
         ChangeUnderLease,
+        /// Redis commands are reported as done although their commit lost a conflict.
+        RedisConflictIgnored,
+        /// Redis commands that only read are answered without checking that the node's data is current.
+        RedisReadsStale,
+        /// Redis commands run again after a failed retry, although the first commit may have taken effect.
+        RedisRunsTwice,
+        /// Calls get memory in the order of their arrival, so one connection can delay all others.
+        WaitersInOrderOfArrival,
+        /// A call that stops waiting for memory keeps the calls behind it waiting.
+        CancelledWaiterBlocks,
+        /// A write keeps all earlier versions of its key, whatever the prefix's rule says.
+        VersionsNeverDropped,
+        /// A write may take a prefix over its limit on keys.
+        KeyLimitIgnored,
     }
 
     thread_local! {

@@ -15,6 +15,7 @@ use super::map::record_map::RecordMap;
 use super::map::size::Size;
 use super::record::Stored;
 use super::scan::KeyRange;
+use crate::environment::mutants::mutant;
 
 /// A prefix that has limits, with the number and size of its pairs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl Prefix {
         let exceeds = |max: u64, used: u64, added: u64, removed: u64| {
             max > 0 && added > removed && used + (added - removed) > max
         };
-        let limit = if exceeds(max_keys, self.used.keys, added.keys, removed.keys) {
+        let limit = if exceeds(max_keys, self.used.keys, added.keys, removed.keys) && !mutant!(KeyLimitIgnored) {
             Limit::MaxKeys(max_keys)
         } else if exceeds(max_bytes, self.bytes(), added.bytes(), removed.bytes()) {
             Limit::MaxBytes(max_bytes)

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use tokio::sync::oneshot;
 
 use super::{CALL_BYTES, Part, PartStats, Payer, lock};
+use crate::environment::mutants::mutant;
 
 /// A connection that holds at most this many bytes of a part is not the cause of a shortage.
 pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
@@ -150,6 +151,7 @@ impl Payer {
             let position = own.load(Relaxed).max(*reached) + bytes as u64;
             own.store(position, Relaxed);
             (*arrivals, *last) = (*arrivals + 1, position.max(*last));
+            let position = if mutant!(WaitersInOrderOfArrival) { 0 } else { position };
             waiters.insert((position, *arrivals), Waiter { payer: self.clone(), bytes, grant });
             pool.waiting.fetch_add(1, SeqCst);
         }
@@ -232,7 +234,9 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let Self(payer, part) = *self;
         payer.0.waiting[part as usize].fetch_sub(1, Relaxed);
-        payer.pool(part).serve(part);
+        if !mutant!(CancelledWaiterBlocks) {
+            payer.pool(part).serve(part);
+        }
     }
 }
 

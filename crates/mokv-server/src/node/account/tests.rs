@@ -204,3 +204,19 @@ async fn frequent_offender_is_not_pushed_out_by_many_rare_ones() {
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(account.offenders().list(), []);
 }
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "the hog's other nine calls")]
+fn planted_waiters_in_order_of_arrival() {
+    crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::WaitersInOrderOfArrival));
+    connection_with_many_waiters_gets_no_more_turns();
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "medium.now_or_never().is_some()")]
+fn planted_cancelled_waiter_blocks() {
+    crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::CancelledWaiterBlocks));
+    waiter_that_gives_up_lets_the_next_one_in();
+}

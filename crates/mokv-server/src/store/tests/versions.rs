@@ -269,3 +269,11 @@ fn a_purged_value_cannot_be_read_from_the_history_or_a_snapshot() {
         assert_eq!(log.store.versions(key.as_bytes()).at(1, log.cluster_time), None);
     }
 }
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "5000..6000")]
+fn planted_versions_never_dropped() {
+    crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::VersionsNeverDropped));
+    versions_count_as_memory_and_other_keys_pay_nothing();
+}

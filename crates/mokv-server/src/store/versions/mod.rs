@@ -31,6 +31,7 @@ use super::map::size::Size;
 use super::prefixes::Prefixes;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
+use crate::environment::mutants::mutant;
 
 /// Maximum number of deleted keys that keep their versions under one prefix rule. One command also records at most
 /// this many deletions. The other keys that it deletes lose their versions.
@@ -127,7 +128,9 @@ impl Versions {
         let Author { user, time_ms, is_expiry } = self.command.author.clone();
         let change = new.map(|new| self.version_of(new)).unwrap_or_default();
         self.insert(prefixes, key, &Version { revision, user, time_ms, is_expiry, ..change }, revision);
-        self.trim(prefixes, key, keep);
+        if !mutant!(VersionsNeverDropped) {
+            self.trim(prefixes, key, keep);
+        }
         self.list(prefixes, key);
         if new.is_none() {
             self.evict_deleted(prefixes, &prefixes.longest_of(key));

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::group::Group;
 use super::job::{Done, Job, Obstacle, Ticket};
+use crate::environment::mutants::mutant;
 use crate::node::{Consistency, Freshness, Node};
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::rpc::redis::attempt::Attempt;
@@ -154,6 +155,7 @@ impl Worker {
         // commit fails and is retried.
         let mut is_fresh = self.needs_barrier || self.slow_turns.is_some();
         let mut group = self.run_group(is_fresh).await?;
+        is_fresh |= mutant!(RedisReadsStale);
         if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.must_commit(&group))) {
             is_fresh = true;
             group = self.run_group(is_fresh).await?;
@@ -168,7 +170,7 @@ impl Worker {
             Ok(Some(outcome)) => {
                 (self.revision, self.has_claim, self.is_unresolved) = (outcome.revision, !outcome.succeeded, false);
                 self.metrics.count_commit(outcome.succeeded);
-                if outcome.succeeded {
+                if outcome.succeeded || mutant!(RedisConflictIgnored) {
                     self.steps_max = (self.steps_max * 2).min(STEPS_MAX);
                     self.answer(group.done);
                     return Ok(());
@@ -261,7 +263,7 @@ impl Worker {
                     }
                 },
                 Err(error @ RequestError::OutcomeUnknown { .. }) => unknown = Some(error),
-                Err(error) if unknown.is_none() => return Err(error),
+                Err(error) if unknown.is_none() || mutant!(RedisRunsTwice) => return Err(error),
                 // An earlier try may still take effect.
                 Err(_) => {}
             }
