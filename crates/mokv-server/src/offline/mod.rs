@@ -30,6 +30,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+#[cfg(fuzzing)]
+pub use etcd::fuzz_etcd_snapshot;
 pub use inspect::{Inspection, inspect};
 pub use recover::{Survey, Survivor, SurvivorMember};
 pub use restore::{restore, restore_moment};

@@ -48,6 +48,8 @@ use self::port::open_connections::OpenConnections;
 use self::port::protocol;
 pub use self::port::tls::Tls;
 pub use self::redis::{REDIS_CONNECTIONS_MAX, REDIS_DATABASES, Redis, RedisOptions};
+#[cfg(all(fuzzing, feature = "lua"))]
+pub use self::redis::{fuzz_lua_json, fuzz_lua_pattern, fuzz_lua_source};
 use self::routes::Services;
 #[cfg(fuzzing)]
 pub use self::{

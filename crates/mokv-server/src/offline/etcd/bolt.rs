@@ -46,7 +46,8 @@ fn meta(page: &[u8]) -> Option<(u64, u64)> {
     let meta = page.get(PAGE_HEADER_BYTES..)?;
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     let is_intact = meta.get(..META_BYTES)?.iter().fold(0xcbf2_9ce4_8422_2325, step) == number_at(meta, META_BYTES)?;
-    is_intact.then_some((number_at(meta, 48)?, number_at(meta, 16)?))
+    // A fuzzer cannot guess checksums.
+    (is_intact || cfg!(fuzzing)).then_some((number_at(meta, 48)?, number_at(meta, 16)?))
 }
 
 impl<'a> Bolt<'a> {

@@ -65,6 +65,15 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
     Ok(Converted { state: state.ok_or_else(|| damaged("its leases are invalid"))?, notes })
 }
 
+/// Fuzzes the conversion of etcd's database. Appends the right checksum, because a fuzzer cannot guess it.
+#[cfg(fuzzing)]
+pub fn fuzz_etcd_snapshot(database: &[u8]) {
+    let mut file = database.to_vec();
+    file.resize(file.len().next_multiple_of(SECTOR_BYTES), 0);
+    file.extend_from_slice(digest(&SHA256, &file).as_ref());
+    drop(convert(&file));
+}
+
 struct Contents {
     revision: u64,
     pairs: BTreeMap<Bytes, internal::Pair>,

@@ -43,6 +43,8 @@ use self::commands::COMMANDS;
 use self::connection::Connection;
 #[cfg(fuzzing)]
 pub use self::decode::fuzz_redis_requests;
+#[cfg(all(fuzzing, feature = "lua"))]
+pub use self::script::{fuzz_lua_json, fuzz_lua_pattern, fuzz_lua_source};
 use self::session::Session;
 use self::shared::Shared;
 pub use self::shared::{REDIS_CONNECTIONS_MAX, RedisOptions};

@@ -12,6 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub(super) use self::cache::{Cache, Script};
+#[cfg(all(fuzzing, feature = "lua"))]
+pub use self::lua::fuzz::{fuzz_lua_json, fuzz_lua_pattern, fuzz_lua_source};
 #[cfg(feature = "lua")]
 pub(super) use self::lua::{Interpreter, check_syntax};
 #[cfg(not(feature = "lua"))]

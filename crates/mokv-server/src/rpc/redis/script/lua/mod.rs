@@ -1,5 +1,7 @@
 //! The interpreter: Lua 5.4 in a sandbox.
 
+#[cfg(fuzzing)]
+pub(in crate::rpc::redis) mod fuzz;
 mod json;
 mod meter;
 mod pattern;

@@ -1,0 +1,5 @@
+//! Fuzzes etcd's snapshots, which are bbolt databases.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::offline::fuzz_etcd_snapshot(data));

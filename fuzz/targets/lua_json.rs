@@ -1,0 +1,5 @@
+//! Fuzzes the JSON library of Lua scripts.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::rpc::fuzz_lua_json(data));
