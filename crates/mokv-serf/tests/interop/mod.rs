@@ -1,6 +1,6 @@
 //! Interoperability tests between this crate's Rust agent and HashiCorp's Go agent, from Debian's `serf` package.
 //!
-//! If `serf` is not installed, the tests are skipped with a warning. Set `MOKV_SERF_STRICT=1` to make them fail
+//! If `serf` is not installed, the tests are skipped with a warning. Set `REQUIRE_TOOLS=1` to make them fail
 //! instead. Each node uses its own loopback address.
 
 #![cfg(target_os = "linux")]

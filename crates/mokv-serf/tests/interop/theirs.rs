@@ -22,7 +22,7 @@ const PORT: u16 = 7946;
 
 const RPC_PORT: u16 = 7373;
 
-/// Returns `true` if `serf` is installed. If not, prints that `test` is skipped, or panics if `MOKV_SERF_STRICT=1` is
+/// Returns `true` if `serf` is installed. If not, prints that `test` is skipped, or panics if `REQUIRE_TOOLS=1` is
 /// set.
 #[must_use]
 pub(crate) fn here(test: &str) -> bool {
@@ -33,7 +33,7 @@ pub(crate) fn here(test: &str) -> bool {
     // Write directly to stderr, because the test harness hides `eprintln!` output from passing tests. A failed write
     // should not fail the test.
     drop(writeln!(io::stderr(), "interop: {line}"));
-    assert!(std::env::var_os("MOKV_SERF_STRICT").is_none_or(|strict| strict != "1"), "{line}");
+    assert!(std::env::var_os("REQUIRE_TOOLS").is_none_or(|value| value != "1"), "{line}");
     false
 }
 

@@ -1,8 +1,8 @@
 //! Detects the external tools used for fault injection.
 //!
 //! A test is skipped if a tool is missing. So that a skip is not mistaken for a pass, it is printed to standard error
-//! and appended to the file named by `MOKV_FAULTS_SKIPS`. With `MOKV_FAULTS_STRICT=1`, the test fails instead. Use
-//! strict mode wherever `tests/faults/install` has been run.
+//! and appended to the file named by `MOKV_FAULTS_SKIPS`. With `REQUIRE_TOOLS=1`, the test fails instead. Set
+//! that variable wherever `tests/faults/install` has been run.
 
 use std::env;
 use std::ffi::OsStr;
@@ -69,7 +69,7 @@ impl Tool {
 }
 
 /// Returns whether all `tools` are available. If one is missing, reports `test` as skipped, or panics if
-/// `MOKV_FAULTS_STRICT=1`.
+/// `REQUIRE_TOOLS=1`.
 #[must_use]
 pub(crate) fn has(test: &str, tools: &[Tool]) -> bool {
     let Some(missing) = tools.iter().find(|tool| !tool.is_here()) else { return true };
@@ -79,9 +79,9 @@ pub(crate) fn has(test: &str, tools: &[Tool]) -> bool {
         let file = File::options().create(true).append(true).open(path);
         file.and_then(|mut file| writeln!(file, "{line}")).expect("MOKV_FAULTS_SKIPS");
     }
-    // MinIO is optional even in strict mode, because not every distribution packages it.
-    let is_strict = env::var_os("MOKV_FAULTS_STRICT").is_some_and(|strict| strict == "1") && *missing != Tool::S3;
-    assert!(!is_strict, "{line}");
+    // MinIO is optional even with `REQUIRE_TOOLS=1`, because not every distribution packages it.
+    let is_required = env::var_os("REQUIRE_TOOLS").is_some_and(|value| value == "1") && *missing != Tool::S3;
+    assert!(!is_required, "{line}");
     false
 }
 
