@@ -1,6 +1,5 @@
 """Runs client libraries, and the Redis programs of docs/clients.md, against mökv."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -15,7 +14,6 @@ from django.core.cache.backends.redis import RedisCache
 from servers import HAS_JAVA, ClusterTest
 
 HERE = Path(__file__).parent
-CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "mokv-redis-programs"
 
 
 class Libraries(ClusterTest):
@@ -67,8 +65,8 @@ class Libraries(ClusterTest):
         """Runs a program of the docs in a copy of `language`, the directory that pins its dependencies."""
         section = (HERE / "../../docs/clients.md").read_text().partition("## Redis clients")[2]
         source = re.search(f"```{language}\n(.*?)```", section, re.DOTALL)[1]
-        directory = CACHE / language
-        directory.mkdir(parents=True, exist_ok=True)
+        directory = self.work / language
+        directory.mkdir()
         if (HERE / language).exists():
             shutil.copytree(HERE / language, directory, dirs_exist_ok=True)
         (directory / file).write_text(source.replace("127.0.0.1:6379", self.address))
@@ -85,11 +83,11 @@ class Libraries(ClusterTest):
         self.assertEqual(self.run_program("go", "main.go", [["go", "run", "."]]), ["visits: 1", "locked"])
 
     def test_the_program_in_javascript(self):
-        commands = [["npm", "install", "--silent", "--no-audit", "--no-fund"], ["node", "main.mjs"]]
+        commands = [[HERE / "../support/npm-install", "."], ["node", "main.mjs"]]
         self.assertEqual(self.run_program("js", "main.mjs", commands), ["visits: 1", "requests left: 99"])
 
     @unittest.skipUnless(HAS_JAVA, "set MOKV_REDIS_JAVA=1")
     def test_shedlock_with_jedis(self):
-        options = [f"-DbuildDirectory={CACHE / 'java'}", f"-Dexec.args={self.address}", "--quiet", "--batch-mode"]
+        options = [f"-DbuildDirectory={self.work / 'java'}", f"-Dexec.args={self.address}", "--quiet", "--batch-mode"]
         printed = subprocess.check_output(["mvn", *options, "compile", "exec:java"], cwd=HERE / "java", text=True)
         self.assertIn("locked and released", printed)
