@@ -1,6 +1,7 @@
 # Builds a minimal image around the static mokv binary. If base images cannot be pulled, use `make container`.
 
-ARG BUILDER=rust:1.95-alpine
+# The binary includes the builder's C library. Bookworm has the glibc that mökv is tested with.
+ARG BUILDER=rust:1.95-slim-bookworm
 ARG BASE=scratch
 
 # Run the compiler on the build platform and cross-compile for the target platform. The default is for the legacy
@@ -13,8 +14,8 @@ ARG TARGET=""
 ARG REVISION=""
 WORKDIR /src
 COPY . .
-RUN MOKV_COMMIT="$REVISION" sh deploy/compile "${TARGET:-${TARGETARCH:-amd64}}" /mokv && mkdir /data /links && \
-    ln -s /mokv /links/etcd
+RUN MOKV_COMMIT="$REVISION" MOKV_INSTALL_COMPILER=1 sh deploy/compile "${TARGET:-${TARGETARCH:-amd64}}" /mokv && \
+    mkdir /data /links && ln -s /mokv /links/etcd
 
 FROM ${BASE}
 ARG VERSION=0.1.0

@@ -32,7 +32,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: make tag-matches GIT_TAG="$GITHUB_REF_NAME"
-      - run: sudo apt-get update && sudo apt-get install --yes musl-tools
       - run: make release try-package release-files TARGET="$ARCH"
       - uses: actions/upload-artifact@v4
         with:
