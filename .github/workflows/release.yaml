@@ -8,9 +8,6 @@ on:
 permissions:
   contents: read
 
-env:
-  IMAGE: ghcr.io/dynamic-calm/mokv
-
 jobs:
   checks:
     uses: ./.github/workflows/ci.yaml
@@ -31,6 +28,8 @@ jobs:
       ARCH: ${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v5
+      - name: Name the image after this repository, in lower case as registries require
+        run: echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
       - run: make tag-matches GIT_TAG="$GITHUB_REF_NAME"
       - run: make release try-package release-files TARGET="$ARCH"
       - uses: actions/upload-artifact@v4
@@ -53,6 +52,8 @@ jobs:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@v5
+      - name: Name the image after this repository, in lower case as registries require
+        run: echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
       - uses: actions/download-artifact@v5
         with:
           pattern: files-*
