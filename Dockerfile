@@ -22,7 +22,6 @@ ARG VERSION=0.1.0
 ARG REVISION=""
 LABEL org.opencontainers.image.title="mökv" \
       org.opencontainers.image.description="A distributed, strongly consistent, in-memory key-value store" \
-      org.opencontainers.image.source="https://github.com/dynamic-calm/mokv" \
       org.opencontainers.image.licenses="MIT" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
