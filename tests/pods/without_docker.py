@@ -1,6 +1,7 @@
 """Runs three nodes from the image with buildah, first as the chart starts them, then as compose.yaml does.
 
-Each node has its own network namespace, and runs as the image's user. Use tests/pods/run to start this test.
+The chart's nodes find each other through DNS, and those of compose.yaml through /etc/hosts. Each node has its own
+network namespace, and runs as the image's user. Use tests/pods/run to start this test.
 """
 
 import json
@@ -10,8 +11,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 
 import yaml
+from cluster_dns import ClusterDns
 from kubernetes import ACCOUNT_MOUNT, NAMESPACE, RELEASE, ROOT, Api, environment, rendered
 from processes import run, until
 
@@ -23,12 +26,15 @@ HOME = "/var/lib/mokv"
 BRIDGE = "198.51.100.1"
 ADDRESSES = [f"198.51.100.{10 + index}" for index in range(3)]
 NAMES = [f"{RELEASE}-{index}" for index in range(3)]
+# A name for the first node that is in the /etc/hosts of the chart's nodes, but not in DNS.
+HOSTS_ONLY = "in-hosts-file"
 # The containers that this test has created.
 CONTAINERS: list[str] = []
 
 
 def new_container() -> str:
-    CONTAINERS.append(run(*BUILDAH, "from", "--pull-never", IMAGE).stdout.strip())
+    # Without --dns=none, buildah mounts the host's resolv.conf over the test's.
+    CONTAINERS.append(run(*BUILDAH, "from", "--pull-never", "--dns=none", IMAGE).stdout.strip())
     return CONTAINERS[-1]
 
 
@@ -46,13 +52,14 @@ class Node:
         for variable, value in variables.items():
             self.options += ["--env", f"{variable}={value}"]
 
-    def command(self, *arguments: str) -> list[str]:
+    def command(self, *arguments: str, mounts: Sequence[str] = ()) -> list[str]:
         return [
             "nsenter",
             f"--net=/run/netns/{self.name}",
             *BUILDAH,
             "run",
             *self.options,
+            *(f"--volume={mount}" for mount in mounts),
             self.container,
             "--",
             *arguments,
@@ -102,16 +109,15 @@ def make_network() -> None:
         run("ip", *command.split())
 
 
-def hosts_mount(work: pathlib.Path, names: list[str]) -> str:
-    """Writes a hosts file that gives each node its names, and returns the mount for it."""
-    lines = (
-        f"{address} {name}\n" for address, aliases in zip(ADDRESSES, names, strict=True) for name in aliases.split()
-    )
-    (work / "hosts").write_text("127.0.0.1 localhost\n" + "".join(lines))
-    return f"{work / 'hosts'}:/etc/hosts:ro"
+def etc_mount(work: pathlib.Path, name: str, text: str) -> str:
+    """Writes a file, and returns the mount that puts it in a container's /etc."""
+    (work / name).write_text(text)
+    (work / name).chmod(0o644)
+    return f"{work / name}:/etc/{name}:ro"
 
 
 def check_contents() -> None:
+    """Checks that the image has no other files, such as shared libraries or nsswitch.conf."""
     root = pathlib.Path(run(*BUILDAH, "mount", new_container()).stdout.strip())
     files = {f"/{path.relative_to(root)}": path.stat().st_size for path in root.rglob("*") if path.is_file()}
     assert set(files) == {"/mokv", "/etc/ssl/certs/ca-certificates.crt"} and not (root / "tmp").exists(), files
@@ -132,6 +138,38 @@ def use(what: str, nodes: list[Node]) -> None:
     print(nodes[2].run("/mokv", "doctor"))
 
 
+def check_names(node: Node, dns: ClusterDns, peers: str, work: pathlib.Path) -> None:
+    """Checks how a client in the image resolves names. `peers` is the name of the headless Service."""
+
+    def get(host: str, *mounts: str) -> subprocess.CompletedProcess[str]:
+        command = node.command("/mokv", "get", "greeting", f"--endpoints={host}:8400", mounts=mounts)
+        return run(*command, check=False)
+
+    def assert_resolves(host: str, *mounts: str) -> None:
+        done = get(host, *mounts)
+        assert done.stdout.strip() == "hello", f"{host}: exit code {done.returncode}: {done.stderr}"
+
+    # These names need the first, the second and the third search domain, and then none.
+    service = f"{RELEASE}.{NAMESPACE}"
+    for host in (RELEASE, f"{NAMES[1]}.{peers}", service, f"{service}.svc", f"{service}.svc.cluster.local."):
+        assert_resolves(host)
+    # With ndots:5, a name with four dots is tried in the search domains first.
+    assert f"{peers}.{NAMESPACE}.svc.cluster.local.cluster.local" in dns.queried, set(dns.queried)
+
+    assert_resolves(HOSTS_ONLY)
+    assert not any(name.startswith(HOSTS_ONLY) for name in dns.queried), "/etc/hosts should come before DNS"
+
+    missing = get("missing")
+    assert missing.returncode != 0 and "missing" in missing.stderr, missing
+    assert "missing.cluster.local" in dns.queried, set(dns.queried)
+
+    # A binary that obeys this file resolves nothing here, and crashes on a host that has the modules. See deploy/nss.c.
+    nsswitch = etc_mount(work, "nsswitch.conf", "hosts: mdns4_minimal myhostname\n")
+    for host in (RELEASE, HOSTS_ONLY):
+        assert_resolves(host, nsswitch)
+    print("names: resolved through /etc/hosts, DNS and search domains, whatever nsswitch.conf says")
+
+
 def as_the_chart(work: pathlib.Path) -> None:
     spec = rendered("statefulset.yaml")["spec"]
     container = spec["template"]["spec"]["containers"][0]
@@ -139,12 +177,19 @@ def as_the_chart(work: pathlib.Path) -> None:
     peers = f"{spec['serviceName']}.{cluster}"
     api = Api(BRIDGE, work)
     api.replicas = 3
-    hosts = hosts_mount(work, [f"{name}.{peers} {peers} {RELEASE}.{cluster}" for name in NAMES])
-    mounts = [hosts, f"{api.account}:{ACCOUNT_MOUNT}:ro"]
+    pods = {f"{name}.{peers}": [address] for name, address in zip(NAMES, ADDRESSES, strict=True)}
+    dns = ClusterDns(BRIDGE, {**pods, peers: ADDRESSES, f"{RELEASE}.{cluster}": ADDRESSES})
+    mounts = [
+        etc_mount(work, "hosts", f"127.0.0.1 localhost\n{ADDRESSES[0]} {HOSTS_ONLY}\n"),
+        etc_mount(work, "resolv.conf", dns.resolv_conf(NAMESPACE)),
+        f"{api.account}:{ACCOUNT_MOUNT}:ro",
+    ]
     nodes = [Node(name, work, environment(container, name, api), mounts) for name in NAMES]
     for node in nodes:
         node.start(container["args"])
     use("chart", nodes)
+    assert set(pods) <= set(dns.queried), f"the nodes should look each other up in DNS: {set(dns.queried)}"
+    check_names(nodes[2], dns, spec["serviceName"], work)
     test = rendered("tests/write-and-read.yaml")["spec"]["containers"][0]
     print("helm test:", nodes[0].run("/mokv", *test["args"]))
 
@@ -161,7 +206,8 @@ def as_the_chart(work: pathlib.Path) -> None:
 
 def as_compose(work: pathlib.Path) -> None:
     services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
-    mounts = [hosts_mount(work, NAMES)]
+    hosts = "".join(f"{address} {name}\n" for address, name in zip(ADDRESSES, NAMES, strict=True))
+    mounts = [etc_mount(work, "hosts", f"127.0.0.1 localhost\n{hosts}")]
     nodes = [Node(name, work, services[name]["environment"], mounts) for name in NAMES]
     for node in nodes:
         node.start(services[node.name]["command"])
@@ -180,7 +226,7 @@ def main() -> None:
     finally:
         for container in CONTAINERS:
             run(*BUILDAH, "rm", container)
-    print("3 passed, 0 failed")
+    print("4 passed, 0 failed")
 
 
 main()
