@@ -6,7 +6,7 @@
 
 # The product's version, as Cargo.toml states it.
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-# What `make release` builds for: a Rust target, or amd64 or arm64 to link with musl.
+# What `make release` builds for: amd64, arm64 or a Rust target. See docs/building.md.
 TARGET ?= $(host)
 
 # Builds and runs the image for `make container` and `make pods`: docker if its daemon responds, otherwise buildah.
@@ -135,7 +135,8 @@ monitoring: binary ## Test the alerts and dashboard with promtool and a live Pro
 	promtool test rules tests/monitoring/rules.test.yaml
 	tests/monitoring/run target/debug/mokv
 
-try-install: ## Install the last commit with `cargo install --git`, then write and read a key
+try-install: ## Install the last commit from its path and from a git URL, and write and read a key with each binary
+	tests/install/run path
 	tests/install/run git
 
 try-package: ## Unpack the Debian package from `make release`, then write and read a key
