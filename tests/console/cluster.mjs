@@ -24,12 +24,13 @@ async function isFree(port) {
   });
 }
 
+/** Returns a free base port, from a range that no other suite uses. */
 async function freePorts() {
-  for (let base = 26_400; base < 27_000; base += 100) {
+  for (let base = 19_000; base < 20_000; base += 100) {
     const free = await Promise.all(OFFSETS.map((offset) => isFree(base + offset)));
     if (free.every(Boolean)) return base;
   }
-  throw new Error("no ports are free between 26400 and 27000");
+  throw new Error("no ports are free between 19000 and 20000");
 }
 
 /**
