@@ -21,7 +21,7 @@ import network
 import redis_port
 from page import publish, replace, table
 from plot import bar_chart
-from stores import PORT, Store, report_of, start_bench, start_etcd, start_mokv, start_redis
+from stores import Store, report_of, start_bench, start_etcd, start_mokv, start_redis
 
 
 @dataclasses.dataclass(frozen=True)
@@ -169,17 +169,17 @@ def is_headline(options: argparse.Namespace) -> bool:
 def start_stores(options: argparse.Namespace, work: Path, hosts: list[network.Host]) -> Iterator[Store]:
     """Starts the stores one after the other."""
     leases = [f"--read-lease={options.read_lease}", "--read-lease-reads=all"] if options.read_lease else []
-    yield start_mokv(options.mokv, "mökv", PORT, work, hosts, leases, has_redis=True)
+    yield start_mokv(options.mokv, "mökv", work, hosts, leases, has_redis=True)
     for number, binary in enumerate(options.beside):
-        yield start_mokv(binary, binary.name, PORT + 300 + 100 * number, work, hosts)
+        yield start_mokv(binary, binary.name, work, hosts)
     if shutil.which("etcd"):
-        yield start_etcd(PORT + 100, work, hosts)
+        yield start_etcd(work, hosts)
     else:
         print("etcd is not on the PATH, so it is left out", file=sys.stderr)
     if not shutil.which("redis-server"):
         print("redis-server is not on the PATH, so it is left out", file=sys.stderr)
     elif is_headline(options):
-        yield start_redis(PORT + 200, work)
+        yield start_redis(work)
 
 
 def compare(stores: list[Store], options: argparse.Namespace) -> Comparison:

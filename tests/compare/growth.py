@@ -20,7 +20,7 @@ from pathlib import Path
 
 from network import Host
 from page import publish, table
-from stores import PORT, Server, Store, report_of, start_bench, start_mokv, wait_for
+from stores import Server, Store, report_of, start_bench, start_mokv, wait_for
 
 CALLERS = 100
 ROUNDS = 60
@@ -243,8 +243,8 @@ def main() -> None:
     rows = []
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as work,
-        contextlib.closing(start_mokv(options.mokv, "small", PORT, Path(work), [Host()] * 3)) as small,
-        contextlib.closing(start_mokv(options.mokv, "large", PORT + 100, Path(work), [Host()] * 3)) as large,
+        contextlib.closing(start_mokv(options.mokv, "small", Path(work), [Host()] * 3)) as small,
+        contextlib.closing(start_mokv(options.mokv, "large", Path(work), [Host()] * 3)) as large,
     ):
         for row in measure(options.mokv, small, large, options.pairs):
             print(*row, sep="\t", file=sys.stderr)

@@ -28,7 +28,7 @@ from typing import Any
 from loads import LOADS, MIB, Address, Load, fill
 from network import Host
 from page import publish, table
-from stores import PORT, Server, Store, start_etcd, start_mokv, wait_for
+from stores import Server, Store, start_etcd, start_mokv, wait_for
 
 CONNECTIONS = 16
 BUDGET_MIB = 256
@@ -253,9 +253,9 @@ def main() -> None:
     loads, hosts = [load for load in LOADS if re.search(arguments.only, load.name)], [Host()] * 3
     os.environ["MOKV_MEMORY_BUDGET"] = f"{BUDGET_MIB}MiB"
     binary, seconds = arguments.mokv.resolve(), arguments.seconds
-    runs = [run_all(lambda work: start_mokv(binary, "mökv", PORT, work, hosts), loads, seconds, MOKV_CAP_MIB)]
+    runs = [run_all(lambda work: start_mokv(binary, "mökv", work, hosts), loads, seconds, MOKV_CAP_MIB)]
     if shutil.which("etcd") and not arguments.no_etcd:
-        runs.append(run_all(lambda work: start_etcd(PORT + 100, work, hosts), loads, seconds, ETCD_CAP_MIB))
+        runs.append(run_all(lambda work: start_etcd(work, hosts), loads, seconds, ETCD_CAP_MIB))
     results, ours = dict(runs), runs[0][1]
     head = [heading for name in results for heading in (f"{name}: p99, ms", "slowest, ms", "peak, MiB", "harm")]
     rows = [

@@ -23,7 +23,7 @@ from typing import Any, Protocol
 import resp
 from network import Host
 from page import publish, table
-from stores import PORT, Server, Store, redis_version, start_mokv, wait_for
+from stores import Server, Store, redis_version, reserve_ports, start_mokv, wait_for
 
 CLIENTS = 16
 # A client waits this long for a reply, like redis-py. It then asks again where the primary is.
@@ -59,7 +59,7 @@ class Mokv:
     """Three mökv nodes. A client connects to any of them."""
 
     def __init__(self, binary: Path, work: Path) -> None:
-        self.store = start_mokv(binary, "mökv", PORT, work, [Host()] * 3, has_redis=True)
+        self.store = start_mokv(binary, "mökv", work, [Host()] * 3, has_redis=True)
 
     def primary(self) -> Server:
         return self.store.leader()
@@ -82,7 +82,7 @@ class Sentinel:
             file.write_text(f"port {port}\nbind 127.0.0.1\ndir {directory}\n{settings}")
             return Server(Host(), port, directory, ["redis-server", str(file), *flags])
 
-        first = PORT + 200
+        first = reserve_ports("sentinel")
         durable = 'save ""\nappendonly yes\nappendfsync always\nrepl-diskless-sync-delay 0\n'
         self.servers = [start(first + n, durable + (f"replicaof 127.0.0.1 {first}\n" if n else "")) for n in range(3)]
         watching = f"sentinel monitor main 127.0.0.1 {first} 2\nsentinel down-after-milliseconds main 1000\n"

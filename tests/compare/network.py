@@ -42,6 +42,8 @@ def hosts(count: int, round_trip_ms: float = 0) -> Iterator[list[Host]]:
     # Move this process to a new namespace, so that the machine's own network is not changed.
     if ctypes.CDLL(None).unshare(CLONE_NEWNET):
         raise SystemExit("can't create a network namespace: --delay needs root")
+    # Ports are reserved on the loopback interface.
+    ip("link set lo up")
     with contextlib.ExitStack() as cleanup:
         created, devices = [], {}
         for number in range(1, count + 1):

@@ -1,62 +1,36 @@
 """Starts mökv, etcd and Redis for benchmarks. All three sync every write to disk before they respond."""
 
-import contextlib
 import json
 import os
 import socket
 import subprocess
-import time
+import sys
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from network import Host
 
-T = TypeVar("T")
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from harness import Node, Process, reserve_ports, wait_for
 
-# The first port used. It is below the range that the system assigns to outgoing connections.
-PORT = 23_000
 # A mökv node's port for Redis clients is this far above its gRPC port.
 REDIS_OFFSET = 50
 
 
-def wait_for(what: str, check: Callable[[], T | None]) -> T:
-    """Calls `check` until it returns a result, for up to five minutes."""
-    deadline = time.monotonic() + 300
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            if result := check():
-                return result
-        time.sleep(0.05)
-    raise SystemExit(f"timed out waiting for {what}")
-
-
-class Server:
+class Server(Process):
     """One server process."""
 
     def __init__(self, host: Host, port: int, directory: Path, command: list[str]) -> None:
         self.host, self.port, self.directory = host, port, directory
         self.address = f"{host.address}:{port}"
         self.redis_address = f"{host.address}:{port + REDIS_OFFSET}"
-        self.command = [*host.enter, *command]
-        self.log = directory.with_suffix(".log")
-        self.start()
-
-    def start(self) -> None:
-        """Starts the process."""
-        with self.log.open("a") as out:
-            self.process = subprocess.Popen(self.command, stdout=out, stderr=out)
-
-    def kill(self) -> None:
-        """Kills the process."""
-        self.process.kill()
-        self.process.wait()
+        super().__init__([*host.enter, *command], directory.with_suffix(".log"))
 
     def is_listening(self) -> bool:
-        """Returns whether the port is open. Exits with the server's log if the process has ended."""
-        if self.process.poll() is not None:
-            raise SystemExit(f"the server at {self.address} has ended:\n{self.log.read_text()[-2000:]}")
+        """Returns whether the port is open. Fails with the server's log if the process has ended."""
+        self.assert_running()
         with socket.socket() as probe:
             return probe.connect_ex((self.host.address, self.port)) == 0
 
@@ -110,31 +84,21 @@ class Store:
 
 
 def start_mokv(
-    binary: Path,
-    name: str,
-    port: int,
-    work: Path,
-    hosts: list[Host],
-    flags: Sequence[str] = (),
-    *,
-    has_redis: bool = False,
+    binary: Path, name: str, work: Path, hosts: list[Host], flags: Sequence[str] = (), *, has_redis: bool = False
 ) -> Store:
-    """Starts a mökv cluster with default settings, apart from `flags`."""
+    """Starts a mökv cluster with default settings, apart from `flags`. Each running cluster needs its own name."""
+    nodes = [Node(work, reserve_ports(f"mokv {name}"), number, host.address) for number, host in enumerate(hosts)]
     servers = []
-    seeds = ",".join(f"{host.address}:{port + 3 * number}" for number, host in enumerate(hosts))
-    for number, host in enumerate(hosts):
-        gossip, rpc, metrics = (port + 3 * number + offset for offset in range(3))
-        directory = work / f"mokv-{rpc}"
-        command = [str(binary), "serve", f"--node-name=n{number}", f"--data-dir={directory}"]
-        command += [f"--bind-addr={host.address}:{gossip}", f"--rpc-port={rpc}", f"--metrics-port={metrics}"]
-        command += [f"--start-join-addrs={seeds}", f"--bootstrap-expect={len(hosts)}", *flags]
-        command += [f"--redis-port={rpc + REDIS_OFFSET}"] if has_redis else []
-        servers.append(Server(host, rpc, directory, command))
+    for node, host in zip(nodes, hosts, strict=True):
+        command = node.command(binary, nodes, f"--bootstrap-expect={len(hosts)}", *flags)
+        command += [f"--redis-port={node.rpc + REDIS_OFFSET}"] if has_redis else []
+        servers.append(Server(host, node.rpc, node.directory, command))
     return Store(name, ["etcd", "mokv"], servers)
 
 
-def start_etcd(port: int, work: Path, hosts: list[Host]) -> Store:
+def start_etcd(work: Path, hosts: list[Host]) -> Store:
     """Starts an etcd cluster with a quota that the benchmarks do not reach."""
+    port = reserve_ports("etcd")
     peers = [f"http://{host.address}:{port + 2 * number + 1}" for number, host in enumerate(hosts)]
     cluster = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
     servers = []
@@ -148,8 +112,9 @@ def start_etcd(port: int, work: Path, hosts: list[Host]) -> Store:
     return Store(f"etcd {version}", ["etcd"], servers)
 
 
-def start_redis(port: int, work: Path) -> Store:
+def start_redis(work: Path) -> Store:
     """Starts one Redis server on loopback, without replication."""
+    port = reserve_ports("redis")
     host, directory = Host(), work / "redis"
     directory.mkdir()
     command = ["redis-server", "--port", str(port), "--dir", str(directory), "--save", "", "--bind", host.address]

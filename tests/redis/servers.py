@@ -1,31 +1,17 @@
 """Starts the servers that the tests talk to."""
 
 import contextlib
-import json
 import os
-import socket
 import subprocess
-import tempfile
 import unittest
-from pathlib import Path
 
 import resp
-from stores import wait_for
+from harness import Workspace, reserve_ports, wait_for
 
 # Take these out of the environment, because nodes reject unknown MOKV_* variables.
 MOKV = os.environ.pop("MOKV_BINARY")
 SEEDS = range(*map(int, os.environ.pop("MOKV_REDIS_SEEDS", "0..6").split("..")))
 HAS_JAVA = os.environ.pop("MOKV_REDIS_JAVA", "") == "1"
-
-
-def free_ports():
-    """Returns the first of 100 ports that are free."""
-    for first in range(21_000, 29_000, 100):
-        with contextlib.suppress(OSError):
-            for port in range(first, first + 100):
-                socket.create_server(("127.0.0.1", port)).close()
-            return first
-    raise OSError("no free ports")
 
 
 class ClusterTest(unittest.TestCase):
@@ -35,26 +21,26 @@ class ClusterTest(unittest.TestCase):
     settings = (("MOKV_REDIS_FLUSH_ALL", "true"),)
 
     @classmethod
-    def start(cls, command, **options):
-        process = cls.enterClassContext(subprocess.Popen(command, **options))
-        cls.addClassCleanup(process.terminate)
-        return process
-
-    @classmethod
     def setUpClass(cls):
-        cls.work, port = Path(cls.enterClassContext(tempfile.TemporaryDirectory())), free_ports()
-        command = [MOKV, "dev", f"--rpc-port={port}", f"--metrics-port={port + 50}", f"--data-dir={cls.work}", "-ojson"]
-        dev = cls.start([*command, *cls.flags], stdout=subprocess.PIPE, env=os.environ | dict(cls.settings))
-        cls.cluster = json.loads(dev.stdout.readline())
+        cls.workspace = cls.enterClassContext(Workspace())
+        cls.work = cls.workspace.path
+        cls.cluster = cls.workspace.start_cluster(MOKV, "cluster", *cls.flags, **dict(cls.settings))
         cls.nodes = sorted(cls.cluster["nodes"], key=lambda node: node["is_leader"])
         # A follower, if there is one.
         cls.address = cls.nodes[0]["redis_addr"]
 
-    @classmethod
-    def start_redis(cls):
-        address = f"127.0.0.1:{free_ports()}"
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", address.split(":")[1], "--save", ""]
-        cls.start(command, stdout=subprocess.DEVNULL, cwd=cls.work)
+    def run(self, result):
+        problems = len(result.failures + result.errors)
+        super().run(result)
+        if len(result.failures + result.errors) > problems:
+            self.workspace.print_logs()
+
+    def start_redis(self):
+        """Starts a Redis server for this test, and returns its address."""
+        port = reserve_ports("redis")
+        address = f"127.0.0.1:{port}"
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", self.work]
+        self.addCleanup(self.workspace.start("redis", command).kill)
         wait_for("Redis", lambda: resp.Connection(address)).close()
         return address
 

@@ -11,8 +11,8 @@ import urllib.request
 
 import redis
 import resp
-from servers import ClusterTest, free_ports
-from stores import wait_for
+from harness import reserve_ports, wait_for
+from servers import ClusterTest
 
 
 class Server(ClusterTest):
@@ -218,7 +218,7 @@ class Access(ClusterTest):
         self.mokv("user", "passwd", "ann", stdin="second secret")
         self.assertRaises(redis.AuthenticationError, ann.get, "app/n")
         self.assertRaises(redis.AuthenticationError, self.client(username="ann", password="first secret").ping)
-        log = (self.work / "node-0.log").read_text()
+        log = (self.work / "cluster/node-0.log").read_text()
         for call, result in [("log in", "ok"), ("log in", "refused"), ("redis", "refused"), ("write", "ok")]:
             self.assertRegex(log, f"ann.*127.0.0.1:.*{call}.*{result}")
         self.assertNotIn("secret", log)
@@ -246,7 +246,7 @@ class Import(ClusterTest):
         source.pipeline([["SELECT", 0], ["SET", "db2/k7", "collides"]])
         self.assertIn("another database", self.mokv("import", "--from-redis", f"redis://{address}/0", code=1))
         self.assertIn("databases 0 to 15", self.mokv("import", "--from-redis", f"redis://{address}/20", code=1))
-        source("REPLICAOF", "127.0.0.1", free_ports())
+        source("REPLICAOF", "127.0.0.1", reserve_ports("a primary that is down"))
         self.assertIn("cut off", self.mokv("import", "--from-redis", address, code=1))
 
     def test_scripts_can_be_turned_off(self):

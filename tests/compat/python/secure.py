@@ -1,17 +1,16 @@
 """Tests TLS against third-party clients: openssl, curl, and gRPC's C library with and without a client certificate.
 
-usage: secure.py PATH-TO-MOKV PORT     The node serves gRPC on PORT and metrics on PORT + 50.
+usage: secure.py PATH-TO-MOKV
 """
 
-import json
 import pathlib
 import subprocess
 import sys
-import tempfile
 
 import grpc
 import original_pb2 as api
 import original_pb2_grpc
+from harness import Workspace
 
 
 def call(address: str, credentials: grpc.ChannelCredentials) -> bytes:
@@ -51,16 +50,8 @@ def play(ready: dict, certs: pathlib.Path) -> None:
 
 
 def main() -> None:
-    mokv, port = sys.argv[1], int(sys.argv[2])
-    with tempfile.TemporaryDirectory() as work:
-        command = [mokv, "dev", "--secure", "--nodes", "1", "--data-dir", work, "-o", "json"]
-        ports = ["--rpc-port", str(port), "--metrics-port", str(port + 50)]
-        with subprocess.Popen([*command, *ports], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True) as dev:
-            try:
-                assert dev.stdout
-                play(json.loads(dev.stdout.readline()), pathlib.Path(work) / "certs")
-            finally:
-                dev.terminate()
+    with Workspace() as work:
+        play(work.start_cluster(sys.argv[1], "secure", "--secure", "--nodes=1"), work.path / "secure/certs")
 
 
 main()
