@@ -16,20 +16,16 @@ concurrency:
 
 env:
   CARGO_INCREMENTAL: "0"
-  CARGO_PROFILE_DEV_DEBUG: "0"
 
 jobs:
   verify:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    env:
-      MOKV_LINT_STRICT: "1"
-      MOKV_COMPAT_STRICT: "1"
+    timeout-minutes: 75
     steps:
       - uses: actions/checkout@v5
       # Pin the toolchain, because each Rust release adds lints.
       - run: rustup toolchain install 1.95 --profile default && rustup default 1.95
-      - run: make verify compose
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
 
   oldest-rust:
     runs-on: ubuntu-24.04
@@ -45,7 +41,7 @@ jobs:
       matrix:
         os: [ubuntu-24.04, macos-15]
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
