@@ -89,12 +89,11 @@ sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and prin
 	target/debug/mokv-sim $(if $(SEED),replay $(SEED),run --seeds $(SEEDS))
 
 soak: ## Run the simulator for MINUTES=480, starting at a seed derived from today's date
-	cargo run --locked --profile production -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
+	cargo run --locked --profile simulation -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
 
 mutants: ## Inject deliberate bugs and show which test catches each one, or how many seeds it takes
 	$(with_mutants) cargo test --locked -p mokv-server -p mokv-sim --lib --test sim planted
-	$(with_mutants) $(build_like_tests) --bin mokv-sim
-	target/debug/mokv-sim mutants --seeds 3000
+	$(with_mutants) cargo run --locked --profile simulation -p mokv-sim -- mutants --seeds 3000
 
 faults: ## Inject faults into real processes, disks, networks and clocks (needs root; run tests/faults/install first)
 	cargo test --workspace --test processes --locked -- --include-ignored faults::
