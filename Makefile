@@ -52,7 +52,7 @@ binary: ## Build target/debug/mokv, the binary that the tests run
 
 ##@ Checks
 
-verify: lint lint-scripts test docs compat context chart ## Check formatting, lints, tests, docs, other languages, image sources and chart
+verify: lint lint-variants lint-scripts test docs compat context chart ## Check formatting, lints, tests, docs, other languages, image sources and chart
 
 test: ## Run the Rust tests
 	cargo test --workspace --locked
