@@ -166,7 +166,7 @@ impl PeerService {
         }
         // Raft normally refuses to vote shortly after a heartbeat from the leader. Bypass that rule if the leader is known
         // to be dead or has sent no heartbeat to this process, by marking the request as a transfer from that leader.
-        if let Some(leader) = self.node.failover().gone_leader().or_else(|| self.node.raft().leader_before_restart()) {
+        if let Some(leader) = self.node.failover().absent_leader() {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));
             }

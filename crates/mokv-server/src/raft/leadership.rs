@@ -1,7 +1,9 @@
 //! Tracks which node leads, starts elections and transfers leadership.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mokv_proto::internal;
 use openraft::async_runtime::WatchReceiver;
@@ -89,6 +91,12 @@ impl Raft {
         self.raft.runtime_config().elect(true);
     }
 
+    /// Returns the bounds of the randomized election timeout.
+    pub(crate) fn election_timeouts(&self) -> RangeInclusive<Duration> {
+        let config = self.raft.config();
+        Duration::from_millis(config.election_timeout_min)..=Duration::from_millis(config.election_timeout_max)
+    }
+
     /// Returns the latest term that this node has seen.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().vote.leader_id.term
@@ -102,7 +110,7 @@ impl Raft {
 
     /// Returns the vote of the leader that this node followed before its restart, unless a leader has reached it since.
     ///
-    /// openraft takes a restart for a heartbeat of that leader, and refuses votes for an election timeout. That protects
+    /// openraft takes a restart for a heartbeat of that leader, and neither votes nor campaigns for a while. That protects
     /// openraft's lease reads, which mökv does not use.
     pub(crate) fn leader_before_restart(&self) -> Option<internal::Vote> {
         let vote = self.raft.metrics().borrow_watched().vote;

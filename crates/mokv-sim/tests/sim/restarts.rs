@@ -1,4 +1,4 @@
-//! Tests reads on restarted nodes that the leader hasn't contacted yet.
+//! Tests reads and elections on restarted nodes that the leader hasn't contacted yet.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use mokv_check::{Outcome, Read};
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, SEEDS, client_at, each_seed, ensure, set, three, until};
+use crate::scenario::{Expected, SEEDS, client_at, each_seed, ensure, leader, set, three, until};
 
 /// Time limit for a request that should succeed or fail without blocking.
 const AT_ONCE: Duration = Duration::from_millis(100);
@@ -86,5 +86,26 @@ fn s45_reads_wait_for_the_election_after_all_nodes_were_restarted() {
             ensure(matches!(read, Outcome::Ok { .. }), format_args!("host {host} answers {read:?}"))?;
         }
         Ok(())
+    });
+}
+
+/// Only the restarted node has the last write, so no other node can win the election.
+#[test]
+fn a_restarted_follower_replaces_a_silent_leader_within_an_election_timeout() {
+    each_seed(SEEDS, three, |world| async move {
+        let (cluster, old) = (&world.cluster, leader(&world).await?);
+        let [restarted, behind] = [1, 2].map(|step| (old + step) % 3);
+        let timeout = cluster.plan().node_options(restarted, String::new()).raft.election_timeout_max;
+        cluster.net().cut(old, behind);
+        set(&mut client_at(&world, old, 100), "key").await?;
+        cluster.isolate(old);
+        cluster.kill(restarted);
+        sleep(timeout).await;
+        cluster.start(restarted);
+        until(&world, "the node is running", || cluster.running(restarted).is_some()).await?;
+        let began = Instant::now();
+        until(&world, "the restarted node leads", || cluster.leader() == Some(restarted)).await?;
+        cluster.net().heal();
+        ensure(began.elapsed() < timeout, format_args!("the election took {:?}", began.elapsed()))
     });
 }

@@ -7,6 +7,9 @@
 //! The follower then grants votes immediately, and starts an election as soon as a majority agrees that the leader is
 //! dead. A slow, paused or partitioned leader does not refuse connections, so it is replaced after the normal election
 //! timeout.
+//!
+//! A restarted follower also grants votes immediately until its leader reaches it, and starts an election after one
+//! election timeout. openraft alone would wait twice as long.
 
 mod favourite;
 
@@ -73,6 +76,7 @@ impl Failover {
         let favourite = Arc::new(Mutex::new(Favourite::new(parts.caller.node_id)));
         let this = Self { parts: parts.clone(), rejoin_check, stopping, gone: Arc::default(), favourite };
         parts.tasks.spawn(this.clone().run());
+        parts.tasks.spawn(this.clone().stand_after_restart());
         this
     }
 
@@ -82,9 +86,15 @@ impl Failover {
     }
 
     /// Returns the current leader's vote if this node has detected that the leader's process has exited.
-    pub(crate) fn gone_leader(&self) -> Option<Vote> {
+    fn gone_leader(&self) -> Option<Vote> {
         let Gone { vote, at } = (*self.gone.lock().unwrap_or_else(PoisonError::into_inner))?;
         (vote.term == self.parts.raft.term() && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
+    }
+
+    /// Returns the current leader's vote if that leader's process has exited, or if it has not reached this node since
+    /// this node restarted.
+    pub(crate) fn absent_leader(&self) -> Option<Vote> {
+        self.gone_leader().or_else(|| self.parts.raft.leader_before_restart())
     }
 
     /// Handles a pre-vote request without waiting for the leader to time out.
@@ -154,6 +164,24 @@ impl Failover {
         }
     }
 
+    /// Starts an election if the leader from before this node's restart stays silent.
+    async fn stand_after_restart(self) {
+        let timeouts = self.parts.raft.election_timeouts();
+        // From this time on, openraft starts elections itself.
+        let end = Instant::now() + *timeouts.end() + *timeouts.start();
+        sleep(*timeouts.start()).await;
+        if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
+            return;
+        }
+        while let Some(leader) = self.parts.raft.leader_before_restart()
+            && Instant::now() < end
+            && !*self.stopping.borrow()
+        {
+            self.stand(leader.node_id).await;
+            sleep(ASK_TIMEOUT).await;
+        }
+    }
+
     fn peer(&self, node_id: NodeId, rpc_addr: String) -> Arc<dyn Peer> {
         let target = Target { node_id: Some(node_id), rpc_addr };
         self.parts.peers.peer(&self.parts.caller, &target, ConnectionClass::Heartbeat)
@@ -196,7 +224,7 @@ impl Failover {
         is_evidence(answer.ok().map(|answer| answer.map(drop)), is_later)
     }
 
-    /// Starts an election as soon as a pre-vote shows that a majority considers the leader dead.
+    /// Starts an election as soon as a pre-vote shows that a majority would replace the leader.
     async fn stand(&self, leader: NodeId) {
         let (me, raft) = (self.parts.caller.node_id, &self.parts.raft);
         let mut voters = raft.members();
@@ -208,7 +236,7 @@ impl Failover {
         sleep(HEAD_START * u32::try_from(rank).unwrap_or(u32::MAX)).await;
         voters.remove(rank);
         for _ in 0..ASKED_MAX {
-            if !self.is_leader_gone() {
+            if self.absent_leader().is_none() {
                 return;
             }
             if !self.favourite().may_ask(Instant::now()) {
