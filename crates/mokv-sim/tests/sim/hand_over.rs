@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use mokv_proto::internal::{Vote, VoteRequest};
 use mokv_server::raft::types::log_id_to_proto;
+use mokv_server::types::error::RequestError;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::Plan;
 use mokv_sim::run;
 use tokio::time::{Instant, sleep};
 
-use crate::scenario::{self, each_seed, ensure, leader, node_id, three, until};
+use crate::scenario::{self, PATIENCE, each_seed, ensure, leader, node_id, three, until};
 
 const SEEDS: u64 = 30;
 
@@ -77,5 +78,27 @@ fn a_follower_votes_at_once_only_if_its_own_leader_handed_over() {
             ensure(answer.granted == expected, format_args!("{request:?} got {answer:?}"))?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_failed_transfer_is_refused_even_if_the_old_leader_is_elected_again() {
+    each_seed(scenario::SEEDS, three, |world| async move {
+        let (cluster, old) = (&world.cluster, leader(&world).await?);
+        let (node, target) = (cluster.running(old).ok_or("the leader is down")?.node, (old + 1) % 3);
+        let (term, name) = (node.raft().term(), node_id(&world, target)?.to_string());
+        // Delay the request, so that the target dies before it arrives.
+        cluster.net().slow_down(old, target, cluster.plan().heartbeat);
+        let killing = async {
+            let has_begun = until(&world, "the transfer begins", || node.raft().has_handed_over(term)).await;
+            cluster.kill(target);
+            has_begun
+        };
+        let (answer, killed) =
+            tokio::join!(node.membership().transfer_leader(&name, Instant::now() + PATIENCE), killing);
+        cluster.net().heal();
+        killed?;
+        let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("did not take over"));
+        ensure(is_refused, format_args!("the transfer ended with {answer:?}"))
     });
 }

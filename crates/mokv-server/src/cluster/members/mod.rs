@@ -438,9 +438,11 @@ impl Membership {
                         "{name} does not answer and can't lead: start it, or name another voter"
                     )));
                 }
+                let term = self.raft.term();
                 self.raft.transfer_leader(to.node_id).await;
                 let mut leadership = self.raft.leadership();
-                let taken = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id()));
+                // If the transfer fails, this node can win the next election itself.
+                let taken = leadership.wait_for(|now| now.leader.is_some() && now.term > term);
                 let taken =
                     taken.await.map_err(|_| RequestError::Unavailable { reason: "the node is stopping".into() })?;
                 if let Some((_, other)) = taken.leader.as_ref().filter(|(id, _)| *id != to.node_id) {
