@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::policy::Policy;
+use mokv_server::types::error::RequestError;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
+use tokio::time::Instant;
 
-use crate::scenario::{all_ready, ensure, from_nothing, node_id, progress, serves, until};
+use crate::scenario::{PATIENCE, SEEDS, all_ready, each_seed, ensure, from_nothing, node_id, progress, serves, until};
 
 /// The zone of each host. The last host is a read replica.
 const ZONES: [&str; 7] = ["a", "a", "a", "b", "b", "c", "c"];
@@ -60,5 +62,31 @@ fn the_cluster_survives_the_loss_of_the_leaders_whole_zone() {
         until(&world, "the leader is back in its zone", leads_in_its_zone).await?;
         load.stop().await;
         ensure(cluster.observer().voters().iter().all(|voters| !voters.contains(&replica)), "the read replica votes")
+    });
+}
+
+/// Without gossip, only the replica itself knows that it is one.
+#[test]
+fn a_read_replica_never_succeeds_the_only_voter() {
+    let replica = NodeRole { never_votes: true, ..NodeRole::default() };
+    let plan = |seed| Plan { roles: vec![NodeRole::default(), replica.clone()], ..Plan::quiet(seed, 1) };
+    each_seed(SEEDS, plan, |world| async move {
+        let voter = world.cluster.running(0).ok_or("the voter is down")?.node;
+        let (host, deadline) = (world.cluster.add_host(), Instant::now() + PATIENCE);
+        world.cluster.start(host);
+        until(&world, "the replica runs", || world.cluster.running(host).is_some()).await?;
+        let address = world.cluster.running(host).ok_or("the replica is down")?.node.options().rpc_addr.clone();
+        voter.membership().add_member(address, true, deadline).await.map_err(|error| error.to_string())?;
+        all_ready(&world).await?;
+        until(&world, "the replica catches up", || voter.raft().members().iter().all(|member| member.has_caught_up()))
+            .await?;
+        let name = voter.node_id().to_string();
+        for answer in
+            [voter.membership().leave(deadline).await, voter.membership().remove_member(&name, false, deadline).await]
+        {
+            let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
+            ensure(is_refused, format_args!("removing the only voter ended with {answer:?}"))?;
+        }
+        Ok(())
     });
 }

@@ -120,12 +120,12 @@ impl Membership {
                 }
                 continue;
             }
-            let others = || members.iter().filter(|member| member.node_id != self.node_id());
-            if others().any(|member| member.is_voter && self.is_reachable(member)) {
+            let mut others = members.iter().filter(|member| member.node_id != self.node_id());
+            if others.any(|member| member.is_voter && self.is_reachable(member)) {
                 let grace = self.election_timeout_max;
                 self.raft.hand_over(|to| self.is_reachable(to), grace).await;
-            } else if let Some(heir) = others().find(|member| self.may_succeed(member)) {
-                self.promote(heir.node_id).await?;
+            } else if let Some(heir) = self.heir().await {
+                self.promote(heir).await?;
             } else {
                 return Err(RequestError::Refused(
                     "no other member may vote and has caught up enough to lead, so leaving would make the data unavailable".into(),

@@ -354,7 +354,9 @@ impl Membership {
     }
 
     async fn remove(&self, request: cluster::RemoveMemberRequest) -> Result<cluster::Member, RequestError> {
-        let leaving = find(&self.settled().await?.members, &request.member)?;
+        let known = self.settled().await?;
+        let leaving = find(&known.members, &request.member)?;
+        let heir = if leaving.is_voter && known.voters().count() == 1 { self.heir().await } else { None };
         let view = self.view_of(&leaving);
         let node_id = leaving.node_id;
         let remove = |members: &Members| {
@@ -365,8 +367,7 @@ impl Membership {
             let mut add = BTreeSet::new();
             if members.voters().count() == 1 {
                 // The only voter is being removed, so promote an up-to-date learner to replace it.
-                let heir = members.members.iter().find(|member| self.may_succeed(member));
-                add.extend(heir.map(|heir| heir.node_id));
+                add.extend(heir);
                 if add.is_empty() {
                     return Err(RequestError::Refused(format!(
                         "{} is the only member that has the data and may vote. To end the cluster, stop the node and delete its data directory",
@@ -383,10 +384,17 @@ impl Membership {
         Ok(view)
     }
 
-    /// Returns whether `member` is a learner that can become a voter at once.
-    fn may_succeed(&self, member: &Member) -> bool {
-        let is_fit = !member.is_voter && self.is_reachable(member) && member.has_caught_up();
-        is_fit && !self.role_of(member.node_id).never_votes
+    /// Returns a learner that can become a voter at once. Asks the node itself whether it may vote, because gossip may
+    /// not know that it is a read replica.
+    async fn heir(&self) -> Option<NodeId> {
+        let is_fit = |member: &Member| !member.is_voter && self.is_reachable(member) && member.has_caught_up();
+        for member in self.raft.members().into_iter().filter(is_fit) {
+            let node = self.identify(&member.info.rpc_addr).await;
+            if node.is_ok_and(|node| node.node_id == member.node_id && !node.never_votes) {
+                return Some(member.node_id);
+            }
+        }
+        None
     }
 
     /// Returns how recently a member must have responded to count as reachable.
