@@ -1,6 +1,7 @@
 //! Detects cluster problems from the reports of all nodes. This module does no I/O.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
@@ -9,6 +10,9 @@ use mokv_proto::phrases::{NEW_CLUSTER, PROCESS_ENDED};
 /// Maximum replication lag of a healthy member, in log entries. A member that is further behind cannot acknowledge new
 /// writes promptly.
 const LAG_MAX: u64 = 10_000;
+
+/// Timeout for checking whether a member is reachable. A healthy node responds much faster.
+pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Clock skew in milliseconds above which a warning is reported. Skew makes logs hard to compare and can make
 /// certificates appear invalid.
@@ -364,8 +368,9 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
     if !missed.is_empty() {
         let summary = format!(
-            "{name} cannot reach {}, although other nodes can: check the network and firewall",
-            names(missed.clone())
+            "{name} cannot reach {} within {} ms, although other nodes can: check the network's latency and the firewall",
+            names(missed.clone()),
+            REACH_TIMEOUT.as_millis()
         );
         found.push(finding("unreachable", Severity::Warning, summary).on([node]).on(missed));
     }
@@ -464,7 +469,8 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
         .events
         .iter()
         .find(|event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED) && is_about(event, after));
-    let restarted = of_old.clone().find(|event| event.kind == "started" && is_about(event, after));
+    let is_restart = |event: &&Event| event.kind == "started" && event.time_ms > before.time_ms;
+    let restarted = of_old.clone().filter(is_restart).find(|event| is_about(event, after));
     let report = view.answering().find(|node| node.name == old);
     let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < after.time_ms);
     let reason = if let Some(stall) = stall {
@@ -623,6 +629,12 @@ mod tests {
         events[0] = event("node-3", "started", "mökv started", 5, 59_000);
         let found = findings(&View { nodes: &nodes, events: &events, now_ms: NOW });
         assert!(found[0].summary.contains("the process of node-3 had ended"), "{}", found[0].summary);
+
+        let mut young = events.clone();
+        young[0] = event("node-3", "started", "mökv started", 3, 64_000);
+        young[3] = event("node-2", "leader", "node-3 leads", 4, 63_000);
+        let found = findings(&View { nodes: &nodes, events: &young, now_ms: NOW });
+        assert!(found[0].summary.ends_with("check the network"), "it started before it led: {}", found[0].summary);
 
         let restarted = [node(1), node(2), NodeReport { uptime_ms: 1000, ..node(3) }];
         for (nodes, reason) in [(&nodes, "check the network"), (&restarted, "node-3 has restarted since")] {

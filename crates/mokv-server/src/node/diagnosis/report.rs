@@ -13,7 +13,7 @@ use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::findings::{NEARLY_FULL, View, findings};
+use super::findings::{NEARLY_FULL, REACH_TIMEOUT, View, findings};
 use super::recent::Sample;
 use crate::environment::process::ProcessStats;
 use crate::environment::runtime::WallClock;
@@ -24,9 +24,6 @@ use crate::raft::types::NodeId;
 use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs, ROOT};
 use crate::types::units::millis;
-
-/// Timeout for checking whether a member is reachable. A healthy node responds much faster.
-const REACH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for fetching a member's health report, including the time the member spends probing its peers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
