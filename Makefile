@@ -18,6 +18,9 @@ ETCD_CLIENTS ?= all
 # The checks of `make deny`. `advisories` downloads the RustSec database.
 DENY ?= advisories bans licenses sources
 
+# The directory in which cargo puts its binaries. CARGO_TARGET_DIR and cargo's configuration can move it.
+built = $(shell cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
+
 # Builds with the features of `cargo test --workspace`, so that cargo reuses what the tests have compiled. Building an
 # example enables the development dependencies.
 build_like_tests = cargo build --workspace --locked --example embedded
@@ -28,7 +31,7 @@ with_mutants = RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/mutants/rustc
 # Fails with an installation hint if a tool is missing.
 need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1; }
 
-compare = tests/compare/compare.py target/production/mokv --write docs/performance.md
+compare = tests/compare/compare.py $(built)/production/mokv --write docs/performance.md
 
 ##@ Editing
 
@@ -86,7 +89,7 @@ deny: ## Check the dependencies against deny.toml and for known vulnerabilities
 
 sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and print its events
 	$(build_like_tests) --bin mokv-sim
-	target/debug/mokv-sim $(if $(SEED),replay $(SEED),run --seeds $(SEEDS))
+	$(built)/debug/mokv-sim $(if $(SEED),replay $(SEED),run --seeds $(SEEDS))
 
 soak: ## Run the simulator for MINUTES=480, starting at a seed derived from today's date
 	cargo run --locked --profile simulation -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
@@ -105,7 +108,7 @@ interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 	cargo test --workspace --test serf --locked interop::
 
 upgrade: binary ## Test a rolling upgrade under load from an earlier release (OLD=path/to/mokv)
-	tests/upgrade/play.py $(OLD) target/debug/mokv
+	tests/upgrade/play.py $(OLD) $(built)/debug/mokv
 
 fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compiler)
 	fuzz/run $(or $(SECONDS_EACH),600)
@@ -113,29 +116,29 @@ fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compi
 ##@ Clients and documented commands
 
 compat: binary ## Test Python and Go clients of the original API against a real cluster (needs python3 and go; downloads gRPC)
-	tests/compat/run target/debug/mokv
+	tests/compat/run $(built)/debug/mokv
 
 readme: binary ## Run the shell blocks of README.md and docs/recipes.md against a real cluster (needs Linux, python3 and iproute2)
-	tests/readme/blocks target/debug/mokv
+	tests/readme/blocks $(built)/debug/mokv
 
 openapi: binary ## Test a node against its OpenAPI description (needs python3; downloads schemathesis)
-	tests/openapi/run target/debug/mokv
+	tests/openapi/run $(built)/debug/mokv
 
 redis-clients: binary ## Test Redis clients in three languages, and compare replies with Redis (needs redis-server, python3, go and npm)
-	tests/redis/run target/debug/mokv
+	tests/redis/run $(built)/debug/mokv
 
 etcd-clients: binary ## Test etcdctl and etcd's clients, and replacing etcd (apt-get install etcd-client; some need go, npm or mvn)
-	tests/etcd/run target/debug/mokv $(ETCD_CLIENTS)
-	tests/etcd/swap target/debug/mokv
+	tests/etcd/run $(built)/debug/mokv $(ETCD_CLIENTS)
+	tests/etcd/swap $(built)/debug/mokv
 
 etcd-agreement: ## Send random requests to mökv and a real etcd, and compare the responses (apt-get install etcd-server)
 	cargo test --workspace --test processes --locked -- --ignored etcd::
 
 console: binary ## Test the web console in a browser against real clusters (apt-get install nodejs npm chromium)
-	tests/console/run target/debug/mokv
+	tests/console/run $(built)/debug/mokv
 
 example: binary ## Run the example that embeds a node, and check that it keeps its data
-	tests/install/run example target/debug/examples/embedded
+	tests/install/run example $(built)/debug/examples/embedded
 
 ##@ Benchmarks
 
@@ -152,15 +155,15 @@ compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs roo
 	$(compare) --seconds 1 --delay 5 --only '^(Put|Range)(, follower)?/'
 	$(compare) --seconds 1 --read-lease 20ms --only '^Range/(1|64)$$'
 	$(compare) --seconds 1 --read-lease 20ms --delay 5 --only '^Range/(1|64)$$'
-	tests/compare/growth.py target/production/mokv --write docs/performance.md
+	tests/compare/growth.py $(built)/production/mokv --write docs/performance.md
 
 failover: ## Count the acknowledged writes that Redis with Sentinel and mökv lose in failovers, and update docs/redis.md
 	$(call need,redis-server,apt-get install redis-server)
 	cargo build --locked --release --bin mokv --bin mokv-check --workspace
-	tests/compare/lost_writes.py target/release/mokv --write docs/redis.md
+	tests/compare/lost_writes.py $(built)/release/mokv --write docs/redis.md
 
 hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/performance.md
 	cargo build --locked --profile production
-	tests/compare/hostile.py target/production/mokv --write docs/performance.md
+	tests/compare/hostile.py $(built)/production/mokv --write docs/performance.md
 
 include deploy/targets.mk

@@ -118,7 +118,7 @@ context: ## Check that mokv compiles from the files that .dockerignore lets into
 	tests/container/run context
 
 compose: binary ## Validate compose.yaml and the settings of its nodes (needs docker compose or docker-compose, but no daemon)
-	tests/container/run compose target/debug/mokv
+	tests/container/run compose $(built)/debug/mokv
 
 container: ## Build the image with the local toolchain, for machines that cannot pull the builder image (needs docker or buildah)
 	$(call need,$(ENGINE),install Docker or buildah)
@@ -133,7 +133,7 @@ monitoring: binary ## Test the alerts and dashboard with promtool and a live Pro
 	$(call need,promtool,apt-get install prometheus)
 	promtool check rules deploy/mokv/files/rules.yaml
 	promtool test rules tests/monitoring/rules.test.yaml
-	tests/monitoring/run target/debug/mokv
+	tests/monitoring/run $(built)/debug/mokv
 
 try-install: ## Install the last commit from its path and from a git URL, and write and read a key with each binary
 	tests/install/run path
