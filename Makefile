@@ -94,8 +94,9 @@ sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and prin
 soak: ## Run the simulator for MINUTES=480, starting at a seed derived from today's date
 	cargo run --locked --profile simulation -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
 
+# The tests of planted bugs are short, so optimising the server for them would take longer than it saves.
 mutants: ## Inject deliberate bugs and show which test catches each one, or how many seeds it takes
-	$(with_mutants) cargo test --locked -p mokv-server -p mokv-sim --lib --test sim planted
+	$(with_mutants) cargo test --locked --config profile.dev.package.mokv-server.opt-level=0 -p mokv-server -p mokv-sim --lib --test sim planted
 	$(with_mutants) cargo run --locked --profile simulation -p mokv-sim -- mutants --seeds 3000
 
 faults: ## Inject faults into real processes, disks, networks and clocks (needs root; run tests/faults/install first)
