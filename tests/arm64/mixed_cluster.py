@@ -7,7 +7,7 @@ from a crash. Then the amd64 binary takes over its data directory. The state has
 Needs an amd64 machine with qemu-user-static. qemu does not emulate arm64's weaker memory ordering, so this test cannot
 find races that only real hardware shows.
 
-usage: tests/arm64/run AMD64_BINARY ARM64_BINARY     `deploy/compile arm64 FILE` builds the second one
+usage: tests/arm64/mixed_cluster.py AMD64_BINARY ARM64_BINARY     `deploy/compile arm64 FILE` builds the second one
 """
 
 import json
