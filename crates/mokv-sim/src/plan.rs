@@ -179,9 +179,9 @@ pub struct Plan {
     pub backup: bool,
     /// Number of versions that the clients' keys begin to keep during the run, or 0 for none.
     pub keep_versions: u32,
-    /// Limit on the number of the clients' keys that is set during the run, or 0 for none.
+    /// Maximum number of keys under the clients' prefix, or 0 for no limit. The run sets it after the clients start.
     pub max_keys: u64,
-    /// Limit on the size of the clients' keys, values and kept versions that is set during the run, or 0 for none.
+    /// Maximum total size of the keys, values and kept versions under that prefix, or 0 for no limit.
     pub max_bytes: u64,
     /// The client workload.
     pub load: Load,

@@ -1,4 +1,4 @@
-//! Gives the clients' keys a prefix rule during a run, and checks that every node obeys its limit on keys.
+//! Sets limits and kept versions for the prefix of the clients' keys, and checks that every node enforces the key limit.
 
 use std::time::Duration;
 
@@ -38,8 +38,9 @@ pub(crate) async fn set_rule(cluster: &Cluster, stopped: &watch::Receiver<bool>)
     }
 }
 
-/// Counts each node's keys until the run stops. The node's own count must agree. The prefix may begin over its limit,
-/// but once it is within the limit, it must stay there.
+/// Counts the keys under [`PREFIX`] on each node until the run stops, and compares the result with the node's counter.
+///
+/// There may be too many keys when the limit is set. Once their number is within the limit, it must stay there.
 pub(crate) async fn check(cluster: &Cluster, stopped: &watch::Receiver<bool>) {
     let trace = cluster.trace();
     let mut within_limit_since = u64::MAX;

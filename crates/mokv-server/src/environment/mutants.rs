@@ -235,7 +235,7 @@ mod active {
         RedisRunsTwice,
         /// Calls get memory in the order of their arrival, so one connection can delay all others.
         WaitersInOrderOfArrival,
-        /// A call that stops waiting for memory keeps the calls behind it waiting.
+        /// When a call in the queue for memory is cancelled, the next call is not woken.
         CancelledWaiterBlocks,
         /// A write keeps all earlier versions of its key, whatever the prefix's rule says.
         VersionsNeverDropped,

@@ -110,8 +110,8 @@ impl Raft {
 
     /// Returns the vote of the leader that this node followed before its restart, unless a leader has reached it since.
     ///
-    /// openraft takes a restart for a heartbeat of that leader, and neither votes nor campaigns for a while. That protects
-    /// openraft's lease reads, which mökv does not use.
+    /// After a restart, openraft neither votes nor campaigns for a while, to protect that leader's lease reads. mökv does
+    /// not use openraft's lease reads, so fast failover skips the wait.
     pub(crate) fn leader_before_restart(&self) -> Option<internal::Vote> {
         let vote = self.raft.metrics().borrow_watched().vote;
         let is_following = vote.committed && vote.leader_id.voted_for != self.node_id;

@@ -62,7 +62,7 @@ impl RaftOptions {
             // Keep elections disabled until this node has checked with its peers that it has not lost data (see
             // `rejoin_check`). Before that, it must not vote, even for itself.
             enable_elect: false,
-            // With this option, a restarted leader would start an election at once, although elections are disabled.
+            // Keep this off, because it makes a restarted leader start an election even while elections are disabled.
             enable_leader_restore: Some(mutant!(LeaderRestored)),
             ..Config::default()
         }
