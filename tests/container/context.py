@@ -25,15 +25,16 @@ def copy_context(to: pathlib.Path) -> int:
 
 
 def main() -> None:
-    # Keep the build directory outside the copy, so that the dependencies are checked only once.
-    target = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+    # Keep the build directory outside the copy, so that the dependencies are checked only once. Do not share it with
+    # the tests, because cargo would take the copied files for edits and compile the tests again.
+    target = ROOT / (os.environ.pop("CARGO_BUILD_BUILD_DIR", None) or os.environ.get("CARGO_TARGET_DIR", "target"))
     with tempfile.TemporaryDirectory() as work:
         context = pathlib.Path(work)
         count = copy_context(context)
         for script in re.findall(r"\bsh (\S+)", (ROOT / "Dockerfile").read_text()):
             if not (context / script).exists():
                 sys.exit(f"the Dockerfile runs {script}, which .dockerignore leaves out")
-        check = ["cargo", "check", "--locked", "--bin", "mokv", "--target-dir", str(target)]
+        check = ["cargo", "check", "--locked", "--bin", "mokv", "--target-dir", str(target / "context")]
         if subprocess.run(check, cwd=context, check=False).returncode != 0:
             sys.exit("mokv does not compile in the image: add the missing files to .dockerignore, as !PATH")
     print(f"mokv compiles from the {count} files that .dockerignore lets through")
