@@ -372,19 +372,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             sent.sent();
             append_to_proto(&request)
         });
-        let mut requests = requests.boxed();
         let limit = self.options.append_timeout;
         async move {
-            // Wait for the first request before connecting. After a failure, openraft backs off by delaying that
-            // request. Connecting right away would bypass the delay and retry in a busy loop.
-            let requests = match mutant!(BusyRetry) {
-                true => requests,
-                false => {
-                    let Some(first) = requests.next().await else { return Ok(stream::empty().boxed()) };
-                    stream::once(std::future::ready(first)).chain(requests).boxed()
-                }
-            };
-            let opening = timeout(limit, self.peer().append(requests)).await;
+            let opening = timeout(limit, self.peer().append(requests.boxed())).await;
             let opened =
                 opening.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
             self.note_reachable(opened.as_ref().err());
