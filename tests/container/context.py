@@ -27,7 +27,7 @@ def copy_context(to: pathlib.Path) -> int:
 def main() -> None:
     # Keep the build directory outside the copy, so that the dependencies are checked only once. Do not share it with
     # the tests, because cargo would take the copied files for edits and compile the tests again.
-    target = ROOT / (os.environ.pop("CARGO_BUILD_BUILD_DIR", None) or os.environ.get("CARGO_TARGET_DIR", "target"))
+    target = ROOT / (os.environ.pop("CARGO_BUILD_BUILD_DIR", "") or os.environ.get("CARGO_TARGET_DIR", "target"))
     with tempfile.TemporaryDirectory() as work:
         context = pathlib.Path(work)
         count = copy_context(context)
