@@ -97,6 +97,11 @@ impl Raft {
         Duration::from_millis(config.election_timeout_min)..=Duration::from_millis(config.election_timeout_max)
     }
 
+    /// Returns the time within which a healthy member answers the leader.
+    pub(super) fn answer_timeout(&self) -> Duration {
+        *self.election_timeouts().end()
+    }
+
     /// Returns the latest term that this node has seen.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().vote.leader_id.term

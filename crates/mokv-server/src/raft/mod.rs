@@ -123,10 +123,7 @@ pub struct Raft {
     node_id: NodeId,
     raft: openraft::Raft<TypeConfig, StateMachine>,
     leadership: watch::Receiver<Leadership>,
-    transfer_retry: Duration,
     contact: LeaderContact,
-    /// Time within which a healthy member answers the leader.
-    answer_timeout: Duration,
     /// Lock held while this node is changing the membership. It distinguishes a change that is still running from one
     /// that was interrupted. Always acquire it with `try_lock`.
     changing: Arc<tokio::sync::Mutex<()>>,
@@ -183,15 +180,12 @@ impl Raft {
         let is_stop_requested = Arc::<AtomicBool>::default();
         let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
         tasks.spawn(publish_leadership(raft.clone(), publish, term_state.clone(), is_stop_requested.clone()));
-        let transfer_retry = options.election_timeout_min / 2;
         let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
         Ok(Self {
             node_id,
             raft,
             leadership,
-            transfer_retry,
             contact,
-            answer_timeout: options.election_timeout_max,
             changing: Arc::default(),
             counters,
             handed_over: Arc::default(),

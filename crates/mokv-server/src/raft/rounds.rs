@@ -106,7 +106,7 @@ impl Raft {
         let (sender, mut answers) = mpsc::unbounded_channel();
         self.ask_voters(leader, request, sender)?;
         let counting = async {
-            let mut deadline = began + self.answer_timeout;
+            let mut deadline = began + self.answer_timeout();
             while tally.backed_by(if promise.is_zero() { &tally.confirmed } else { &tally.promised }).is_none() {
                 let (from, answer) = timeout_at(deadline, answers.recv()).await.ok()??;
                 tally.count(from, answer);

@@ -31,10 +31,11 @@ impl Raft {
         let fit = others.filter(|member| may_lead(member)).filter_map(|member| Some((member.lag?, member.node_id)));
         let fit: BTreeSet<(u64, NodeId)> = fit.filter(|(lag, _)| *lag <= HAND_OVER_LAG_MAX).collect();
         let deadline = Instant::now() + grace;
+        let retry = *self.election_timeouts().start() / 2;
         for (_, to) in fit.iter().cycle() {
             self.transfer_leader(*to).await;
             let taken = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id));
-            match timeout_at(deadline.min(Instant::now() + self.transfer_retry), taken).await {
+            match timeout_at(deadline.min(Instant::now() + retry), taken).await {
                 Ok(_) => return tracing::info!(to, "leadership handed over"),
                 Err(_) if Instant::now() < deadline => {
                     tracing::debug!(to, "the leadership transfer has not completed yet; retrying")
@@ -55,7 +56,7 @@ impl Raft {
             let sent = metrics.heartbeat.as_ref().and_then(|sent| *sent.get(&member)?);
             sent.is_some_and(|sent| *sent > began)
         };
-        self.raft.wait(Some(self.answer_timeout)).metrics(has_answered, "an answer to a heartbeat").await.is_ok()
+        self.raft.wait(Some(self.answer_timeout())).metrics(has_answered, "an answer to a heartbeat").await.is_ok()
     }
 
     /// Waits until this node has applied a log entry from the new leader, which proves that the leader has connected to
