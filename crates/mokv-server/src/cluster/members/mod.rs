@@ -321,13 +321,16 @@ impl Membership {
         adopted.map(drop).map_err(|status| admin_error(&status))
     }
 
-    /// Refuses to promote a read replica. Also asks the node itself, because it may be missing from gossip.
+    /// Asks a member whether it is a read replica, which gossip may not know. Returns `None` if it does not answer.
+    async fn ask_is_replica(&self, member: &Member) -> Option<bool> {
+        let node = self.identify(&member.info.rpc_addr).await.ok()?;
+        (node.node_id == member.node_id).then_some(node.never_votes)
+    }
+
+    /// Refuses to promote a read replica. Relies on gossip if the member does not answer.
     async fn check_may_vote(&self, member: &Member) -> Result<(), RequestError> {
-        let never_votes = async || match self.identify(&member.info.rpc_addr).await {
-            Ok(node) if node.node_id == member.node_id => node.never_votes,
-            _ => self.role_of(member.node_id).never_votes,
-        };
-        match !member.is_voter && never_votes().await {
+        let by_gossip = || self.role_of(member.node_id).never_votes;
+        match !member.is_voter && self.ask_is_replica(member).await.unwrap_or_else(by_gossip) {
             true => Err(RequestError::Refused(format!(
                 "{} is a read replica: to let it vote, restart it without the setting `voter: false`",
                 member.info.name
@@ -384,13 +387,11 @@ impl Membership {
         Ok(view)
     }
 
-    /// Returns a learner that can become a voter at once. Asks the node itself whether it may vote, because gossip may
-    /// not know that it is a read replica.
+    /// Returns a learner that can become a voter at once.
     async fn heir(&self) -> Option<NodeId> {
         let is_fit = |member: &Member| !member.is_voter && self.is_reachable(member) && member.has_caught_up();
         for member in self.raft.members().into_iter().filter(is_fit) {
-            let node = self.identify(&member.info.rpc_addr).await;
-            if node.is_ok_and(|node| node.node_id == member.node_id && !node.never_votes) {
+            if self.ask_is_replica(&member).await == Some(false) {
                 return Some(member.node_id);
             }
         }
