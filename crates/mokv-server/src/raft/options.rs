@@ -58,8 +58,8 @@ impl RaftOptions {
             // Make the leader detect when it has lost its quorum. Without this check, a leader that reaches only some
             // nodes could stay in charge while being unable to commit (openraft #2080).
             quorum_loss_probe_interval: Some(2 * millis(self.election_timeout_max)),
-            // By default, openraft waits 200 ms before it reopens a failed append stream.
-            backoff: mutant!(BusyRetry).then(|| "1ms".into()),
+            // By default, openraft reopens a failed append stream after 200 ms, and doubles that wait up to 1 s.
+            backoff: mutant!(BusyRetry).then(|| "1ms ...1ms".into()),
             enable_pre_vote: Some(true),
             // Keep elections disabled until this node has checked with its peers that it has not lost data (see
             // `rejoin_check`). Before that, it must not vote, even for itself.
