@@ -89,7 +89,8 @@ fn s45_reads_wait_for_the_election_after_all_nodes_were_restarted() {
     });
 }
 
-/// Only the restarted node has the last write, so no other node can win the election.
+/// Only the restarted node has the last write, so no other node can win the election. With odd seeds, the
+/// other voter is far away.
 #[test]
 fn a_restarted_follower_replaces_a_silent_leader_within_an_election_timeout() {
     each_seed(SEEDS, three, |world| async move {
@@ -100,12 +101,16 @@ fn a_restarted_follower_replaces_a_silent_leader_within_an_election_timeout() {
         set(&mut client_at(&world, old, 100), "key").await?;
         cluster.isolate(old);
         cluster.kill(restarted);
+        let delay = Duration::from_millis(60 * (cluster.plan().seed % 2));
+        cluster.net().slow_down(restarted, behind, delay);
+        cluster.net().slow_down(behind, restarted, delay);
         sleep(timeout).await;
         cluster.start(restarted);
         until(&world, "the node is running", || cluster.running(restarted).is_some()).await?;
         let began = Instant::now();
         until(&world, "the restarted node leads", || cluster.leader() == Some(restarted)).await?;
         cluster.net().heal();
-        ensure(began.elapsed() < timeout, format_args!("the election took {:?}", began.elapsed()))
+        // The pre-vote and the vote each take a round trip.
+        ensure(began.elapsed() < timeout + 4 * delay, format_args!("the election took {:?}", began.elapsed()))
     });
 }

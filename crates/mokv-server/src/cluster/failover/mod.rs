@@ -13,10 +13,11 @@
 
 mod favourite;
 
+use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use mokv_proto::internal::{GreetRequest, Vote, VoteRequest, VoteResponse};
 use tokio::sync::{mpsc, watch};
@@ -34,7 +35,7 @@ use crate::store::features::NO_LEASES;
 use crate::types::Start;
 use crate::types::backoff::Backoff;
 
-/// Timeout for probing the leader or requesting a pre-vote. A healthy node responds much faster.
+/// Timeout for probing the leader, and for a pre-vote after its exit. A healthy node nearby responds much faster.
 const ASK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Voters stagger their election attempts by this delay to avoid split votes.
@@ -157,7 +158,7 @@ impl Failover {
                 let gone = Gone { vote, at: Instant::now() };
                 *self.gone.lock().unwrap_or_else(PoisonError::into_inner) = Some(gone);
                 if !*self.stopping.borrow() {
-                    self.stand(leader).await;
+                    self.stand(leader, ASK_TIMEOUT).await;
                 }
             }
             sleep(backoff.pause()).await;
@@ -177,7 +178,7 @@ impl Failover {
             && Instant::now() < end
             && !*self.stopping.borrow()
         {
-            self.stand(leader.node_id).await;
+            self.stand(leader.node_id, *timeouts.start()).await;
             sleep(ASK_TIMEOUT).await;
         }
     }
@@ -224,8 +225,9 @@ impl Failover {
         is_evidence(answer.ok().map(|answer| answer.map(drop)), is_later)
     }
 
-    /// Starts an election as soon as a pre-vote shows that a majority would replace the leader.
-    async fn stand(&self, leader: NodeId) {
+    /// Starts an election as soon as a pre-vote shows that a majority would replace the leader. Waits up to
+    /// `patience` for each answer.
+    async fn stand(&self, leader: NodeId, patience: Duration) {
         let (me, raft) = (self.parts.caller.node_id, &self.parts.raft);
         let mut voters = raft.members();
         voters.retain(|member| member.is_voter);
@@ -251,9 +253,10 @@ impl Failover {
             };
             let asked = voters.iter().map(|voter| async {
                 let peer = self.peer(voter.node_id, voter.info.rpc_addr.clone());
-                matches!(timeout(ASK_TIMEOUT, peer.vote(request)).await, Ok(Ok(answer)) if answer.granted)
+                matches!(timeout(patience, peer.vote(request)).await, Ok(Ok(answer)) if answer.granted)
             });
-            let granted = 1 + join_all(asked).await.into_iter().filter(|granted| *granted).count();
+            let grants = asked.collect::<FuturesUnordered<_>>().filter(|granted| ready(*granted));
+            let granted = 1 + grants.take(majority - 1).count().await;
             if granted >= majority && self.favourite().may_stand(Instant::now()) {
                 raft.stand_for_election_at_once().await;
                 return;
