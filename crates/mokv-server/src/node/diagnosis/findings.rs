@@ -368,7 +368,7 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
     if !missed.is_empty() {
         let summary = format!(
-            "{name} cannot reach {} within {} ms, although other nodes can: check the network's latency and the firewall",
+            "{name} cannot reach {} within {} ms: check the network's latency and the firewall",
             names(missed.clone()),
             REACH_TIMEOUT.as_millis()
         );
@@ -435,7 +435,7 @@ fn elections(view: &View<'_>) -> Vec<Finding> {
     let leaders: Vec<&Event> = leaders.into_values().collect();
     let unplanned = leaders.iter().zip(leaders.iter().skip(1)).filter(|(before, after)| {
         let was_planned = |event: &Event| {
-            let is_of_leader = leads(before, &event.node);
+            let is_of_leader = leads(before, &event.node) && event.time_ms >= before.time_ms;
             is_of_leader && (event.kind == "hand_over" || event.kind == "stopping") && is_about(event, after)
         };
         before.text != after.text && after.time_ms + HOUR_MS > view.now_ms && !view.events.iter().any(was_planned)
@@ -478,7 +478,7 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     } else if let Some(ended) = ended {
         ended.text.clone()
     } else if let Some(restarted) = restarted {
-        format!("the process of {old} had ended and was restarted at {}", time_of_day(restarted.time_ms))
+        format!("{old} stopped answering, and was restarted at {}", time_of_day(restarted.time_ms))
     } else if kept_running {
         format!("the other nodes lost contact with {old}, although it kept running: check the network")
     } else if report.is_some() {
@@ -628,13 +628,16 @@ mod tests {
 
         events[0] = event("node-3", "started", "mökv started", 5, 59_000);
         let found = findings(&View { nodes: &nodes, events: &events, now_ms: NOW });
-        assert!(found[0].summary.contains("the process of node-3 had ended"), "{}", found[0].summary);
+        assert!(found[0].summary.contains("node-3 stopped answering, and was restarted"), "{}", found[0].summary);
 
         let mut young = events.clone();
         young[0] = event("node-3", "started", "mökv started", 3, 64_000);
         young[3] = event("node-2", "leader", "node-3 leads", 4, 63_000);
         let found = findings(&View { nodes: &nodes, events: &young, now_ms: NOW });
         assert!(found[0].summary.ends_with("check the network"), "it started before it led: {}", found[0].summary);
+
+        young[0] = event("node-3", "stopping", "mökv is stopping", 3, 64_000);
+        assert_eq!(kinds(&nodes, &young), ["election"], "it stopped before it led");
 
         let restarted = [node(1), node(2), NodeReport { uptime_ms: 1000, ..node(3) }];
         for (nodes, reason) in [(&nodes, "check the network"), (&restarted, "node-3 has restarted since")] {
