@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::policy::Policy;
+use mokv_server::node::Node;
 use mokv_server::types::error::RequestError;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
@@ -65,21 +66,29 @@ fn the_cluster_survives_the_loss_of_the_leaders_whole_zone() {
     });
 }
 
+/// Adds a learner to a cluster of one voter, and waits until it has caught up. Returns the voter and the learner's host.
+async fn add_learner(world: &World) -> Result<(Node, usize), String> {
+    let voter = world.cluster.running(0).ok_or("the voter is down")?.node;
+    let host = world.cluster.add_host();
+    world.cluster.start(host);
+    until(world, "the learner runs", || world.cluster.running(host).is_some()).await?;
+    let address = world.cluster.running(host).ok_or("the learner is down")?.node.options().rpc_addr.clone();
+    let added = voter.membership().add_member(address, true, Instant::now() + PATIENCE).await;
+    added.map_err(|error| error.to_string())?;
+    all_ready(world).await?;
+    until(world, "the learner catches up", || voter.raft().members().iter().all(|member| member.has_caught_up()))
+        .await?;
+    Ok((voter, host))
+}
+
 /// Without gossip, only the replica itself knows that it is one.
 #[test]
 fn a_read_replica_never_succeeds_the_only_voter() {
     let replica = NodeRole { never_votes: true, ..NodeRole::default() };
     let plan = |seed| Plan { roles: vec![NodeRole::default(), replica.clone()], ..Plan::quiet(seed, 1) };
     each_seed(SEEDS, plan, |world| async move {
-        let voter = world.cluster.running(0).ok_or("the voter is down")?.node;
-        let (host, deadline) = (world.cluster.add_host(), Instant::now() + PATIENCE);
-        world.cluster.start(host);
-        until(&world, "the replica runs", || world.cluster.running(host).is_some()).await?;
-        let address = world.cluster.running(host).ok_or("the replica is down")?.node.options().rpc_addr.clone();
-        voter.membership().add_member(address, true, deadline).await.map_err(|error| error.to_string())?;
-        all_ready(&world).await?;
-        until(&world, "the replica catches up", || voter.raft().members().iter().all(|member| member.has_caught_up()))
-            .await?;
+        let (voter, _) = add_learner(&world).await?;
+        let deadline = Instant::now() + PATIENCE;
         let name = voter.node_id().to_string();
         for answer in
             [voter.membership().leave(deadline).await, voter.membership().remove_member(&name, false, deadline).await]
@@ -89,4 +98,22 @@ fn a_read_replica_never_succeeds_the_only_voter() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn the_only_voter_stays_if_its_heir_is_removed_at_the_same_time() {
+    each_seed(
+        SEEDS,
+        |seed| Plan::quiet(seed, 1),
+        |world| async move {
+            let (voter, host) = add_learner(&world).await?;
+            let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
+            let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
+            // The voter's removal chooses its heir first, but waits for that node's answer.
+            let (answer, removed) = tokio::join!(biased; remove(&own), remove(&heir));
+            world.cluster.abandon(host);
+            let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
+            ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+        },
+    );
 }

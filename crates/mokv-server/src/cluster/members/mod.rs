@@ -370,7 +370,7 @@ impl Membership {
             let mut add = BTreeSet::new();
             if members.voters().count() == 1 {
                 // The only voter is being removed, so promote an up-to-date learner to replace it.
-                add.extend(heir);
+                add.extend(heir.filter(|heir| members.get(*heir).is_some()));
                 if add.is_empty() {
                     return Err(RequestError::Refused(format!(
                         "{} is the only member that has the data and may vote. To end the cluster, stop the node and delete its data directory",
