@@ -102,3 +102,28 @@ fn a_failed_transfer_is_refused_even_if_the_old_leader_is_elected_again() {
         ensure(is_refused, format_args!("the transfer ended with {answer:?}"))
     });
 }
+
+/// The seed decides in which phase of the first transfer the second one begins.
+#[test]
+fn a_transfer_that_overlaps_another_blames_no_healthy_node() {
+    each_seed(scenario::SEEDS, three, |world| async move {
+        let (cluster, old) = (&world.cluster, leader(&world).await?);
+        let node = cluster.running(old).ok_or("the leader is down")?.node;
+        let (term, name) = (node.raft().term(), node_id(&world, (old + 1) % 3)?.to_string());
+        let transfer = async || node.membership().transfer_leader(&name, Instant::now() + PATIENCE).await;
+        let overlapping = async {
+            match cluster.plan().seed % 2 {
+                0 => {
+                    while !node.raft().has_handed_over(term) {
+                        sleep(Duration::from_millis(1)).await;
+                    }
+                }
+                _ => drop(node.raft().leadership().wait_for(|now| now.term > term).await),
+            }
+            transfer().await
+        };
+        let (first, second) = tokio::join!(transfer(), overlapping);
+        let is_true = matches!(second, Ok(_) | Err(RequestError::Unavailable { .. }));
+        ensure(first.is_ok() && is_true, format_args!("the transfers ended with {first:?} and {second:?}"))
+    });
+}

@@ -115,8 +115,12 @@ impl Membership {
     }
 
     pub(crate) async fn change(&self, change: Change, deadline: Instant) -> Result<cluster::Member, RequestError> {
+        // An election may be under way, for example after another change.
+        let (began, mut leadership) = (Instant::now(), self.raft.leadership());
+        let elected = leadership.wait_for(|now| now.leader.is_some());
+        drop(timeout_at(deadline.min(began + self.election_timeout_max), elected).await);
         let (leader_id, info) = match self.raft.leader() {
-            Leader::Unknown => return Err(RequestError::NoLeader { waited: Duration::ZERO }),
+            Leader::Unknown => return Err(RequestError::NoLeader { waited: began.elapsed() }),
             Leader::ThisNode => return self.change_as_leader(change, deadline).await,
             Leader::Other(leader_id, info) => (leader_id, info),
         };
@@ -167,7 +171,7 @@ impl Membership {
                 return Ok(members);
             }
             if !self.raft.is_leader() {
-                return Err(RequestError::Unavailable { reason: "leadership changed: retry the request".into() });
+                return Err(leadership_changed());
             }
             sleep(POLL).await;
         }
@@ -208,9 +212,7 @@ impl Membership {
                 // loss of quorum.
                 Err(ChangeError::InProgress) => sleep(POLL).await,
                 Err(ChangeError::NotLeader) if self.raft.is_leader() => sleep(POLL).await,
-                Err(ChangeError::NotLeader) => {
-                    return Err(RequestError::Unavailable { reason: "leadership changed: retry the request".into() });
-                }
+                Err(ChangeError::NotLeader) => return Err(leadership_changed()),
                 Err(ChangeError::Refused(why)) => return Err(RequestError::Refused(why)),
                 Err(ChangeError::Unknown(reason)) => return Err(RequestError::OutcomeUnknown { reason }),
             }
@@ -441,13 +443,17 @@ impl Membership {
                 return Err(RequestError::Refused(format!("{} is a read replica and can't lead", to.info.name)));
             }
             if to.node_id != self.node_id() {
-                if !self.raft.is_answering(to.node_id).await {
+                let term = self.raft.term();
+                let is_answering = self.raft.is_answering(to.node_id).await;
+                if !self.raft.is_leader() || self.raft.term() != term {
+                    return Err(leadership_changed());
+                }
+                if !is_answering {
                     let name = &to.info.name;
                     return Err(RequestError::Refused(format!(
                         "{name} does not answer and can't lead: start it, or name another voter"
                     )));
                 }
-                let term = self.raft.term();
                 self.raft.transfer_leader(to.node_id).await;
                 let mut leadership = self.raft.leadership();
                 // If the transfer fails, this node can win the next election itself.
@@ -518,6 +524,10 @@ fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) 
         quorum.voters,
         silent.join(", ")
     ))
+}
+
+fn leadership_changed() -> RequestError {
+    RequestError::Unavailable { reason: "leadership changed: retry the request".into() }
 }
 
 fn no_member_any_more(node_id: NodeId) -> RequestError {
