@@ -66,7 +66,7 @@ fn the_cluster_survives_the_loss_of_the_leaders_whole_zone() {
     });
 }
 
-/// Adds a learner to a cluster of one voter, and waits until it has caught up. Returns the voter and the learner's host.
+/// Adds a learner to a cluster of one voter. Returns the voter and the learner's host.
 async fn add_learner(world: &World) -> Result<(Node, usize), String> {
     let voter = world.cluster.running(0).ok_or("the voter is down")?.node;
     let host = world.cluster.add_host();
@@ -75,9 +75,6 @@ async fn add_learner(world: &World) -> Result<(Node, usize), String> {
     let address = world.cluster.running(host).ok_or("the learner is down")?.node.options().rpc_addr.clone();
     let added = voter.membership().add_member(address, true, Instant::now() + PATIENCE).await;
     added.map_err(|error| error.to_string())?;
-    all_ready(world).await?;
-    until(world, "the learner catches up", || voter.raft().members().iter().all(|member| member.has_caught_up()))
-        .await?;
     Ok((voter, host))
 }
 
@@ -102,18 +99,30 @@ fn a_read_replica_never_succeeds_the_only_voter() {
 
 #[test]
 fn the_only_voter_stays_if_its_heir_is_removed_at_the_same_time() {
-    each_seed(
-        SEEDS,
-        |seed| Plan::quiet(seed, 1),
-        |world| async move {
-            let (voter, host) = add_learner(&world).await?;
-            let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
-            let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
-            // The voter's removal chooses its heir first, but waits for that node's answer.
-            let (answer, removed) = tokio::join!(biased; remove(&own), remove(&heir));
-            world.cluster.abandon(host);
-            let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
-            ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
-        },
-    );
+    let plan = |seed| Plan::quiet(seed, 1);
+    each_seed(SEEDS, plan, |world| async move {
+        let (voter, host) = add_learner(&world).await?;
+        let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
+        until(&world, "the learner catches up", has_caught_up).await?;
+        let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
+        let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
+        // The voter's removal chooses its heir first, but waits for that node's answer.
+        let (answer, removed) = tokio::join!(biased; remove(&own), remove(&heir));
+        world.cluster.abandon(host);
+        let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
+        ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+    });
+}
+
+#[test]
+fn a_learner_that_was_just_added_succeeds_the_only_voter() {
+    let plan = |seed| Plan::quiet(seed, 1);
+    each_seed(SEEDS, plan, |world| async move {
+        let (voter, host) = add_learner(&world).await?;
+        let name = voter.node_id().to_string();
+        let removed = voter.membership().remove_member(&name, false, Instant::now() + PATIENCE).await;
+        removed.map_err(|error| format!("the removal ended with {error}"))?;
+        world.cluster.abandon(0);
+        until(&world, "the learner leads", || world.cluster.leader() == Some(host)).await
+    });
 }

@@ -389,15 +389,26 @@ impl Membership {
         Ok(view)
     }
 
-    /// Returns a learner that can become a voter at once.
+    /// Returns a learner that can become a voter at once. Waits a moment for one to catch up, because a new learner can
+    /// serve clients before the leader has its first acknowledgement.
     async fn heir(&self) -> Option<NodeId> {
-        let is_fit = |member: &Member| !member.is_voter && self.is_reachable(member) && member.has_caught_up();
-        for member in self.raft.members().into_iter().filter(is_fit) {
-            if self.ask_is_replica(&member).await == Some(false) {
-                return Some(member.node_id);
+        let end = Instant::now() + self.reachable_within();
+        let mut replicas = Vec::new();
+        loop {
+            let mut learners = self.raft.members();
+            learners.retain(|member| !member.is_voter && !replicas.contains(&member.node_id));
+            if learners.is_empty() || Instant::now() >= end {
+                return None;
             }
+            for member in learners.iter().filter(|member| self.is_reachable(member) && member.has_caught_up()) {
+                match self.ask_is_replica(member).await {
+                    Some(false) => return Some(member.node_id),
+                    Some(true) => replicas.push(member.node_id),
+                    None => {}
+                }
+            }
+            sleep(POLL).await;
         }
-        None
     }
 
     /// Returns how recently a member must have responded to count as reachable.
