@@ -221,14 +221,28 @@ impl BackupDisk {
         self.trace.count("fault.backup target");
     }
 
+    /// Adds a key, gives the leader time to upload a new snapshot, and checks that the new key alone restores the backup.
+    pub(crate) async fn rotate_key(&self) {
+        let mut harm = self.harm.lock().await;
+        self.change_key(true, &mut harm).await;
+        sleep(HEALTHY_WITHIN).await;
+        self.write_keys(SECRETS, &harm.keys[..1]).await;
+        if let Err(error) = self.restore(SECRETS, Moment::Newest).await {
+            self.trace.violate(format_args!("the backup still needs the old key: {error}"));
+        }
+    }
+
     async fn change_key(&self, keeps_old: bool, harm: &mut Harm) {
         // The last of these 43 base64 digits must end in two zero bits.
         harm.keys.insert(0, format!("{:042}A=", harm.keys.len()));
         let kept = if keeps_old { harm.keys.len() } else { 1 };
-        for (dir, keys) in [(ALL_SECRETS, &harm.keys[..]), (SECRETS, &harm.keys[..kept])] {
-            let path = Path::new(dir).join("backup.key");
-            write_atomically(&self.disk, &path, keys.join("\n").as_bytes()).await.expect("the disk has no faults now");
-        }
+        self.write_keys(ALL_SECRETS, &harm.keys).await;
+        self.write_keys(SECRETS, &harm.keys[..kept]).await;
+    }
+
+    async fn write_keys(&self, dir: &str, keys: &[String]) {
+        let path = Path::new(dir).join("backup.key");
+        write_atomically(&self.disk, &path, keys.join("\n").as_bytes()).await.expect("the disk has no faults now");
     }
 
     /// Unmounts the share, waits for `span`, and verifies that the leader's next check does not find the backup healthy.

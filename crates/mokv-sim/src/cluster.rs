@@ -255,6 +255,13 @@ impl Cluster {
         Some(())
     }
 
+    /// Gives the backup a new key, and checks that it soon needs no other.
+    pub async fn rotate_backup_key(&self) {
+        if let Some(backup) = self.backup() {
+            backup.rotate_key().await;
+        }
+    }
+
     /// Unmounts the backup's share for `span`, and checks that the backup does not count as healthy by then.
     pub async fn unmount_backup(&self, span: Duration) {
         if let Some(backup) = self.backup() {

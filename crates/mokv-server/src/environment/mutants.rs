@@ -54,6 +54,7 @@ mod active {
                             | Self::BackupKeepsSecret
                             | Self::BackupTrustsMemory
                             | Self::BackupOnLocalDisk
+                            | Self::BackupKeyUnchecked
                             | Self::HalfRestoreServed
                             | Self::InstallOfAnotherTerm
                             | Self::EarlyCommitUngated

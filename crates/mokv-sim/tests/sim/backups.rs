@@ -13,7 +13,7 @@ use mokv_sim::run::World;
 use rand::RngExt;
 use tokio::time::sleep;
 
-use crate::scenario::{all_ready, client_at, each_seed, ensure, from_nothing, generator, set, three};
+use crate::scenario::{all_ready, client_at, each_seed, ensure, from_nothing, generator, planted, set, three};
 
 const KEYS: usize = 60;
 
@@ -216,4 +216,23 @@ fn planted_backup_on_local_disk() {
     use mokv_server::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::BackupOnLocalDisk));
     s74_the_backup_never_becomes_healthy_below_the_mount_point();
+}
+
+/// Objects under the old key stay readable, so nothing but the change itself calls for a new snapshot.
+#[test]
+fn the_backup_soon_needs_only_its_newest_key() {
+    let with_backup = |seed| Plan { backup: true, ..three(seed) };
+    each_seed(0..2, with_backup, |world| async move {
+        let mut client = client_at(&world, 0, 900);
+        for key in ["unencrypted", "encrypted"] {
+            set(&mut client, key).await?;
+            sleep(STORED_WITHIN).await;
+            world.cluster.rotate_backup_key().await;
+        }
+        Ok(())
+    });
+}
+
+planted! {
+    planted_backup_key_unchecked: BackupKeyUnchecked by the_backup_soon_needs_only_its_newest_key, "needs the old key";
 }
