@@ -191,14 +191,27 @@ impl Client {
     }
 
     /// Makes a member leave the cluster permanently and shut down. `member` is a node name or ID. This call is safe to
-    /// retry.
+    /// retry. If the last member leaves, the cluster ends.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Refused`] if the cluster would lose its quorum. See [`Error`] for other errors.
+    /// Returns [`Error::Refused`] if the other members would lose their quorum. See [`Error`] for other errors.
     pub async fn leave(&self, member: &str) -> Result<(), Error> {
+        self.ask_to_leave(LeaveRequest { member: member.to_owned(), keep_cluster: false }).await
+    }
+
+    /// Like [`Client::leave`], but never ends the cluster, even if the other members leave at the same time.
+    ///
+    /// # Errors
+    ///
+    /// Also returns [`Error::Refused`] if no other member is left.
+    pub async fn leave_unless_last(&self, member: &str) -> Result<(), Error> {
+        self.ask_to_leave(LeaveRequest { member: member.to_owned(), keep_cluster: true }).await
+    }
+
+    async fn ask_to_leave(&self, request: LeaveRequest) -> Result<(), Error> {
         let answer = self.ask(Effect::Write, |attempt| {
-            let request = attempt.request(LeaveRequest { member: member.to_owned() });
+            let request = attempt.request(request.clone());
             async move { attempt.cluster().leave(request).await }
         });
         answer.await.map(drop)

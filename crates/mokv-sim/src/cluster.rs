@@ -487,11 +487,11 @@ impl Cluster {
         self.hosts()[host].is_gone
     }
 
-    /// Makes the node on `host` leave the cluster through the admin API. The node exits once it has left.
+    /// Makes the node on `host` leave the cluster through the admin API, unless it is the last. The node exits once it has left.
     pub async fn leave(&self, host: usize) -> Result<(), Status> {
         let running = self.running(host).ok_or_else(|| Status::unavailable("down"))?;
         let mut operator = running.operator();
-        let request = with_timeout(LeaveRequest { member: String::new() });
+        let request = with_timeout(LeaveRequest { member: String::new(), keep_cluster: true });
         let leaving = running.node.tasks().spawn(async move { operator.leave(request).await.map(drop) });
         leaving.await.map_err(|_| Status::unavailable("the node died"))?
     }

@@ -17,6 +17,7 @@ use mokv_proto::internal::{
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::cluster::members::leave::LastMember;
 use crate::cluster::rejoin_check::RejoinCheck;
 use crate::node::Node;
 use crate::node::forward;
@@ -189,7 +190,10 @@ impl PeerService {
             request.change.ok_or_else(|| Status::invalid_argument("the admin request does not specify a change"))?;
         let member = match change {
             // The request's recipient was already validated, so this node is the one that should leave.
-            Change::Leave(_) => self.node.membership().leave(deadline).await.map(|()| None),
+            // The sender is another member, so it does not expect the cluster to end.
+            Change::Leave(_) => {
+                self.node.membership().ask_to_leave("", LastMember::Stays, deadline).await.map(|()| None)
+            }
             Change::Removed(notice) => self.node.membership().note_removed(notice.index).await.map(|()| None),
             change => self.node.membership().change_as_leader(change, deadline).await.map(Some),
         };

@@ -25,6 +25,7 @@ use super::call::caller::asker_of;
 use super::call::{deadline, status};
 use super::port::tls::Tls;
 use crate::cluster::discovery::Peer;
+use crate::cluster::members::leave::LastMember;
 use crate::cluster::members::peer_state_to_proto;
 use crate::environment::runtime::WallClock;
 use crate::node::freshness::Freshness;
@@ -160,11 +161,12 @@ impl Cluster for ClusterService {
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
         let deadline = self.deadline(request.metadata());
-        let member = request.into_inner().member;
+        let LeaveRequest { member, keep_cluster } = request.into_inner();
         if !member.is_empty() {
             check_member(&member)?;
         }
-        self.node.membership().leave_member(&member, deadline).await.map_err(failed)?;
+        let last = if keep_cluster { LastMember::Stays } else { LastMember::Leaves };
+        self.node.membership().ask_to_leave(&member, last, deadline).await.map_err(failed)?;
         Ok(Response::new(LeaveResponse {}))
     }
 

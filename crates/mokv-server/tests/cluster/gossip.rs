@@ -335,7 +335,7 @@ async fn leaders_leave_under_writes_and_no_acknowledged_write_is_lost() {
         // Send the leave request through a different node.
         let through = world.nodes.keys().find(|name| **name != leaving).expect("another").clone();
         let mut cluster = crate::harness::cluster_client(world.nodes[&through].addr);
-        let mut request = tonic::Request::new(LeaveRequest { member: leaving.clone() });
+        let mut request = tonic::Request::new(LeaveRequest { member: leaving.clone(), keep_cluster: false });
         request.set_timeout(PATIENCE);
         cluster.leave(request).await.expect("it leaves");
         timeout(PATIENCE, world.nodes[&leaving].node.membership().left()).await.expect("its process may end");

@@ -2,15 +2,19 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::policy::Policy;
 use mokv_server::node::Node;
 use mokv_server::types::error::RequestError;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
-use tokio::time::Instant;
+use rand::RngExt;
+use tokio::time::{Instant, sleep};
 
-use crate::scenario::{PATIENCE, SEEDS, all_ready, each_seed, ensure, from_nothing, node_id, progress, serves, until};
+use crate::scenario::{
+    PATIENCE, SEEDS, all_ready, each_seed, ensure, from_nothing, generator, node_id, progress, serves, until,
+};
 
 /// The zone of each host. The last host is a read replica.
 const ZONES: [&str; 7] = ["a", "a", "a", "b", "b", "c", "c"];
@@ -111,6 +115,31 @@ fn the_only_voter_stays_if_its_heir_is_removed_at_the_same_time() {
         world.cluster.abandon(host);
         let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
         ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+    });
+}
+
+#[test]
+fn one_member_stays_if_the_last_two_leave_at_the_same_time() {
+    let plan = |seed| Plan::quiet(seed, 1);
+    each_seed(0..16, plan, |world| async move {
+        let (voter, learner) = add_learner(&world).await?;
+        let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
+        until(&world, "the learner catches up", has_caught_up).await?;
+        let mut random = generator(&world);
+        let leaving = [0, learner].map(|host| {
+            let (delay, cluster) = (Duration::from_millis(random.random_range(0..10)), &world.cluster);
+            async move {
+                sleep(delay).await;
+                cluster.leave(host).await.map_err(|status| status.message().to_owned())
+            }
+        });
+        let (gone, staying) = match &join_all(leaving).await[..] {
+            [Ok(()), Err(why)] if why.contains("is the last member") => (0, learner),
+            [Err(why), Ok(())] if why.contains("is the last member") || why.contains("may vote") => (learner, 0),
+            answers => return Err(format!("the requests ended with {answers:?}")),
+        };
+        world.cluster.abandon(gone);
+        serves(&world, staying).await
     });
 }
 

@@ -127,7 +127,7 @@ impl PreStopArgs {
         if status.cluster_id.is_empty() {
             return Ok(output::line(format_args!("{} is in no cluster", self.pod))?);
         }
-        client.leave(&status.node_id.to_string()).await?;
+        client.leave_unless_last(&status.node_id.to_string()).await?;
         Ok(output::line(format_args!("{} was scaled away, and has left", self.pod))?)
     }
 }

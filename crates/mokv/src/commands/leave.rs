@@ -3,13 +3,14 @@
 use clap::Args;
 
 use crate::args::cluster::ClusterArgs;
-use crate::commands::member::confirm_removal;
+use crate::commands::member::{confirm_removal, is_last};
 use crate::exit::Failure;
 use crate::output;
 
 const EXAMPLES: &str = "\
 A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is \
-removed from the cluster, and exits. The request is rejected if the remaining nodes would have no quorum.
+removed from the cluster, and exits. The request is rejected if the remaining nodes would have no quorum. If the last node \
+leaves, the cluster ends. Of several nodes that leave at the same time, one always stays.
 
 Examples:
   mokv leave --endpoints 10.0.0.3:8400      remove the node at this address
@@ -43,8 +44,13 @@ impl LeaveArgs {
             }
             None => client.status().await?.node_id.to_string(),
         };
-        let member = confirm_removal(&client, &named, self.yes).await?;
-        client.leave(&member.node_id.to_string()).await?;
+        let members = client.members().await?;
+        let member = confirm_removal(&members, &named, self.yes)?;
+        // End the cluster only if the user was told so. Other members may have left since then.
+        match is_last(member, &members) {
+            true => client.leave(&member.node_id.to_string()).await?,
+            false => client.leave_unless_last(&member.node_id.to_string()).await?,
+        }
         Ok(output::line(format_args!("{} has left", member.name))?)
     }
 }

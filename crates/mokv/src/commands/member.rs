@@ -142,7 +142,8 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, name: &str, force: bool, yes: bool) -> Result<(), Failure> {
-    let member = confirm_removal(client, name, yes).await?;
+    let members = client.members().await?;
+    let member = confirm_removal(&members, name, yes)?;
     client.remove_member(&member.node_id.to_string(), force).await?;
     Ok(output::line_for(format!("{} was removed", member.name), format!("{} is removed", member.name))?)
 }
@@ -150,16 +151,20 @@ async fn remove(client: &Client, name: &str, force: bool, yes: bool) -> Result<(
 /// Finds a member by name or ID, and says what removing it means. On a terminal, asks for confirmation unless `yes`.
 ///
 /// Remove the returned member by its ID, because a new node may join under the same name in the meantime.
-pub(super) async fn confirm_removal(client: &Client, name: &str, yes: bool) -> Result<Member, Failure> {
-    let members = client.members().await?;
+pub(super) fn confirm_removal<'a>(members: &'a [Member], name: &str, yes: bool) -> Result<&'a Member, Failure> {
     let Some(member) = members.iter().find(|member| member.name == name || member.node_id.to_string() == name) else {
         return Err(Failure::not_found(format!("member {name} not found: run `mokv member list` to see all members")));
     };
-    output::note(consequence(member, &members));
+    output::note(consequence(member, members));
     if !yes && io::stdin().is_terminal() && !confirm("Permanently remove this node from the cluster?")? {
         return Err(Failure::error("cancelled: the node is still a member"));
     }
-    Ok(member.clone())
+    Ok(member)
+}
+
+/// Returns whether the cluster has no node but `member`. A member without a name has not started yet.
+pub(super) fn is_last(member: &Member, members: &[Member]) -> bool {
+    members.iter().all(|other| other.node_id == member.node_id || other.name.is_empty())
 }
 
 /// Describes how removing `member` would affect the cluster's fault tolerance.
@@ -168,6 +173,12 @@ fn consequence(member: &Member, members: &[Member]) -> String {
         return format!("{} is not a voter, so removing it does not affect the quorum.", member.name);
     }
     let others: Vec<&Member> = members.iter().filter(|other| other.node_id != member.node_id).collect();
+    if is_last(member, members) {
+        return format!(
+            "{} is the last member, so the cluster ends without it. To keep the data, run `mokv snapshot save` first.",
+            member.name
+        );
+    }
     let remaining = others.iter().filter(|other| other.role() == Role::Voter).count();
     if remaining == 0 {
         return format!("{} is the only voter, so it can be removed only if a learner can replace it.", member.name);
@@ -231,7 +242,8 @@ mod tests {
             (4, 0, PeerState::Alive, "will have 3 voters and tolerate 1 failure."),
             (5, 1, PeerState::Alive, "will have 5 voters and tolerate 2 failures"),
             (3, 1, PeerState::Unknown, "will have 2 voters and tolerate no failures"),
-            (1, 0, PeerState::Alive, "is the only voter"),
+            (1, 1, PeerState::Alive, "is the only voter"),
+            (1, 0, PeerState::Alive, "the cluster ends without it"),
         ];
         for (voters, learners, gossip, expected) in table {
             let text = removal(voters, learners, gossip);

@@ -5,7 +5,10 @@
 //! 2. Requests its removal from the leader. This fails if the remaining voters would have no quorum.
 //! 3. Records on disk that it has left, and exits ([`Membership::left`]).
 //!
-//! If the member does not respond, the leader removes it directly. The last member of a cluster can also leave.
+//! If the member does not respond, the leader removes it directly.
+//!
+//! The last member can also leave, which ends the cluster. A caller that counts on the other members rules that out with
+//! [`LastMember::Stays`], because they may be leaving too.
 
 use std::time::Duration;
 
@@ -26,19 +29,39 @@ const POLL: Duration = Duration::from_millis(20);
 /// the leader removes it directly.
 const ANSWER_PART: u32 = 2;
 
+/// What a member does if it is asked to leave and no other member is left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastMember {
+    /// It refuses the request.
+    Stays,
+    /// It leaves, and the cluster ends.
+    Leaves,
+}
+
 impl Membership {
-    /// Makes `member` leave the cluster permanently. `member` is a node ID, a name, or an empty string for this node.
+    /// Makes `member` leave the cluster permanently, even if it is the last one. `member` is a node ID, a name, or an
+    /// empty string for this node.
     ///
     /// # Errors
     ///
     /// See [`RequestError`]. If the outcome is unknown, call this method again to resume.
     pub async fn leave_member(&self, member: &str, deadline: Instant) -> Result<(), RequestError> {
+        self.ask_to_leave(member, LastMember::Leaves, deadline).await
+    }
+
+    /// Like [`Membership::leave_member`], but the caller decides whether the cluster may end.
+    pub(crate) async fn ask_to_leave(
+        &self,
+        member: &str,
+        last: LastMember,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
         if member.is_empty() {
-            return self.leave(deadline).await;
+            return self.depart(last, deadline).await;
         }
         let leaving = find(&self.raft.members(), member)?;
         if leaving.node_id == self.node_id() {
-            return self.leave(deadline).await;
+            return self.depart(last, deadline).await;
         }
         let limit = deadline.saturating_duration_since(Instant::now()) / ANSWER_PART;
         let target = Target { node_id: Some(leaving.node_id), rpc_addr: leaving.info.rpc_addr.clone() };
@@ -57,12 +80,16 @@ impl Membership {
         }
     }
 
-    /// Permanently removes this node from its cluster. On success, [`Membership::left`] completes.
+    /// Permanently removes this node from its cluster, even if it is the last member. On success, [`Membership::left`] completes.
     ///
     /// # Errors
     ///
     /// See [`RequestError`]. If the node was not removed, it keeps running as a member.
     pub async fn leave(&self, deadline: Instant) -> Result<(), RequestError> {
+        self.depart(LastMember::Leaves, deadline).await
+    }
+
+    async fn depart(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
         loop {
             let Some(_leaving) = self.leave_state.begin() else {
                 // Another leave request is already in progress, so wait for its result.
@@ -72,7 +99,7 @@ impl Membership {
                     Err(_) => return Err(unfinished()),
                 }
             };
-            timeout_at(deadline, self.leave_membership(deadline)).await.unwrap_or_else(|_| Err(unfinished()))?;
+            timeout_at(deadline, self.leave_membership(last, deadline)).await.unwrap_or_else(|_| Err(unfinished()))?;
             self.note_left().await;
             return Ok(());
         }
@@ -101,14 +128,20 @@ impl Membership {
         Ok(())
     }
 
-    async fn leave_membership(&self, deadline: Instant) -> Result<(), RequestError> {
+    async fn leave_membership(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
         loop {
             let members = self.raft.members();
             if members.is_empty() {
                 return Err(RequestError::Refused("this node is not a member of any cluster".into()));
             }
             if members.iter().all(|member| member.node_id == self.node_id()) {
-                return Ok(());
+                return match last {
+                    LastMember::Leaves => Ok(()),
+                    LastMember::Stays => Err(RequestError::Refused(format!(
+                        "{} stays, because it is the last member now. To end the cluster, run `mokv leave` for it again",
+                        members[0].info.name
+                    ))),
+                };
             }
             if !self.raft.is_leader() {
                 let request = RemoveMemberRequest { member: self.node_id().to_string(), force: false };
@@ -125,7 +158,11 @@ impl Membership {
                 let grace = self.election_timeout_max;
                 self.raft.hand_over(|to| self.is_reachable(to), grace).await;
             } else if let Some(heir) = self.heir().await {
-                self.promote(heir).await?;
+                match self.promote(heir).await {
+                    // Decide again if the heir has left in the meantime.
+                    Ok(_) | Err(RequestError::NotFound(_)) => {}
+                    Err(error) => return Err(error),
+                }
             } else {
                 return Err(RequestError::Refused(
                     "no other member may vote and has caught up enough to lead, so leaving would make the data unavailable".into(),

@@ -47,7 +47,7 @@ async fn unknown_and_invalid_members_are_rejected() {
         cluster.promote_member(PromoteMemberRequest { member: nobody() }).await.map(drop),
         cluster.remove_member(RemoveMemberRequest { member: nobody(), force: true }).await.map(drop),
         cluster.transfer_leader(TransferLeaderRequest { member: nobody() }).await.map(drop),
-        cluster.leave(LeaveRequest { member: nobody() }).await.map(drop),
+        cluster.leave(LeaveRequest { member: nobody(), keep_cluster: false }).await.map(drop),
     ] {
         assert!(result.as_ref().expect_err("refused").message().contains("nobody"), "{result:?}");
         let (code, reason, _) = reason(result);
@@ -60,7 +60,7 @@ async fn unknown_and_invalid_members_are_rejected() {
         assert_invalid(cluster.promote_member(PromoteMemberRequest { member: member() }).await, "member");
         assert_invalid(cluster.remove_member(RemoveMemberRequest { member: member(), force: false }).await, "member");
     }
-    assert_invalid(cluster.leave(LeaveRequest { member: too_long.clone() }).await, "member");
+    assert_invalid(cluster.leave(LeaveRequest { member: too_long.clone(), keep_cluster: false }).await, "member");
     assert_invalid(cluster.transfer_leader(TransferLeaderRequest { member: too_long }).await, "member");
     let address = AddMemberRequest { rpc_addr: "http://node-1:8400".into(), learner: false };
     assert_invalid(cluster.add_member(address).await, "rpc_addr");
