@@ -41,6 +41,7 @@ mod active {
                     !matches!(self,
                         Self::RefusalHidesAttempt
                             | Self::LeaderRestored
+                            | Self::LeaderNeverQuiet
                             | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
@@ -103,6 +104,8 @@ mod active {
         ConflictTakenForMatch,
         /// A failed append stream is reopened without backoff.
         BusyRetry,
+        /// A leader that has lost its quorum keeps sending heartbeats.
+        LeaderNeverQuiet,
         /// Snapshots omit the cached responses of client sessions.
         SnapshotLosesAnswers,
         /// Installing a snapshot does not replace the existing client sessions.

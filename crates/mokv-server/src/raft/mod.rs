@@ -21,6 +21,7 @@ pub mod metrics;
 pub mod network;
 mod options;
 mod parts;
+mod quorum_loss;
 pub(crate) mod replay;
 pub mod room;
 mod round_links;
@@ -174,14 +175,15 @@ impl Raft {
             StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let awaited = state_machine.awaited();
         let network = Network::new(caller, peers, snapshots, options.network, counters.clone(), term_state.clone());
-        let raft = openraft::Raft::new(node_id, config, network, log.reporting_to(term_state.clone()), state_machine)
+        let reporting_log = log.reporting_to(term_state.clone());
+        let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
         let is_stop_requested = Arc::<AtomicBool>::default();
         let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
         tasks.spawn(publish_leadership(raft.clone(), publish, term_state.clone(), is_stop_requested.clone()));
         let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
-        Ok(Self {
+        let this = Self {
             node_id,
             raft,
             leadership,
@@ -197,7 +199,9 @@ impl Raft {
             links,
             rounds: Arc::default(),
             is_stop_requested,
-        })
+        };
+        tasks.spawn(this.clone().give_way_without_quorum(network));
+        Ok(this)
     }
 
     /// Returns this node's term, mark, promise and read lease.

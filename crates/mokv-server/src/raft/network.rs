@@ -26,7 +26,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
@@ -74,8 +74,20 @@ pub struct Network {
     snapshots: Snapshots,
     options: NetworkOptions,
     detours: Detours,
+    quiet: Quiet,
     counters: Arc<ConsensusMetrics>,
     term_state: TermState,
+}
+
+/// Whether the leader holds back its heartbeats, entries and snapshots.
+#[derive(Clone, Default)]
+struct Quiet(watch::Sender<bool>);
+
+impl Quiet {
+    async fn over(&self) {
+        // `wait_for` cannot fail, because `self` owns the sender.
+        drop(self.0.subscribe().wait_for(|is_quiet| !is_quiet).await);
+    }
 }
 
 /// Tracks which of each member's addresses to try next. Index 0 is the address in the membership, and a failed RPC
@@ -101,7 +113,24 @@ impl Network {
         counters: Arc<ConsensusMetrics>,
         term_state: TermState,
     ) -> Self {
-        Self { caller, peers, snapshots, options, detours: Detours::default(), counters, term_state }
+        let (detours, quiet) = (Detours::default(), Quiet::default());
+        Self { caller, peers, snapshots, options, detours, quiet, counters, term_state }
+    }
+
+    /// Holds back or releases every request that would keep a follower from voting for another node.
+    pub(super) fn set_quiet(&self, is_quiet: bool) {
+        self.quiet.0.send_replace(is_quiet);
+    }
+
+    /// Returns whether `target` answers a greeting within `limit`, on the connection that carries its heartbeats.
+    pub(super) async fn greet(&self, target: NodeId, node: &MemberInfo, limit: Duration) -> bool {
+        let client = self.client(target, node, ConnectionClass::Heartbeat);
+        let request = internal::GreetRequest { node_id: self.caller.node_id };
+        let has_answered = timeout(limit, client.peer().greet(request)).await.is_ok_and(|answer| answer.is_ok());
+        if !has_answered {
+            client.turn();
+        }
+        has_answered
     }
 
     fn client(&self, target: NodeId, node: &MemberInfo, class: ConnectionClass) -> MemberClient {
@@ -111,6 +140,7 @@ impl Network {
             address: node.rpc_addr.clone(),
             detours: self.detours.clone(),
             detour: AtomicUsize::new(0),
+            quiet: self.quiet.clone(),
             caller: self.caller.clone(),
             peers: self.peers.clone(),
             class,
@@ -150,6 +180,7 @@ pub struct MemberClient {
     detours: Detours,
     /// Index of the address used for the most recent RPC.
     detour: AtomicUsize,
+    quiet: Quiet,
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
     class: ConnectionClass,
@@ -282,6 +313,7 @@ impl MemberClient {
         request: internal::AppendRequest,
         limit: Duration,
     ) -> RpcResult<AppendResult<TypeConfig>> {
+        self.quiet.over().await;
         let began = Instant::now();
         let kept = self.heartbeats.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let asked = async {
@@ -312,7 +344,7 @@ impl MemberClient {
     fn snapshot_chunks(
         header: internal::SnapshotHeader,
         reader: SnapshotReader,
-        progress: tokio::sync::watch::Sender<u64>,
+        progress: watch::Sender<u64>,
     ) -> MessageStream<internal::SnapshotChunk> {
         let first = internal::SnapshotChunk { part: Some(Part::Header(header)) };
         let rest = stream::unfold((reader, progress), |(mut reader, progress)| async move {
@@ -367,10 +399,14 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             return async move { Ok(results.boxed()) }.boxed();
         }
         let unanswered = Unanswered::default();
-        let sent = unanswered.clone();
-        let requests = commit_news::with_entries(input).map(move |request| {
-            sent.sent();
-            append_to_proto(&request)
+        let (sent, quiet) = (unanswered.clone(), self.quiet.clone());
+        let requests = commit_news::with_entries(input).then(move |request| {
+            let (sent, quiet) = (sent.clone(), quiet.clone());
+            async move {
+                quiet.over().await;
+                sent.sent();
+                append_to_proto(&request)
+            }
         });
         let limit = self.options.append_timeout;
         async move {
@@ -430,20 +466,24 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let mut cancel = Box::pin(cancel);
+        if let Either::Right((closed, _)) = select(Box::pin(self.quiet.over()), &mut cancel).await {
+            return Err(closed.into());
+        }
         let header = internal::SnapshotHeader {
             vote: Some(vote_to_proto(&vote)),
             last_log_id: snapshot.meta.last_log_id.as_ref().map(log_id_to_proto),
             membership: Some(stored_membership_to_proto(&snapshot.meta.last_membership)),
             size: snapshot.snapshot.size,
         };
-        let (progress, watched) = tokio::sync::watch::channel(0);
+        let (progress, watched) = watch::channel(0);
         let reader = self.snapshots.reader(&snapshot.snapshot).await;
         let reader = reader.map_err(|error| unreachable(Status::unavailable(error.to_string())))?;
         let chunks = Self::snapshot_chunks(header, reader, progress);
         let idle = self.options.snapshot_idle_timeout;
         let peer = self.peer();
         let sending = select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle)));
-        match select(sending, Box::pin(cancel)).await {
+        match select(sending, cancel).await {
             Either::Left((Either::Left((answer, _)), _)) => {
                 let answer = answer.inspect_err(|_| self.turn()).map_err(unreachable)?;
                 let vote = answer.vote.as_ref().map(vote_from_proto);
@@ -519,7 +559,7 @@ async fn next_answer(
 }
 
 /// Completes when `progress` has not changed for the `idle` duration.
-async fn stalled(mut progress: tokio::sync::watch::Receiver<u64>, idle: Duration) {
+async fn stalled(mut progress: watch::Receiver<u64>, idle: Duration) {
     // Wait until the transfer stalls or all chunks are sent. After the last chunk, give the receiver another `idle`
     // period to load the snapshot.
     while timeout(idle, progress.changed()).await.is_ok_and(|changed| changed.is_ok()) {}

@@ -55,9 +55,6 @@ impl RaftOptions {
             // size in bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // Make the leader detect when it has lost its quorum. Without this check, a leader that reaches only some
-            // nodes could stay in charge while being unable to commit (openraft #2080).
-            quorum_loss_probe_interval: Some(2 * millis(self.election_timeout_max)),
             // By default, openraft reopens a failed append stream after 200 ms, and doubles that wait up to 1 s.
             backoff: mutant!(BusyRetry).then(|| "1ms ...1ms".into()),
             enable_pre_vote: Some(true),
@@ -79,12 +76,10 @@ mod tests {
     /// Checks the settings that override openraft's defaults. Reverting any of them risks data loss or unavailability.
     #[test]
     fn config_overrides_unsafe_defaults() {
-        let options = RaftOptions { election_timeout_max: Duration::from_millis(1000), ..RaftOptions::default() };
-        let config = options.config().expect("valid");
+        let config = RaftOptions::default().config().expect("valid");
         assert_eq!(config.enable_leader_restore, Some(false));
         assert_eq!(config.enable_pre_vote, Some(true));
         assert!(!config.enable_elect);
-        assert_eq!(config.quorum_loss_probe_interval, Some(2000));
         assert_eq!(config.snapshot_policy, SnapshotPolicy::Never);
     }
 }

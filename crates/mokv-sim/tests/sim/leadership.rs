@@ -4,17 +4,22 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_check::{Answer, Op, Outcome, Read};
+use mokv_server::raft::RaftOptions;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
 
 use crate::calls::{CALL_TIMEOUT, reason, transfer};
 use crate::scenario::{
-    Expected, SEEDS, all_ready, client_at, each_seed, ensure, leader, node_id, progress, serves, set, three, until,
+    Expected, SEEDS, all_ready, client_at, each_seed, ensure, leader, node_id, planted, progress, serves, set, three,
+    until,
 };
 
 /// Time within which a majority of the nodes must serve requests again after a link is cut.
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Time within which a leader must serve requests again after a majority has restarted.
+const RESUMED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Duration of the partial network partition. It spans many election timeouts.
 const BRIDGE: Duration = Duration::from_secs(10);
@@ -151,6 +156,61 @@ fn s03_a_cut_in_one_direction_does_not_stop_the_service() {
                 ensure(world.cluster.leader() != Some(old), format_args!("{cut:?}: nobody but {old} leads"))?;
             }
             world.cluster.net().heal();
+        }
+        load.stop().await;
+        Ok(())
+    });
+}
+
+/// Three nodes can elect a leader, but one of them still hears from the old one.
+#[test]
+fn a_leader_that_reaches_only_a_minority_is_replaced() {
+    each_seed(
+        SEEDS,
+        |seed| Plan::quiet(seed, 5),
+        |world| async move {
+            let load = world.load();
+            all_ready(&world).await?;
+            let old = leader(&world).await?;
+            let [_held, cut_off @ .., dead] = &others(&world, old)[..] else { return Err("not five hosts".into()) };
+            world.cluster.kill(*dead);
+            for other in cut_off {
+                world.cluster.net().cut(old, *other);
+                world.cluster.net().cut(*other, old);
+            }
+            let is_replaced = serves_by(&world, cut_off[0], 0, Instant::now() + SERVED_WITHIN).await;
+            ensure(is_replaced, "the old leader blocks the election")?;
+            world.cluster.net().heal();
+            world.cluster.start(*dead);
+            load.stop().await;
+            Ok(())
+        },
+    );
+}
+
+planted! {
+    planted_leader_never_quiet: LeaderNeverQuiet by a_leader_that_reaches_only_a_minority_is_replaced, "blocks the election";
+}
+
+#[test]
+fn a_leader_goes_on_as_soon_as_its_majority_is_back() {
+    each_seed(SEEDS, three, |world| async move {
+        let load = world.load();
+        let timeout = RaftOptions::default().election_timeout_max;
+        for (round, (down, returning)) in [(5, 1), (5, 2), (8, 1), (8, 2), (14, 1), (21, 2)].into_iter().enumerate() {
+            all_ready(&world).await?;
+            progress(&world, 20).await?;
+            let old = leader(&world).await?;
+            let (before, followers) = (term(&world, old), others(&world, old));
+            followers.iter().for_each(|host| world.cluster.kill(*host));
+            sleep(down * timeout / 4).await;
+            followers[..returning].iter().for_each(|host| world.cluster.start(*host));
+            let began = Instant::now();
+            let serves = serves_by(&world, old, round, began + SERVED_WITHIN).await;
+            let (took, now) = (began.elapsed(), term(&world, old));
+            let outcome = format!("round {round}: it took {took:?}, and the term went from {before} to {now}");
+            ensure(serves && took < RESUMED_WITHIN && now == before, outcome)?;
+            followers[returning..].iter().for_each(|host| world.cluster.start(*host));
         }
         load.stop().await;
         Ok(())

@@ -1,0 +1,106 @@
+//! Lets the other voters replace a leader that has lost its quorum.
+//!
+//! A follower that hears from its leader votes for no other node. A leader that reaches only a minority could therefore
+//! block every election (openraft #2080). To prevent that, it goes quiet for long enough that they can elect another.
+//!
+//! openraft's `quorum_loss_probe_interval` does the same, but stays quiet even if the majority returns. A majority that
+//! needs the leader's entries would have to wait, and any other would hold a needless election.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::RaftMetrics;
+use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::InstantOf;
+use tokio::time::sleep;
+
+use super::network::Network;
+use super::types::TypeConfig;
+use super::{Member, Raft};
+use crate::environment::mutants::mutant;
+
+/// Length of a quiet period, in maximum election timeouts. A follower waits one, and then at most one more.
+const QUIET_TIMEOUTS: u32 = 2;
+
+/// When the leader sent the last request that a quorum acknowledged, or `None` before the first.
+type Acknowledged = Option<InstantOf<TypeConfig>>;
+
+fn acknowledged(metrics: &RaftMetrics<TypeConfig>) -> Acknowledged {
+    metrics.last_quorum_acked.map(|sent| *sent)
+}
+
+impl Raft {
+    /// Keeps `network` quiet for a while whenever this node leads without a quorum.
+    pub(super) async fn give_way_without_quorum(self, network: Network) {
+        let (mut leadership, mut led) = (self.leadership(), None);
+        while let Ok(term) =
+            leadership.wait_for(|now| now.is_leader() && led < Some(now.term)).await.map(|now| now.term)
+        {
+            led = Some(term);
+            tokio::select! {
+                biased;
+                () = self.until_deposed(term) => network.set_quiet(false),
+                () = self.watch_quorum(&network), if !mutant!(LeaderNeverQuiet) => {}
+            }
+        }
+    }
+
+    async fn watch_quorum(&self, network: &Network) {
+        let mut ended_early = None;
+        loop {
+            let last = self.until_quorum_lost().await;
+            tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
+            network.set_quiet(true);
+            // Voters may answer a greeting but no heartbeat. If so, the next period must last long enough for an election.
+            let may_end_early = ended_early != Some(last);
+            ended_early = tokio::select! {
+                biased;
+                () = self.until_quorum_regained() => None,
+                () = self.until_majority_answers(network), if may_end_early => Some(last),
+                () = sleep(QUIET_TIMEOUTS * self.answer_timeout()) => None,
+            };
+            network.set_quiet(false);
+            // Appends have failed for a while, so openraft would wait up to a second before it tries again.
+            drop(self.raft.trigger().reset_backoff([]).await);
+        }
+    }
+
+    /// Waits until no quorum has acknowledged a request for [`Raft::answer_timeout`], counted from this call at the
+    /// earliest.
+    async fn until_quorum_lost(&self) -> Acknowledged {
+        let began = TypeConfig::now();
+        loop {
+            let last = acknowledged(&self.raft.metrics().borrow_watched());
+            let end = last.map_or(began, |last| last.max(began)) + self.answer_timeout();
+            if TypeConfig::now() >= end {
+                return last;
+            }
+            TypeConfig::sleep_until(end).await;
+        }
+    }
+
+    /// Waits until late answers show that this node has a quorum after all.
+    async fn until_quorum_regained(&self) {
+        let limit = self.answer_timeout();
+        let is_recent = move |metrics: &_| acknowledged(metrics).is_some_and(|sent| TypeConfig::now() < sent + limit);
+        if self.raft.wait(None).metrics(is_recent, "a quorum").await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Waits until a majority of the voters has answered a greeting. Unlike a heartbeat, that delays no election.
+    async fn until_majority_answers(&self, network: &Network) {
+        let pause = Duration::from_millis(self.raft.config().heartbeat_interval);
+        let patience = *self.election_timeouts().start();
+        let answer = async |voter: Member| {
+            while voter.node_id != self.node_id && !network.greet(voter.node_id, &voter.info, patience).await {
+                sleep(pause).await;
+            }
+        };
+        let answers: FuturesUnordered<_> = self.members().into_iter().filter(|it| it.is_voter).map(answer).collect();
+        let majority = answers.len() / 2 + 1;
+        answers.take(majority).count().await;
+    }
+}
