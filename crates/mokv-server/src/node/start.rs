@@ -229,7 +229,6 @@ fn start_membership(
         store: parts.store.clone(),
         leave_state: LeaveState::new(parts.tasks.clone(), parts.data_dir.clone(), options.pod_uid.clone()),
         addresses,
-        election_timeout_max: options.raft.election_timeout_max,
         bootstrap: bootstrap.outlook(),
         following: watch::Sender::default(),
         blocked_changes: watch::Sender::default(),

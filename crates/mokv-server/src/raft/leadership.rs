@@ -98,7 +98,7 @@ impl Raft {
     }
 
     /// Returns the time within which a healthy member answers the leader.
-    pub(super) fn answer_timeout(&self) -> Duration {
+    pub(crate) fn answer_timeout(&self) -> Duration {
         *self.election_timeouts().end()
     }
 

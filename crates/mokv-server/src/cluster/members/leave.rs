@@ -155,7 +155,7 @@ impl Membership {
             }
             let mut others = members.iter().filter(|member| member.node_id != self.node_id());
             if others.any(|member| member.is_voter && self.is_reachable(member)) {
-                let grace = self.election_timeout_max;
+                let grace = self.raft.answer_timeout();
                 self.raft.hand_over(|to| self.is_reachable(to), grace).await;
             } else if let Some(heir) = self.heir().await {
                 match self.promote(heir).await {

@@ -3,7 +3,6 @@
 //! Manual changes are implemented in `members` and `leave`. Automatic changes based on gossip are in `autopilot`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -29,8 +28,6 @@ pub struct Membership {
     pub(crate) store: Store,
     pub(crate) leave_state: LeaveState,
     pub(crate) addresses: Arc<Addresses>,
-    /// Upper bound of the election timeout. See [`RaftOptions`](crate::raft::RaftOptions).
-    pub(crate) election_timeout_max: Duration,
     /// The node's bootstrap status, used to check whether the cluster has halted.
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,
     /// The gossip peers and policy that autopilot uses, or `None` if gossip is not running.

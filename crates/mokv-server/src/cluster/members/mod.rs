@@ -118,7 +118,7 @@ impl Membership {
         // An election may be under way, for example after another change.
         let (began, mut leadership) = (Instant::now(), self.raft.leadership());
         let elected = leadership.wait_for(|now| now.leader.is_some());
-        drop(timeout_at(deadline.min(began + self.election_timeout_max), elected).await);
+        drop(timeout_at(deadline.min(began + self.raft.answer_timeout()), elected).await);
         let (leader_id, info) = match self.raft.leader() {
             Leader::Unknown => return Err(RequestError::NoLeader { waited: began.elapsed() }),
             Leader::ThisNode => return self.change_as_leader(change, deadline).await,
@@ -413,7 +413,7 @@ impl Membership {
 
     /// Returns how recently a member must have responded to count as reachable.
     pub(crate) fn reachable_within(&self) -> Duration {
-        REACHABLE_TIMEOUTS * self.election_timeout_max
+        REACHABLE_TIMEOUTS * self.raft.answer_timeout()
     }
 
     /// Returns whether `member` has responded recently. Only meaningful on the leader.
