@@ -16,6 +16,7 @@ mod incarnations;
 mod leadership;
 mod lifecycle;
 mod lives;
+mod only_voter;
 mod permissions;
 mod read_leases;
 mod reads;
