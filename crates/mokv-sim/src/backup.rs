@@ -6,7 +6,8 @@
 //! - A revision that the backup calls safe after a completed check restores exactly, unless it was damaged since. Only
 //!   a test restore counts as a check for corruption.
 //! - A restore of the latest state, which is what `restore-from` serves, has every stored entry or fails.
-//! - After the faults stop, the backup becomes healthy and restores with the current key alone.
+//! - After the faults stop, the backup becomes healthy and restores with the keys that the nodes have.
+//! - Soon after a new key is added, a backup without faults restores with that key alone.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
