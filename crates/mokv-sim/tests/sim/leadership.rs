@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_check::{Answer, Op, Outcome, Read};
-use mokv_server::raft::RaftOptions;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
@@ -188,6 +187,24 @@ fn a_leader_that_reaches_only_a_minority_is_replaced() {
     );
 }
 
+/// Answers take long enough for a heartbeat to time out, but not for a greeting.
+#[test]
+fn a_leader_is_replaced_if_its_followers_answer_only_greetings() {
+    each_seed(SEEDS, three, |world| async move {
+        all_ready(&world).await?;
+        let old = leader(&world).await?;
+        // Wait until the leader has nothing left to append, because an append has a longer timeout.
+        sleep(Duration::from_secs(5)).await;
+        for other in others(&world, old) {
+            world.cluster.net().slow_down(other, old, 7 * world.cluster.plan().heartbeat / 2);
+        }
+        let has_successor = || world.cluster.leader().is_some_and(|now| now != old);
+        let is_replaced = world.cluster.wait(Instant::now() + SERVED_WITHIN, has_successor).await;
+        world.cluster.net().heal();
+        ensure(is_replaced, "the old leader blocks the election")
+    });
+}
+
 planted! {
     planted_leader_never_quiet: LeaderNeverQuiet by a_leader_that_reaches_only_a_minority_is_replaced, "blocks the election";
 }
@@ -196,7 +213,8 @@ planted! {
 fn a_leader_goes_on_as_soon_as_its_majority_is_back() {
     each_seed(SEEDS, three, |world| async move {
         let load = world.load();
-        let timeout = RaftOptions::default().election_timeout_max;
+        let timeout = world.cluster.plan().node_options(0, String::new()).raft.election_timeout_max;
+        // Each round gives the outage in quarters of the timeout, and the number of followers that return.
         for (round, (down, returning)) in [(5, 1), (5, 2), (8, 1), (8, 2), (14, 1), (21, 2)].into_iter().enumerate() {
             all_ready(&world).await?;
             progress(&world, 20).await?;
