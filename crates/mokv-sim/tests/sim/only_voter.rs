@@ -25,6 +25,14 @@ async fn add_learner(world: &World) -> Result<(Node, usize), String> {
     Ok((voter, host))
 }
 
+/// Like [`add_learner`], but also waits until the voter knows that the learner has caught up.
+async fn add_heir(world: &World) -> Result<(Node, usize), String> {
+    let (voter, host) = add_learner(world).await?;
+    let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
+    until(world, "the learner catches up", has_caught_up).await?;
+    Ok((voter, host))
+}
+
 /// Without gossip, only the replica itself knows that it is one.
 #[test]
 fn a_read_replica_never_succeeds_the_only_voter() {
@@ -48,9 +56,7 @@ fn a_read_replica_never_succeeds_the_only_voter() {
 fn the_only_voter_stays_if_its_heir_is_removed_at_the_same_time() {
     let plan = |seed| Plan::quiet(seed, 1);
     each_seed(SEEDS, plan, |world| async move {
-        let (voter, host) = add_learner(&world).await?;
-        let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
-        until(&world, "the learner catches up", has_caught_up).await?;
+        let (voter, host) = add_heir(&world).await?;
         let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
         let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
         // The voter's removal chooses its heir first, but waits for that node's answer.
@@ -62,12 +68,31 @@ fn the_only_voter_stays_if_its_heir_is_removed_at_the_same_time() {
 }
 
 #[test]
+fn the_only_voter_does_not_blame_an_heir_that_was_removed_during_the_check() {
+    let plan = |seed| Plan::quiet(seed, 1);
+    each_seed(SEEDS, plan, |world| async move {
+        let (voter, host) = add_heir(&world).await?;
+        let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
+        let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
+        // The heir is chosen after one round trip, and its next heartbeat takes another.
+        let round_trip = Duration::from_millis(100);
+        world.cluster.net().slow_down(0, host, round_trip);
+        let removing_heir = async {
+            sleep(3 * round_trip / 2).await;
+            remove(&heir).await
+        };
+        let (answer, removed) = tokio::join!(biased; remove(&own), removing_heir);
+        world.cluster.abandon(host);
+        let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
+        ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+    });
+}
+
+#[test]
 fn one_member_stays_if_the_last_two_leave_at_the_same_time() {
     let plan = |seed| Plan::quiet(seed, 1);
     each_seed(0..16, plan, |world| async move {
-        let (voter, learner) = add_learner(&world).await?;
-        let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
-        until(&world, "the learner catches up", has_caught_up).await?;
+        let (_, learner) = add_heir(&world).await?;
         let mut random = generator(&world);
         let leaving = [0, learner].map(|host| {
             let (delay, cluster) = (Duration::from_millis(random.random_range(0..10)), &world.cluster);

@@ -59,9 +59,12 @@ impl Membership {
         let before: BTreeSet<NodeId> = members.voters().map(|member| member.node_id).collect();
         let after: BTreeSet<NodeId> = before.union(add).filter(|id| !remove.contains(id)).copied().collect();
         let began = Instant::now();
-        // Stop checking if this node is not the leader, because Raft will reject the change anyway.
-        while self.raft.is_leader() {
+        loop {
             let now = self.raft.membership();
+            // In both cases, Raft will reject the change anyway.
+            if !self.raft.is_leader() || now.index() != members.index() {
+                return Ok(());
+            }
             let has_answered =
                 |id: &NodeId| now.get(*id).is_some_and(|member| member.was_heard_within(began.elapsed()));
             let quorums = [&after, &before].map(|voters| (voters, Quorum::of(voters.iter().map(has_answered))));
@@ -74,6 +77,5 @@ impl Membership {
             }
             sleep(POLL).await;
         }
-        Ok(())
     }
 }
