@@ -10,7 +10,7 @@ use crate::output;
 const EXAMPLES: &str = "\
 A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is \
 removed from the cluster, and exits. The request is rejected if the remaining nodes would have no quorum. If the last node \
-leaves, the cluster ends. Of several nodes that leave at the same time, one always stays.
+leaves, the cluster ends. The command warns of that first.
 
 Examples:
   mokv leave --endpoints 10.0.0.3:8400      remove the node at this address
