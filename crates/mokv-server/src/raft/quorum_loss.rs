@@ -28,7 +28,11 @@ const QUIET_TIMEOUTS: u32 = 2;
 type Acknowledged = Option<InstantOf<TypeConfig>>;
 
 fn acknowledged(metrics: &RaftMetrics<TypeConfig>) -> Acknowledged {
-    metrics.last_quorum_acked.map(|sent| *sent)
+    // The only voter is a quorum by itself, but openraft updates the time only when another member answers.
+    match metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
+        true => Some(TypeConfig::now()),
+        false => metrics.last_quorum_acked.map(|sent| *sent),
+    }
 }
 
 impl Raft {

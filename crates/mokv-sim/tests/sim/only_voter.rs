@@ -1,4 +1,4 @@
-//! Tests the removal of a cluster's only voter.
+//! Tests clusters that have only one voter, and its removal.
 
 use std::time::Duration;
 
@@ -31,6 +31,25 @@ async fn add_heir(world: &World) -> Result<(Node, usize), String> {
     let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
     until(world, "the learner catches up", has_caught_up).await?;
     Ok((voter, host))
+}
+
+#[test]
+fn the_only_voter_serves_a_returning_learner_at_once() {
+    let plan = |seed| Plan::quiet(seed, 1);
+    each_seed(SEEDS, plan, |world| async move {
+        let (_, host) = add_heir(&world).await?;
+        for seconds in 1..8 {
+            world.cluster.kill(host);
+            sleep(Duration::from_secs(seconds)).await;
+            let began = Instant::now();
+            world.cluster.start(host);
+            let running = || world.cluster.running(host);
+            let has_contact = || running().is_some_and(|it| it.node.raft().leader_contact().was_after(began));
+            let end = began + 5 * world.cluster.plan().heartbeat;
+            ensure(world.cluster.wait(end, has_contact).await, format_args!("no heartbeat after {seconds} s away"))?;
+        }
+        Ok(())
+    });
 }
 
 /// Without gossip, only the replica itself knows that it is one.
