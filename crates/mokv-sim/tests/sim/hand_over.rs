@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mokv_proto::internal::{Vote, VoteRequest};
+use mokv_server::raft::Leadership;
 use mokv_server::raft::types::log_id_to_proto;
 use mokv_server::types::error::RequestError;
 use mokv_sim::net::Weather;
@@ -125,5 +126,44 @@ fn a_transfer_that_overlaps_another_blames_no_healthy_node() {
         let (first, second) = tokio::join!(transfer(), overlapping);
         let is_true = matches!(second, Ok(_) | Err(RequestError::Unavailable { .. }));
         ensure(first.is_ok() && is_true, format_args!("the transfers ended with {first:?} and {second:?}"))
+    });
+}
+
+#[test]
+fn a_new_leader_can_leave_before_it_has_heard_from_the_other_voters() {
+    each_seed(scenario::SEEDS, three, |world| async move {
+        scenario::all_ready(&world).await?;
+        let old = leader(&world).await?;
+        let new = (old + 1) % 3;
+        let [from, to] = [old, new].map(|host| world.cluster.running(host).expect("it runs").node);
+        from.raft().transfer_leader(to.node_id()).await;
+        to.raft().leadership().wait_for(Leadership::is_leader).await.map_err(|_| "the new leader has stopped")?;
+        world.cluster.leave(new).await.map_err(|status| format!("it cannot leave: {}", status.message()))?;
+        world.cluster.abandon(new);
+        scenario::serves(&world, old).await
+    });
+}
+
+#[test]
+fn a_leaving_leader_waits_for_a_successor_that_is_far_behind() {
+    each_seed(0..1, three, |world| async move {
+        let old = leader(&world).await?;
+        let (behind, third) = ((old + 1) % 3, (old + 2) % 3);
+        world.cluster.disk_control(behind).set(|behaviour| behaviour.is_hung = true);
+        let mut client = scenario::client_at(&world, old, 800);
+        for _ in 0..1100 {
+            scenario::set(&mut client, "key").await?;
+        }
+        world.cluster.kill(third);
+        sleep(Duration::from_secs(3)).await;
+        let recovery = async {
+            sleep(Duration::from_millis(500)).await;
+            world.cluster.disk_control(behind).set(|behaviour| behaviour.is_hung = false);
+            world.cluster.start(third);
+        };
+        let (left, ()) = tokio::join!(biased; world.cluster.leave(old), recovery);
+        left.map_err(|status| format!("it cannot leave: {}", status.message()))?;
+        world.cluster.abandon(old);
+        scenario::serves(&world, behind).await
     });
 }

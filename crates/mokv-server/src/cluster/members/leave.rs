@@ -129,6 +129,8 @@ impl Membership {
     }
 
     async fn leave_membership(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
+        // A new leader has not heard from the other voters yet.
+        let answers_due = Instant::now() + self.reachable_within();
         loop {
             let members = self.raft.members();
             if members.is_empty() {
@@ -153,10 +155,13 @@ impl Membership {
                 }
                 continue;
             }
-            let mut others = members.iter().filter(|member| member.node_id != self.node_id());
-            if others.any(|member| member.is_voter && self.is_reachable(member)) {
+            let mut voters = members.iter().filter(|member| member.is_voter && member.node_id != self.node_id());
+            let are_answers_pending = voters.clone().next().is_some() && Instant::now() < answers_due;
+            if are_answers_pending || voters.any(|member| self.is_reachable(member)) {
                 let grace = self.raft.answer_timeout();
                 self.raft.hand_over(|to| self.is_reachable(to), grace).await;
+                // `hand_over` returns at once if no voter is fit to lead yet.
+                sleep(POLL).await;
             } else if let Some(heir) = self.heir().await {
                 match self.promote(heir).await {
                     // Decide again if the heir has left in the meantime.
