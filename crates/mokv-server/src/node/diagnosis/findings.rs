@@ -1,5 +1,6 @@
 //! Detects cluster problems from the reports of all nodes. This module does no I/O.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -56,6 +57,8 @@ pub struct View<'a> {
     pub events: &'a [Event],
     /// Current time on the node that runs the diagnosis, in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// How long a leader must be silent before its followers vote for another, in milliseconds.
+    pub election_timeout_ms: u64,
 }
 
 impl<'a> View<'a> {
@@ -454,23 +457,25 @@ fn is_about(event: &Event, other: &Event) -> bool {
 
 /// Returns whether `stall` could have caused `election`. A stall is timestamped when it ends, which can be long after
 /// the election.
-fn explains(stall: &Event, election: &Event) -> bool {
+fn explains(view: &View<'_>, stall: &Event, election: &Event) -> bool {
     let began = stall.time_ms.saturating_sub(stall.duration_ms);
-    began < election.time_ms + CLOCK_SLACK_MS && election.time_ms < stall.time_ms + RELATED_WITHIN_MS
+    let overlaps =
+        began < election.time_ms + CLOCK_SLACK_MS && election.time_ms < stall.time_ms + CLOCK_MS.unsigned_abs();
+    overlaps && stall.duration_ms >= view.election_timeout_ms
 }
 
 fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     let old = before.text.trim_end_matches(" leads");
-    let of_old = view.events.iter().filter(|event| event.node == old);
+    // What happened before the old leader took over cannot explain why it was replaced.
+    let since = view.events.iter().filter(|event| event.time_ms > before.time_ms);
+    let of_old = since.clone().filter(|event| event.node == old);
     let is_stall = |event: &&Event| event.kind == "disk_stall" || event.kind == "cpu_stall";
-    let stalls = of_old.clone().filter(is_stall).filter(|stall| explains(stall, after));
+    let stalls = of_old.clone().filter(is_stall).filter(|stall| explains(view, stall, after));
     let stall = stalls.max_by_key(|event| event.duration_ms);
-    let ended = view
-        .events
-        .iter()
-        .find(|event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED) && is_about(event, after));
-    let is_restart = |event: &&Event| event.kind == "started" && event.time_ms > before.time_ms;
-    let restarted = of_old.clone().filter(is_restart).find(|event| is_about(event, after));
+    let mut around: Vec<&Event> = since.filter(|event| is_about(event, after) && event.kind != "leader").collect();
+    let is_exit = |event: &&&Event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED);
+    let ended = around.iter().filter(is_exit).find(|event| event.time_ms < after.time_ms + CLOCK_SLACK_MS);
+    let restarted = of_old.clone().find(|event| event.kind == "started" && is_about(event, after));
     let report = view.answering().find(|node| node.name == old);
     let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < after.time_ms);
     let reason = if let Some(stall) = stall {
@@ -488,8 +493,11 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     };
     let new = after.text.trim_end_matches(" leads");
     let summary = format!("{new} took over from {old} at {}: {reason}", time_of_day(after.time_ms));
-    let around = view.events.iter().filter(|event| is_about(event, after) && event.kind != "leader").take(10);
-    let around = around.map(|event| format!("{} {}: {}", time_of_day(event.time_ms), event.node, event.text));
+    // Show the events that are nearest to the election, newest first.
+    around.sort_by_key(|event| event.time_ms.abs_diff(after.time_ms));
+    around.truncate(10);
+    around.sort_by_key(|event| Reverse(event.time_ms));
+    let around = around.iter().map(|event| format!("{} {}: {}", time_of_day(event.time_ms), event.node, event.text));
     finding("election", Severity::Info, summary).because(around)
 }
 
@@ -535,8 +543,12 @@ mod tests {
         Event { time_ms: NOW - ago_ms, node: node.into(), kind: kind.into(), text: text.into(), term, duration_ms: 0 }
     }
 
+    fn view<'a>(nodes: &'a [NodeReport], events: &'a [Event]) -> View<'a> {
+        View { nodes, events, now_ms: NOW, election_timeout_ms: 1200 }
+    }
+
     fn kinds(nodes: &[NodeReport], events: &[Event]) -> Vec<String> {
-        let found = findings(&View { nodes, events, now_ms: NOW });
+        let found = findings(&view(nodes, events));
         assert!(found.iter().all(|finding| !finding.summary.is_empty()));
         found.into_iter().map(|finding| finding.kind).collect()
     }
@@ -546,7 +558,7 @@ mod tests {
         let nodes = [node(1), node(2), node(3)];
         let events = [event("node-2", "leader", "node-1 leads", 1, 5000)];
         assert_eq!(kinds(&nodes, &events), [""; 0]);
-        assert_eq!(View { nodes: &nodes, events: &[], now_ms: NOW }.tolerates(), 1);
+        assert_eq!(view(&nodes, &[]).tolerates(), 1);
         assert_eq!(kinds(&[NodeReport { reaches: vec![1], ..node(1) }], &[]), [""; 0], "a node alone");
     }
 
@@ -586,7 +598,7 @@ mod tests {
         let lone =
             NodeReport { ready: false, state: "follower".into(), not_ready_reason: "no leader".into(), ..node(1) };
         let nodes = [lone, silent_node(2), silent_node(3)];
-        let found = findings(&View { nodes: &nodes, events: &[], now_ms: NOW });
+        let found = findings(&view(&nodes, &[]));
         assert_eq!(found[0].kind, "no_leader");
         assert_eq!(found[0].summary, "No leader: 1 of 3 voters answer, and 2 are needed. Start node-2, node-3");
     }
@@ -596,7 +608,7 @@ mod tests {
         let (state, not_ready_reason) = ("learner".into(), "found 1 of 3 nodes".into());
         let nodes =
             [NodeReport { ready: false, votes: false, reaches: Vec::new(), state, not_ready_reason, ..node(1) }];
-        let found = findings(&View { nodes: &nodes, events: &[], now_ms: NOW });
+        let found = findings(&view(&nodes, &[]));
         assert_eq!(found[0].summary, "No cluster has formed yet");
         assert_eq!(found[0].evidence, ["node-1: found 1 of 3 nodes"]);
         assert!(found.iter().all(|finding| finding.kind != "unreachable"), "{found:?}");
@@ -605,7 +617,7 @@ mod tests {
     #[test]
     fn lost_redundancy_is_reported() {
         let behind = NodeReport { lag: Some(48_000), ..node(3) };
-        let found = findings(&View { nodes: &[node(1), node(2), behind], events: &[], now_ms: NOW });
+        let found = findings(&view(&[node(1), node(2), behind], &[]));
         let redundancy = found.iter().find(|finding| finding.kind == "no_redundancy").expect("a finding");
         assert_eq!(redundancy.evidence, ["node-3 is 48000 log entries behind"]);
     }
@@ -621,19 +633,19 @@ mod tests {
             event("node-1", "leader", "node-1 leads", 5, 61_100),
             event("node-2", "leader", "node-3 leads", 4, 900_000),
         ];
-        let found = findings(&View { nodes: &nodes, events: &events, now_ms: NOW });
+        let found = findings(&view(&nodes, &events));
         assert_eq!(found.len(), 1);
         assert!(found[0].summary.ends_with("on node-3, the disk took 2.8s for one write"), "{}", found[0].summary);
         assert!(found[0].summary.starts_with("node-1 took over from node-3 at "), "{}", found[0].summary);
 
         events[0] = event("node-3", "started", "mökv started", 5, 59_000);
-        let found = findings(&View { nodes: &nodes, events: &events, now_ms: NOW });
+        let found = findings(&view(&nodes, &events));
         assert!(found[0].summary.contains("node-3 stopped answering, and was restarted"), "{}", found[0].summary);
 
         let mut young = events.clone();
         young[0] = event("node-3", "started", "mökv started", 3, 64_000);
         young[3] = event("node-2", "leader", "node-3 leads", 4, 63_000);
-        let found = findings(&View { nodes: &nodes, events: &young, now_ms: NOW });
+        let found = findings(&view(&nodes, &young));
         assert!(found[0].summary.ends_with("check the network"), "it started before it led: {}", found[0].summary);
 
         young[0] = event("node-3", "stopping", "mökv is stopping", 3, 64_000);
@@ -641,12 +653,36 @@ mod tests {
 
         let restarted = [node(1), node(2), NodeReport { uptime_ms: 1000, ..node(3) }];
         for (nodes, reason) in [(&nodes, "check the network"), (&restarted, "node-3 has restarted since")] {
-            let found = findings(&View { nodes, events: &events[1..], now_ms: NOW });
+            let found = findings(&view(nodes, &events[1..]));
             assert!(found[0].summary.ends_with(reason), "{}", found[0].summary);
         }
 
         events[0] = event("node-3", "hand_over", "handed leadership over to node-1", 5, 61_000);
         assert_eq!(kinds(&nodes, &events), [""; 0], "a planned transfer is not reported");
+    }
+
+    #[test]
+    fn election_is_not_blamed_on_what_cannot_have_caused_it() {
+        let nodes = [node(1), node(2), node(3)];
+        let stall = |duration_ms, ago_ms| Event { duration_ms, ..event("node-3", "cpu_stall", "stalled", 4, ago_ms) };
+        let exit = |ago_ms| event("node-2", "no_leader", PROCESS_ENDED, 4, ago_ms);
+        let table = [
+            ("too short", stall(700, 60_500), 80_000),
+            ("long over", stall(3000, 70_000), 80_000),
+            ("before it led", stall(3000, 63_000), 62_000),
+            ("the exit of an earlier leader", exit(63_000), 62_000),
+            ("the exit of a later leader", exit(50_000), 80_000),
+        ];
+        for (why, innocent, led_since) in table {
+            let mut events = [
+                innocent,
+                event("node-2", "leader", "node-1 leads", 5, 60_000),
+                event("node-2", "leader", "node-3 leads", 4, led_since),
+            ];
+            events.sort_by_key(|event| Reverse(event.time_ms));
+            let found = findings(&view(&nodes, &events));
+            assert!(found[0].summary.ends_with("check the network"), "{why}: {}", found[0].summary);
+        }
     }
 
     #[test]
@@ -658,7 +694,7 @@ mod tests {
     fn a_zone_that_holds_a_majority_is_reported() {
         let severity = |zones: [&str; 3]| {
             let nodes = [1, 2, 3].map(|id| NodeReport { zone: zones[id as usize - 1].into(), ..node(id) });
-            crowded_zone(&View { nodes: &nodes, events: &[], now_ms: 0 }).map(|found| found.severity())
+            crowded_zone(&view(&nodes, &[])).map(|found| found.severity())
         };
         assert_eq!([["a", "b", "c"], ["", "", "a"]].map(severity), [None, None]);
         assert_eq!([["a", "b", "b"], ["a", "a", "a"]].map(severity), [Some(Severity::Warning), Some(Severity::Info)]);

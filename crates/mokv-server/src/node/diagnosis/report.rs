@@ -176,7 +176,8 @@ impl Node {
             node.full_prefixes.retain(|full| self.may(asker, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
             node.offenders.retain(|_| sees_clients);
         }
-        let view = View { nodes: &nodes, events: &events, now_ms: own_time(&nodes, self.node_id()) };
+        let (now_ms, election_timeout_ms) = (own_time(&nodes, self.node_id()), millis(self.raft().answer_timeout()));
+        let view = View { nodes: &nodes, events: &events, now_ms, election_timeout_ms };
         let (findings, voters, tolerates) = (findings(&view), view.voters().count(), view.tolerates());
         Diagnosis { findings, nodes, events, voters, tolerates }
     }
