@@ -327,6 +327,7 @@ pub(crate) fn admin_status(error: &RequestError) -> Status {
         RequestError::NotFound(_) => Status::not_found(message),
         RequestError::Invalid(_) => Status::invalid_argument(message),
         RequestError::OutcomeUnknown { reason } => Status::unknown(reason.clone()),
+        RequestError::Unavailable { reason } => Status::unavailable(reason.clone()),
         _ => Status::unavailable(message),
     }
 }
@@ -354,6 +355,7 @@ pub(crate) mod tests {
             RequestError::NotFound("no member".into()),
             RequestError::Invalid("no address".into()),
             RequestError::OutcomeUnknown { reason: "lost".into() },
+            RequestError::Unavailable { reason: "stopping".into() },
         ];
         for error in errors {
             assert_eq!(admin_error(&admin_status(&error)), error);
