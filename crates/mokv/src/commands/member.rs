@@ -175,7 +175,7 @@ fn consequence(member: &Member, members: &[Member]) -> String {
     let others: Vec<&Member> = members.iter().filter(|other| other.node_id != member.node_id).collect();
     if is_last(member, members) {
         return format!(
-            "{} is the last member, so the cluster ends without it. To keep the data, run `mokv snapshot save` first.",
+            "{} is the last member. If it leaves with `mokv leave`, the cluster ends. To keep the data, run `mokv snapshot save` first.",
             member.name
         );
     }
@@ -243,7 +243,7 @@ mod tests {
             (5, 1, PeerState::Alive, "will have 5 voters and tolerate 2 failures"),
             (3, 1, PeerState::Unknown, "will have 2 voters and tolerate no failures"),
             (1, 1, PeerState::Alive, "is the only voter"),
-            (1, 0, PeerState::Alive, "the cluster ends without it"),
+            (1, 0, PeerState::Alive, "the cluster ends"),
         ];
         for (voters, learners, gossip, expected) in table {
             let text = removal(voters, learners, gossip);

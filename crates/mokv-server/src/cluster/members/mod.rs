@@ -375,7 +375,7 @@ impl Membership {
                 add.extend(heir.filter(|heir| members.get(*heir).is_some()));
                 if add.is_empty() {
                     return Err(RequestError::Refused(format!(
-                        "{} is the only member that has the data and may vote. To end the cluster, stop the node and delete its data directory",
+                        "{} is the only member that has the data and may vote: add another node first",
                         member.info.name
                     )));
                 }
