@@ -97,6 +97,8 @@ pub struct NodeOptions {
     pub history_bytes: u64,
     /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,
+    /// Whether this node deletes its data at the next start after it has left. It then never leaves as the last member.
+    pub rejoins_after_leave: bool,
     /// Whether no client can act as a node, because calls between nodes need a node certificate or are all refused.
     pub requires_tls: bool,
     /// Whether this node refuses to have peers.
@@ -145,6 +147,7 @@ impl NodeOptions {
             snapshot_log_bytes: 64 << 20,
             history_bytes: 64 << 20,
             pod_uid: None,
+            rejoins_after_leave: false,
             requires_tls: false,
             is_standalone: false,
             needs_root_user: false,

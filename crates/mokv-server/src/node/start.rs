@@ -228,6 +228,7 @@ fn start_membership(
         data_dir: parts.data_dir.clone(),
         store: parts.store.clone(),
         leave_state: LeaveState::new(parts.tasks.clone(), parts.data_dir.clone(), options.pod_uid.clone()),
+        rejoins_after_leave: options.rejoins_after_leave,
         addresses,
         bootstrap: bootstrap.outlook(),
         following: watch::Sender::default(),

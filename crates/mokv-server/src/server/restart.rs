@@ -253,6 +253,7 @@ fn node_options(config: &Config) -> NodeOptions {
         account_bytes: config.memory_budget.map_or(account::DEFAULT_BYTES, |budget| config.memory.account(budget)),
         states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),
         pod_uid: config.pod_uid.clone(),
+        rejoins_after_leave: config.rejoin_after_leave,
         snapshot_log_bytes: config.snapshot_log_bytes,
         history_bytes: config.memory.history,
         begins_with_permissions: config.auth,

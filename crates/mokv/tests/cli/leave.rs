@@ -39,3 +39,14 @@ fn a_node_that_has_left_joins_again_when_it_is_added_or_its_pod_is_replaced() {
     wait_until("it joins by itself", are_three_voters);
     [first, second, third].into_iter().for_each(Server::stop);
 }
+
+#[test]
+fn the_last_member_stays_if_its_next_start_would_delete_the_data() {
+    let dir = tempfile::tempdir().expect("directory");
+    let server = Server::start_with(dir.path(), &["--bootstrap", "--rejoin-after-leave"], &[]);
+    server.say(&["set", "key", "value"]);
+    let leave = server.ask(&["leave", "--yes"]);
+    assert!(leave.code == 5 && leave.err.contains("would delete the only copy"), "{}: {}", leave.code, leave.err);
+    assert_eq!(server.say(&["get", "key"]), "value");
+    server.stop();
+}

@@ -8,7 +8,7 @@
 //! If the member does not respond, the leader removes it directly.
 //!
 //! The last member can also leave, which ends the cluster. A caller that counts on the other members rules that out with
-//! [`LastMember::Stays`], because they may be leaving too.
+//! [`LastMember::Stays`], because they may be leaving too. Under `rejoin-after-leave`, the last member always stays.
 
 use std::time::Duration;
 
@@ -128,6 +128,17 @@ impl Membership {
         Ok(())
     }
 
+    fn check_may_end_cluster(&self, last: LastMember, name: &str) -> Result<(), RequestError> {
+        let why = match last {
+            _ if self.rejoins_after_leave => {
+                ", and `rejoin-after-leave` would delete the only copy of the data. To end the cluster, stop the node"
+            }
+            LastMember::Stays => " now. To end the cluster, run `mokv leave` for it again",
+            LastMember::Leaves => return Ok(()),
+        };
+        Err(RequestError::Refused(format!("{name} stays, because it is the last member{why}")))
+    }
+
     async fn leave_membership(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
         // A new leader has not heard from the other voters yet.
         let answers_due = Instant::now() + self.reachable_within();
@@ -137,13 +148,7 @@ impl Membership {
                 return Err(RequestError::Refused("this node is not a member of any cluster".into()));
             }
             if members.iter().all(|member| member.node_id == self.node_id()) {
-                return match last {
-                    LastMember::Leaves => Ok(()),
-                    LastMember::Stays => Err(RequestError::Refused(format!(
-                        "{} stays, because it is the last member now. To end the cluster, run `mokv leave` for it again",
-                        members[0].info.name
-                    ))),
-                };
+                return self.check_may_end_cluster(last, &members[0].info.name);
             }
             if !self.raft.is_leader() {
                 let request = RemoveMemberRequest { member: self.node_id().to_string(), force: false };

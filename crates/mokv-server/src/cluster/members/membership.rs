@@ -27,6 +27,8 @@ pub struct Membership {
     pub(crate) data_dir: DataDir,
     pub(crate) store: Store,
     pub(crate) leave_state: LeaveState,
+    /// Whether this node deletes its data at the next start after it has left.
+    pub(crate) rejoins_after_leave: bool,
     pub(crate) addresses: Arc<Addresses>,
     /// The node's bootstrap status, used to check whether the cluster has halted.
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,
