@@ -80,7 +80,8 @@ impl Membership {
         }
     }
 
-    /// Permanently removes this node from its cluster, even if it is the last member. On success, [`Membership::left`] completes.
+    /// Permanently removes this node from its cluster, even if it is the last member. On success,
+    /// [`Membership::left`] completes.
     ///
     /// # Errors
     ///
@@ -129,14 +130,18 @@ impl Membership {
     }
 
     fn check_may_end_cluster(&self, last: LastMember, name: &str) -> Result<(), RequestError> {
-        let why = match last {
-            _ if self.rejoins_after_leave => {
-                ", and `rejoin-after-leave` would delete the only copy of the data. To end the cluster, stop the node"
-            }
-            LastMember::Stays => " now. To end the cluster, run `mokv leave` for it again",
-            LastMember::Leaves => return Ok(()),
-        };
-        Err(RequestError::Refused(format!("{name} stays, because it is the last member{why}")))
+        if self.rejoins_after_leave {
+            return Err(RequestError::Refused(format!(
+                "{name} stays, because it is the last member, and `rejoin-after-leave` would delete the only copy of \
+                 the data. To end the cluster, stop the node"
+            )));
+        }
+        match last {
+            LastMember::Leaves => Ok(()),
+            LastMember::Stays => Err(RequestError::Refused(format!(
+                "{name} stays, because it is the last member now. To end the cluster, run `mokv leave` for it again"
+            ))),
+        }
     }
 
     async fn leave_membership(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
