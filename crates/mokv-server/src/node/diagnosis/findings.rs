@@ -465,40 +465,42 @@ fn explains(view: &View<'_>, stall: &Event, election: &Event) -> bool {
 }
 
 fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
-    let old = before.text.trim_end_matches(" leads");
+    let [old, new] = [before, after].map(|event| event.text.trim_end_matches(" leads"));
     // What happened before the old leader took over cannot explain why it was replaced.
-    let since = view.events.iter().filter(|event| event.time_ms > before.time_ms);
-    let of_old = since.clone().filter(|event| event.node == old);
-    let is_stall = |event: &&Event| event.kind == "disk_stall" || event.kind == "cpu_stall";
-    let stalls = of_old.clone().filter(is_stall).filter(|stall| explains(view, stall, after));
-    let stall = stalls.max_by_key(|event| event.duration_ms);
-    let mut around: Vec<&Event> = since.filter(|event| is_about(event, after) && event.kind != "leader").collect();
-    let is_exit = |event: &&&Event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED);
-    let ended = around.iter().filter(is_exit).find(|event| event.time_ms < after.time_ms + CLOCK_SLACK_MS);
-    let restarted = of_old.clone().find(|event| event.kind == "started" && is_about(event, after));
-    let report = view.answering().find(|node| node.name == old);
-    let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < after.time_ms);
-    let reason = if let Some(stall) = stall {
-        format!("on {old}, {}", stall.text)
-    } else if let Some(ended) = ended {
-        ended.text.clone()
-    } else if let Some(restarted) = restarted {
-        format!("{old} stopped answering, and was restarted at {}", time_of_day(restarted.time_ms))
-    } else if kept_running {
-        format!("the other nodes lost contact with {old}, although it kept running: check the network")
-    } else if report.is_some() {
-        format!("the cause is unknown, because {old} has restarted since")
-    } else {
-        format!("the cause is unknown, because {old} does not answer")
-    };
-    let new = after.text.trim_end_matches(" leads");
+    let mut events: Vec<&Event> = view.events.iter().filter(|event| event.time_ms > before.time_ms).collect();
+    let reason = cause(view, old, &events, after);
     let summary = format!("{new} took over from {old} at {}: {reason}", time_of_day(after.time_ms));
     // Show the events that are nearest to the election, newest first.
-    around.sort_by_key(|event| event.time_ms.abs_diff(after.time_ms));
-    around.truncate(10);
-    around.sort_by_key(|event| Reverse(event.time_ms));
-    let around = around.iter().map(|event| format!("{} {}: {}", time_of_day(event.time_ms), event.node, event.text));
+    events.retain(|event| is_about(event, after) && event.kind != "leader");
+    events.sort_by_key(|event| event.time_ms.abs_diff(after.time_ms));
+    events.truncate(10);
+    events.sort_by_key(|event| Reverse(event.time_ms));
+    let around = events.iter().map(|event| format!("{} {}: {}", time_of_day(event.time_ms), event.node, event.text));
     finding("election", Severity::Info, summary).because(around)
+}
+
+/// Says why `election` replaced the leader `old`, as far as `events` show.
+fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> String {
+    let mut of_old = events.iter().filter(|event| event.node == old);
+    let stalls = of_old.clone().filter(|event| event.kind == "disk_stall" || event.kind == "cpu_stall");
+    if let Some(stall) = stalls.filter(|stall| explains(view, stall, election)).max_by_key(|stall| stall.duration_ms) {
+        return format!("on {old}, {}", stall.text);
+    }
+    let mut exits = events.iter().filter(|event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED));
+    if let Some(exit) = exits.find(|exit| is_about(exit, election) && exit.time_ms < election.time_ms + CLOCK_SLACK_MS)
+    {
+        return exit.text.clone();
+    }
+    if let Some(start) = of_old.find(|event| event.kind == "started" && is_about(event, election)) {
+        return format!("{old} stopped answering, and was restarted at {}", time_of_day(start.time_ms));
+    }
+    match view.answering().find(|node| node.name == old) {
+        Some(node) if view.now_ms.saturating_sub(node.uptime_ms) < election.time_ms => {
+            format!("the other nodes lost contact with {old}, although it kept running: check the network")
+        }
+        Some(_) => format!("the cause is unknown, because {old} has restarted since"),
+        None => format!("the cause is unknown, because {old} does not answer"),
+    }
 }
 
 /// Formats a Unix timestamp in milliseconds as a time of day, such as `12:03:10 UTC`.
