@@ -8,7 +8,7 @@ use openraft::type_config::TypeConfigExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::types::{NodeId, TypeConfig, log_id_to_proto};
-use super::{Member, Raft};
+use super::{Member, Raft, Role};
 
 /// Maximum lag, in entries, for the target of a leadership transfer. The target can close a gap of this size during the
 /// transfer.
@@ -34,7 +34,10 @@ impl Raft {
         let retry = *self.election_timeouts().start() / 2;
         for (_, to) in fit.iter().cycle() {
             self.transfer_leader(*to).await;
-            let taken = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id));
+            // A leader that was removed becomes a learner, and never hears from its successor.
+            let taken = leadership.wait_for(|now| {
+                now.role == Role::Learner || now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id)
+            });
             match timeout_at(deadline.min(Instant::now() + retry), taken).await {
                 Ok(_) => return tracing::info!(to, "leadership handed over"),
                 Err(_) if Instant::now() < deadline => {

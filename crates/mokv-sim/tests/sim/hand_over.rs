@@ -167,3 +167,21 @@ fn a_leaving_leader_waits_for_a_successor_that_is_far_behind() {
         scenario::serves(&world, behind).await
     });
 }
+
+#[test]
+fn a_leader_that_has_removed_itself_stops_without_waiting_for_a_successor() {
+    each_seed(scenario::SEEDS, three, |world| async move {
+        scenario::all_ready(&world).await?;
+        let old = leader(&world).await?;
+        let node = world.cluster.running(old).ok_or("the leader is down")?.node;
+        let name = node.node_id().to_string();
+        let removed = node.membership().remove_member(&name, false, Instant::now() + PATIENCE).await;
+        removed.map_err(|error| error.to_string())?;
+        let began = Instant::now();
+        node.hand_over(PATIENCE).await;
+        let took = began.elapsed();
+        world.cluster.abandon(old);
+        ensure(took < USUAL_MAX, format_args!("it waited for {took:?}"))?;
+        scenario::serves(&world, (old + 1) % 3).await
+    });
+}
