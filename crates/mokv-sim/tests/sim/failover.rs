@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mokv_proto::phrases::PROCESS_ENDED;
+use mokv_server::node::diagnosis::observer::observe;
 use mokv_server::raft::RaftOptions;
 use mokv_server::store::features::NO_LEASES;
 use mokv_sim::run::World;
@@ -35,6 +37,22 @@ fn s36_crashed_leader_is_replaced_immediately() {
         let took = replaced(&world, old).await?;
         ensure(took < AT_ONCE, format_args!("it took {took:?}"))?;
         set(&mut crate::scenario::client_at(&world, (old + 1) % 3, 800), "key").await.map(drop)
+    });
+}
+
+#[test]
+fn the_journal_says_that_the_process_of_a_crashed_leader_has_ended() {
+    each_seed(SEEDS, three, |world| async move {
+        let old = settled(&world).await?;
+        let nodes: Vec<_> = world.cluster.all_running().into_iter().map(|(_, running)| running.node).collect();
+        for node in &nodes {
+            node.tasks().spawn(observe(node.clone(), node.options().wall_clock));
+        }
+        let each_says =
+            |words| nodes.iter().map(move |node| node.journal().events().iter().any(|it| it.text.contains(words)));
+        until(&world, "the journals name the leader", || each_says("leads").all(|says| says)).await?;
+        world.cluster.kill(old);
+        until(&world, "a journal has the exit", || each_says(PROCESS_ENDED).any(|says| says)).await
     });
 }
 

@@ -83,19 +83,20 @@ impl Failover {
 
     /// Returns whether this node has detected that the current leader's process has exited.
     pub fn is_leader_gone(&self) -> bool {
-        self.gone_leader().is_some()
+        self.gone_leader(self.parts.raft.term()).is_some()
     }
 
-    /// Returns the current leader's vote if this node has detected that the leader's process has exited.
-    fn gone_leader(&self) -> Option<Vote> {
+    /// Returns the vote of the leader of `term` if this node has detected that its process has exited, and has heard from
+    /// no leader since.
+    pub(crate) fn gone_leader(&self, term: u64) -> Option<Vote> {
         let Gone { vote, at } = (*self.gone.lock().unwrap_or_else(PoisonError::into_inner))?;
-        (vote.term == self.parts.raft.term() && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
+        (vote.term == term && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
     }
 
     /// Returns the current leader's vote if that leader's process has exited, or if it has not reached this node since
     /// this node restarted.
     pub(crate) fn absent_leader(&self) -> Option<Vote> {
-        self.gone_leader().or_else(|| self.parts.raft.leader_before_restart())
+        self.gone_leader(self.parts.raft.term()).or_else(|| self.parts.raft.leader_before_restart())
     }
 
     /// Handles a pre-vote request without waiting for the leader to time out.

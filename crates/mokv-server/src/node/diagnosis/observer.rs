@@ -123,8 +123,8 @@ impl Observer {
             }
             None if !self.is_leaderless && self.leader.is_some() => {
                 self.is_leaderless = true;
-                let name = self.leader.as_ref().map(|(_, name, _)| name.clone()).unwrap_or_default();
-                let why = match self.node.failover().is_leader_gone() {
+                let (_, name, term) = self.leader.clone().unwrap_or_default();
+                let why = match self.node.failover().gone_leader(term).is_some() {
                     true => format!("the process of leader {name} {PROCESS_ENDED}"),
                     false => format!("no leader: the previous leader was {name}"),
                 };
