@@ -57,8 +57,6 @@ pub struct View<'a> {
     pub events: &'a [Event],
     /// Current time on the node that runs the diagnosis, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// How long a leader must be silent before its followers vote for another, in milliseconds.
-    pub election_timeout_ms: u64,
 }
 
 impl<'a> View<'a> {
@@ -439,7 +437,8 @@ fn elections(view: &View<'_>) -> Vec<Finding> {
     let unplanned = leaders.iter().zip(leaders.iter().skip(1)).filter(|(before, after)| {
         let was_planned = |event: &Event| {
             let is_of_leader = leads(before, &event.node) && event.time_ms >= before.time_ms;
-            is_of_leader && (event.kind == "hand_over" || event.kind == "stopping") && is_about(event, after)
+            let is_stop = event.kind == "stopping" && precedes(event, after);
+            is_of_leader && (event.kind == "hand_over" || is_stop) && is_about(event, after)
         };
         before.text != after.text && after.time_ms + HOUR_MS > view.now_ms && !view.events.iter().any(was_planned)
     });
@@ -455,13 +454,19 @@ fn is_about(event: &Event, other: &Event) -> bool {
     event.time_ms.abs_diff(other.time_ms) < RELATED_WITHIN_MS
 }
 
-/// Returns whether `stall` could have caused `election`. A stall is timestamped when it ends, which can be long after
-/// the election.
-fn explains(view: &View<'_>, stall: &Event, election: &Event) -> bool {
-    let began = stall.time_ms.saturating_sub(stall.duration_ms);
-    let overlaps =
-        began < election.time_ms + CLOCK_SLACK_MS && election.time_ms < stall.time_ms + CLOCK_MS.unsigned_abs();
-    overlaps && stall.duration_ms >= view.election_timeout_ms
+/// Returns whether `event` began before `election`. A stall is timestamped when it ends, which can be long after.
+fn precedes(event: &Event, election: &Event) -> bool {
+    event.time_ms.saturating_sub(event.duration_ms) < election.time_ms + CLOCK_SLACK_MS
+}
+
+/// Returns the longest of the stalls that led up to `election`, if together they were long enough to cause it.
+fn stall_before<'a>(view: &View<'_>, events: &[&'a Event], election: &Event) -> Option<&'a Event> {
+    let timeouts = view.answering().filter(|node| node.votes).map(|node| node.election_timeout_ms);
+    let is_near =
+        |stall: &Event| precedes(stall, election) && election.time_ms < stall.time_ms + CLOCK_MS.unsigned_abs();
+    let stalls = events.iter().filter(|event| matches!(&*event.kind, "disk_stall" | "cpu_stall") && is_near(event));
+    let is_enough = stalls.clone().map(|stall| stall.duration_ms).sum::<u64>() >= timeouts.min().unwrap_or(0);
+    stalls.copied().max_by_key(|stall| stall.duration_ms).filter(|_| is_enough)
 }
 
 fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
@@ -481,21 +486,23 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
 
 /// Says why `election` replaced the leader `old`, as far as `events` show.
 fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> String {
-    let mut of_old = events.iter().filter(|event| event.node == old);
-    let stalls = of_old.clone().filter(|event| event.kind == "disk_stall" || event.kind == "cpu_stall");
-    if let Some(stall) = stalls.filter(|stall| explains(view, stall, election)).max_by_key(|stall| stall.duration_ms) {
-        return format!("on {old}, {}", stall.text);
-    }
-    let mut exits = events.iter().filter(|event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED));
-    if let Some(exit) = exits.find(|exit| is_about(exit, election) && exit.time_ms < election.time_ms + CLOCK_SLACK_MS)
-    {
+    let report = view.answering().find(|node| node.name == old);
+    let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < election.time_ms);
+    let is_exit = |event: &Event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED);
+    let exit = events.iter().find(|event| is_exit(event) && is_about(event, election) && precedes(event, election));
+    // A firewall that refuses connections looks like an exit to the followers.
+    if let Some(exit) = exit.filter(|_| !kept_running) {
         return exit.text.clone();
     }
-    if let Some(start) = of_old.find(|event| event.kind == "started" && is_about(event, election)) {
+    let of_old: Vec<&Event> = events.iter().copied().filter(|event| event.node == old).collect();
+    if let Some(stall) = stall_before(view, &of_old, election) {
+        return format!("on {old}, {}", stall.text);
+    }
+    if let Some(start) = of_old.iter().rfind(|event| event.kind == "started" && is_about(event, election)) {
         return format!("{old} stopped answering, and was restarted at {}", time_of_day(start.time_ms));
     }
-    match view.answering().find(|node| node.name == old) {
-        Some(node) if view.now_ms.saturating_sub(node.uptime_ms) < election.time_ms => {
+    match report {
+        Some(_) if kept_running => {
             format!("the other nodes lost contact with {old}, although it kept running: check the network")
         }
         Some(_) => format!("the cause is unknown, because {old} has restarted since"),
@@ -522,6 +529,7 @@ mod tests {
             rpc_addr: format!("node-{id}:8400"),
             answers: true,
             votes: true,
+            election_timeout_ms: 1200,
             state: if id == 1 { "leader" } else { "follower" }.into(),
             version: "1".into(),
             ready: true,
@@ -546,7 +554,7 @@ mod tests {
     }
 
     fn view<'a>(nodes: &'a [NodeReport], events: &'a [Event]) -> View<'a> {
-        View { nodes, events, now_ms: NOW, election_timeout_ms: 1200 }
+        View { nodes, events, now_ms: NOW }
     }
 
     fn kinds(nodes: &[NodeReport], events: &[Event]) -> Vec<String> {
@@ -665,7 +673,7 @@ mod tests {
 
     #[test]
     fn election_is_not_blamed_on_what_cannot_have_caused_it() {
-        let nodes = [node(1), node(2), node(3)];
+        let nodes = [node(1), node(2), NodeReport { uptime_ms: 1000, ..node(3) }];
         let stall = |duration_ms, ago_ms| Event { duration_ms, ..event("node-3", "cpu_stall", "stalled", 4, ago_ms) };
         let exit = |ago_ms| event("node-2", "no_leader", PROCESS_ENDED, 4, ago_ms);
         let table = [
@@ -683,7 +691,30 @@ mod tests {
             ];
             events.sort_by_key(|event| Reverse(event.time_ms));
             let found = findings(&view(&nodes, &events));
-            assert!(found[0].summary.ends_with("check the network"), "{why}: {}", found[0].summary);
+            assert!(found[0].summary.ends_with("has restarted since"), "{why}: {}", found[0].summary);
+        }
+    }
+
+    #[test]
+    fn election_is_explained_by_what_came_first() {
+        let stall = |duration_ms, ago_ms| Event { duration_ms, ..event("node-3", "cpu_stall", "stalled", 4, ago_ms) };
+        let own = |kind, ago_ms| event("node-3", kind, kind, 5, ago_ms);
+        let exit = event("node-2", "no_leader", PROCESS_ENDED, 5, 60_010);
+        let first_restart = format!("restarted at {}", time_of_day(NOW - 59_000));
+        let table = [
+            (vec![stall(1100, 60_100), stall(1000, 61_300)], 900_000, "on node-3, stalled"),
+            (vec![own("started", 50_000), own("stopping", 52_000), own("started", 59_000)], 50_000, &first_restart),
+            (vec![stall(2000, 57_500), own("started", 59_900), exit.clone()], 59_900, PROCESS_ENDED),
+            (vec![exit], 900_000, "check the network"),
+        ];
+        for (mut events, uptime_ms, reason) in table {
+            let replica = NodeReport { votes: false, election_timeout_ms: 10_000, ..node(4) };
+            let nodes = [node(1), node(2), NodeReport { uptime_ms, ..node(3) }, replica];
+            events.push(event("node-2", "leader", "node-1 leads", 5, 60_000));
+            events.push(event("node-2", "leader", "node-3 leads", 4, 800_000));
+            events.sort_by_key(|event| Reverse(event.time_ms));
+            let found = elections(&view(&nodes, &events));
+            assert!(found.len() == 1 && found[0].summary.ends_with(reason), "{reason}: {found:?}");
         }
     }
 

@@ -113,6 +113,7 @@ impl Node {
             full_prefixes: full_prefixes.map(Into::into).collect(),
             blocked_changes: self.membership().blocked_changes.borrow().clone(),
             read_lease_ms: millis(self.options().raft.lease.length),
+            election_timeout_ms: millis(self.options().raft.election_timeout_max),
             load: self.recent().load(now),
             offenders: self.account().offenders().list(),
             backup_health: backup.health,
@@ -176,8 +177,7 @@ impl Node {
             node.full_prefixes.retain(|full| self.may(asker, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
             node.offenders.retain(|_| sees_clients);
         }
-        let (now_ms, election_timeout_ms) = (own_time(&nodes, self.node_id()), millis(self.raft().answer_timeout()));
-        let view = View { nodes: &nodes, events: &events, now_ms, election_timeout_ms };
+        let view = View { nodes: &nodes, events: &events, now_ms: own_time(&nodes, self.node_id()) };
         let (findings, voters, tolerates) = (findings(&view), view.voters().count(), view.tolerates());
         Diagnosis { findings, nodes, events, voters, tolerates }
     }
