@@ -36,8 +36,10 @@ pub async fn observe(node: Node, clock: WallClock) {
             changed = leadership.changed() => if changed.is_err() { return },
             changed = readiness.changed() => if changed.is_err() { return },
             () = sleep_until(next) => {
-                observer.tick(next);
-                next = Instant::now() + TICK;
+                // Read the clock once, so that a stall during this tick counts towards the next.
+                let now = Instant::now();
+                observer.tick(now - next);
+                next = now + TICK;
             }
         }
         observer.see_leadership(&leadership.borrow_and_update().clone());
@@ -146,10 +148,8 @@ impl Observer {
         self.note(kind, text, Duration::ZERO);
     }
 
-    /// Checks for stalls and lack of space, and samples metrics. `due` is the time at which this tick was scheduled to
-    /// run.
-    fn tick(&mut self, due: Instant) {
-        let late = due.elapsed();
+    /// Checks for stalls and lack of space, and samples metrics. `late` is how long this tick is overdue.
+    fn tick(&mut self, late: Duration) {
         if late >= STALL_MIN {
             let text =
                 format!("the process stalled for {}: its machine was busy, paused or out of memory", seconds(late));
