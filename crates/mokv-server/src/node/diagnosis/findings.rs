@@ -488,7 +488,8 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
 fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> String {
     let report = view.answering().find(|node| node.name == old);
     let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < election.time_ms);
-    let is_exit = |event: &Event| event.kind == "no_leader" && event.text.contains(PROCESS_ENDED);
+    let has_ended = format!("leader {old} {PROCESS_ENDED}");
+    let is_exit = |event: &Event| event.kind == "no_leader" && event.text.ends_with(&has_ended);
     let exit = events.iter().find(|event| is_exit(event) && is_about(event, election) && precedes(event, election));
     // A firewall that refuses connections looks like an exit to the followers.
     if let Some(exit) = exit.filter(|_| !kept_running) {
@@ -675,13 +676,14 @@ mod tests {
     fn election_is_not_blamed_on_what_cannot_have_caused_it() {
         let nodes = [node(1), node(2), NodeReport { uptime_ms: 1000, ..node(3) }];
         let stall = |duration_ms, ago_ms| Event { duration_ms, ..event("node-3", "cpu_stall", "stalled", 4, ago_ms) };
-        let exit = |ago_ms| event("node-2", "no_leader", PROCESS_ENDED, 4, ago_ms);
+        let exit = |name, ago_ms| event("node-2", "no_leader", &format!("leader {name} {PROCESS_ENDED}"), 4, ago_ms);
         let table = [
             ("too short", stall(700, 60_500), 80_000),
             ("long over", stall(3000, 70_000), 80_000),
             ("before it led", stall(3000, 63_000), 62_000),
-            ("the exit of an earlier leader", exit(63_000), 62_000),
-            ("the exit of a later leader", exit(50_000), 80_000),
+            ("its exit in an earlier term", exit("node-3", 63_000), 62_000),
+            ("its exit in a later term", exit("node-3", 50_000), 80_000),
+            ("the exit of its successor", exit("node-1", 59_500), 80_000),
         ];
         for (why, innocent, led_since) in table {
             let mut events = [
@@ -699,7 +701,7 @@ mod tests {
     fn election_is_explained_by_what_came_first() {
         let stall = |duration_ms, ago_ms| Event { duration_ms, ..event("node-3", "cpu_stall", "stalled", 4, ago_ms) };
         let own = |kind, ago_ms| event("node-3", kind, kind, 5, ago_ms);
-        let exit = event("node-2", "no_leader", PROCESS_ENDED, 5, 60_010);
+        let exit = event("node-2", "no_leader", &format!("leader node-3 {PROCESS_ENDED}"), 5, 60_010);
         let first_restart = format!("restarted at {}", time_of_day(NOW - 59_000));
         let table = [
             (vec![stall(1100, 60_100), stall(1000, 61_300)], 900_000, "on node-3, stalled"),
