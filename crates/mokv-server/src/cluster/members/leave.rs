@@ -8,7 +8,7 @@
 //! If the member does not respond, the leader removes it directly.
 //!
 //! The last member can also leave, which ends the cluster. A caller that counts on the other members rules that out with
-//! [`LastMember::Stays`], because they may be leaving too. Under `rejoin-after-leave`, the last member always stays.
+//! `LastMember::Stays`, because they may be leaving too. Under `rejoin-after-leave`, the last member always stays.
 
 use std::time::Duration;
 
