@@ -71,18 +71,27 @@ fn a_read_replica_never_succeeds_the_only_voter() {
     });
 }
 
+/// Removes the only voter, and its heir on `host` after `pause`. Checks that only the voter's removal is refused.
+async fn remove_both(world: &World, voter: &Node, host: usize, pause: impl Future<Output = ()>) -> Result<(), String> {
+    let [own, heir] = [voter.node_id(), node_id(world, host)?].map(|id| id.to_string());
+    let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
+    let removing_heir = async {
+        pause.await;
+        remove(&heir).await
+    };
+    let (answer, removed) = tokio::join!(biased; remove(&own), removing_heir);
+    world.cluster.abandon(host);
+    let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
+    ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+}
+
 #[test]
 fn the_only_voter_stays_if_its_heir_is_removed_at_the_same_time() {
     let plan = |seed| Plan::quiet(seed, 1);
     each_seed(SEEDS, plan, |world| async move {
         let (voter, host) = add_heir(&world).await?;
-        let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
-        let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
         // The voter's removal chooses its heir first, but waits for that node's answer.
-        let (answer, removed) = tokio::join!(biased; remove(&own), remove(&heir));
-        world.cluster.abandon(host);
-        let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
-        ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+        remove_both(&world, &voter, host, async {}).await
     });
 }
 
@@ -91,19 +100,10 @@ fn the_only_voter_does_not_blame_an_heir_that_was_removed_during_the_check() {
     let plan = |seed| Plan::quiet(seed, 1);
     each_seed(SEEDS, plan, |world| async move {
         let (voter, host) = add_heir(&world).await?;
-        let [own, heir] = [voter.node_id(), node_id(&world, host)?].map(|id| id.to_string());
-        let remove = async |name| voter.membership().remove_member(name, false, Instant::now() + PATIENCE).await;
         // The heir is chosen after one round trip, and its next heartbeat takes another.
         let round_trip = Duration::from_millis(100);
         world.cluster.net().slow_down(0, host, round_trip);
-        let removing_heir = async {
-            sleep(3 * round_trip / 2).await;
-            remove(&heir).await
-        };
-        let (answer, removed) = tokio::join!(biased; remove(&own), removing_heir);
-        world.cluster.abandon(host);
-        let is_refused = matches!(&answer, Err(RequestError::Refused(why)) if why.contains("may vote"));
-        ensure(removed.is_ok() && is_refused, format_args!("the removals ended with {answer:?} and {removed:?}"))
+        remove_both(&world, &voter, host, sleep(3 * round_trip / 2)).await
     });
 }
 
