@@ -548,6 +548,11 @@ impl Cluster {
         self.inner.trace.note(format_args!("node {host} is paused"));
     }
 
+    /// Returns whether the process on `host` is paused.
+    pub fn is_paused(&self, host: usize) -> bool {
+        self.running(host).is_some_and(|running| running.node.tasks().is_paused())
+    }
+
     /// Resumes the paused process on `host`, like `SIGCONT`.
     pub fn resume(&self, host: usize) {
         match &self.hosts()[host].state {

@@ -24,6 +24,8 @@ pub mod cluster;
 mod describe;
 pub mod disk;
 mod etcd_watch;
+pub mod gray;
+pub mod liveness;
 mod messages;
 pub mod nemesis;
 pub mod net;

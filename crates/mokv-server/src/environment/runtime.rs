@@ -169,6 +169,11 @@ impl Tasks {
         self.lock_paused().get_or_insert_default();
     }
 
+    /// Returns whether the node's tasks are paused.
+    pub fn is_paused(&self) -> bool {
+        self.lock_paused().is_some()
+    }
+
     /// Resumes the tasks of a paused node.
     pub fn resume(&self) {
         let waiting = self.lock_paused().take();

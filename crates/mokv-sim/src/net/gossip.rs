@@ -79,7 +79,7 @@ impl NodeTransport {
     async fn open(&self, to: SocketAddr) -> io::Result<BoxStream> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let host = host_at(to).ok_or_else(refused)?;
-        let connection = Connection { broken: Arc::default() };
+        let connection = Connection::default();
         let there = Way { net: self.net.clone(), connection, from: self.host, to: host };
         let round_trip = async {
             there.travel().await.ok()?;

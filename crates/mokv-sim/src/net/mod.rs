@@ -4,6 +4,8 @@
 //! - Lost messages are retransmitted, so they arrive late. Each stream stays in order, but separate RPCs may be
 //!   reordered.
 //! - A cut link delays all messages until it is healed, or until the keepalive times out and the connection fails.
+//! - A firewall can block the connections that one host opens, and leave those that the other host opens.
+//! - If a link loses large packets, the first large message holds up its whole connection.
 //! - A process crash resets connections immediately. A machine failure is only detected by the keepalive.
 //!
 //! Unlike TCP, the network occasionally delivers a late duplicate of a vote or append request, which Raft must
@@ -47,6 +49,9 @@ const WINDOW: usize = 64;
 
 /// Time it takes to detect a dead connection. Keepalive pings are sent every 2 s and time out after 3 s.
 const KEEP_ALIVE: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(5);
+
+/// Size in bytes above which a message needs a large packet.
+const SMALL_BYTES_MAX: usize = 1400;
 
 /// Initial TCP retransmission timeout. It doubles with each consecutive loss.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
@@ -96,6 +101,12 @@ struct State {
     cut: BTreeSet<(usize, usize)>,
     /// Links on which a firewall refuses connections, as `(from, to)` pairs of hosts.
     refusing: BTreeSet<(usize, usize)>,
+    /// The `(from, to)` pairs of hosts for which the connections that `from` opens to `to` carry nothing.
+    undiallable: BTreeSet<(usize, usize)>,
+    /// The `(from, to)` links that lose large packets.
+    narrow: BTreeSet<(usize, usize)>,
+    /// Probability of loss on each lossy `(from, to)` link. It replaces the weather's.
+    lossy: BTreeMap<(usize, usize), f64>,
     /// Whether streams for confirmation rounds can be opened.
     carries_rounds: bool,
     /// Whether hostnames can be resolved.
@@ -120,9 +131,13 @@ struct Host {
     is_silent: bool,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Connection {
+    /// The host that opened the connection, and the host that accepted it. `None` for gossip, which has another port.
+    ends: Option<(usize, usize)>,
     broken: Arc<AtomicBool>,
+    /// Whether a lost large packet holds up the connection.
+    is_held_up: Arc<AtomicBool>,
 }
 
 impl Net {
@@ -134,6 +149,9 @@ impl Net {
             hosts: Vec::new(),
             cut: BTreeSet::new(),
             refusing: BTreeSet::new(),
+            undiallable: BTreeSet::new(),
+            narrow: BTreeSet::new(),
+            lossy: BTreeMap::new(),
             carries_rounds: true,
             has_names: true,
             slow: BTreeMap::new(),
@@ -177,16 +195,22 @@ impl Net {
         if !silently {
             return self.break_of(&mut state, host);
         }
-        let after = random_duration(&mut state.rng, KEEP_ALIVE);
         drop(state);
-        let (net, old) = (self.clone(), self.connections_of(host));
+        self.time_out(self.connections_of(host), |_| true);
+    }
+
+    /// Breaks `connections` once their keepalive has timed out, if they are still blocked then.
+    fn time_out(&self, connections: Vec<Connection>, is_blocked: impl Fn(&State) -> bool + Send + 'static) {
+        let (net, after) = (self.clone(), random_duration(&mut self.state().rng, KEEP_ALIVE));
         harness(async move {
             sleep(after).await;
-            net.break_all(&old);
+            if is_blocked(&net.state()) {
+                net.break_all(&connections);
+            }
         });
     }
 
-    /// Limits the bandwidth of each link for log replication and snapshot transfers.
+    /// Limits the bandwidth of each link for log entries, forwarded requests and snapshots.
     pub fn set_bandwidth(&self, bytes_per_second: u64) {
         self.state().bandwidth = Some(bytes_per_second);
     }
@@ -198,22 +222,28 @@ impl Net {
 
     /// Blocks all traffic from one host to another. The reverse direction stays open.
     pub fn cut(&self, from: usize, to: usize) {
-        let mut state = self.state();
-        if !state.cut.insert((from, to)) {
-            return;
+        if self.state().cut.insert((from, to)) {
+            let between = connections(&self.state(), |key| [(from, to), (to, from)].contains(&(key.0, key.1)));
+            self.time_out(between, move |state| state.cut.contains(&(from, to)));
         }
-        let after = random_duration(&mut state.rng, KEEP_ALIVE);
-        let is_between =
-            |key: &(usize, usize, ConnectionClass)| (key.0, key.1) == (from, to) || (key.1, key.0) == (from, to);
-        let held: Vec<Connection> = connections(&state, is_between);
-        drop(state);
-        let net = self.clone();
-        harness(async move {
-            sleep(after).await;
-            if net.state().cut.contains(&(from, to)) {
-                net.break_all(&held);
-            }
-        });
+    }
+
+    /// Blocks the connections that `from` opens to `to`, old and new. Those that `to` opens keep working.
+    pub fn block_dialling(&self, from: usize, to: usize) {
+        if self.state().undiallable.insert((from, to)) {
+            let opened = connections(&self.state(), |key| (key.0, key.1) == (from, to));
+            self.time_out(opened, move |state| state.undiallable.contains(&(from, to)));
+        }
+    }
+
+    /// Drops the large packets from one host to another, as a link with a wrong MTU does.
+    pub fn lose_large_packets(&self, from: usize, to: usize) {
+        self.state().narrow.insert((from, to));
+    }
+
+    /// Loses each message from one host to another with the probability `loss`.
+    pub fn lose(&self, from: usize, to: usize, loss: f64) {
+        self.state().lossy.insert((from, to), loss);
     }
 
     /// Resets the connections between two hosts and refuses new ones, as a firewall may do although both nodes are alive.
@@ -234,11 +264,15 @@ impl Net {
         self.state().has_names = false;
     }
 
-    /// Restores all cut, refusing and slow links, as well as name resolution.
+    /// Restores all links, as well as name resolution.
     pub fn heal(&self) {
         let mut state = self.state();
         state.cut.clear();
         state.refusing.clear();
+        state.undiallable.clear();
+        state.narrow.clear();
+        state.lossy.clear();
+        state.connections.values().for_each(|connection| connection.is_held_up.store(false, Ordering::Relaxed));
         state.has_names = true;
         state.slow.clear();
         drop(state);
@@ -297,7 +331,7 @@ impl Net {
     /// Returns a random latency for one message, or `None` if the connection should be reset instead.
     fn travel_time(&self, from: usize, to: usize) -> Option<Duration> {
         let mut state = self.state();
-        let State { rng, weather, slow, .. } = &mut *state;
+        let State { rng, weather, slow, lossy, .. } = &mut *state;
         if weather.reset > 0.0 && rng.random_bool(weather.reset) {
             return None;
         }
@@ -305,7 +339,8 @@ impl Net {
         let mut time =
             weather.latency_min + (weather.latency_max - weather.latency_min).mul_f64(rng.random::<f64>().powi(4));
         let mut wait = RETRANSMISSION;
-        while weather.loss > 0.0 && wait < Duration::from_secs(5) && rng.random_bool(weather.loss) {
+        let loss = lossy.get(&(from, to)).copied().unwrap_or(weather.loss);
+        while loss > 0.0 && wait < Duration::from_secs(5) && rng.random_bool(loss) {
             time += wait;
             wait *= 2;
         }
@@ -373,6 +408,20 @@ impl Way {
         self.connection.broken.load(Ordering::Relaxed)
     }
 
+    fn is_blocked(&self) -> bool {
+        let is_undiallable = self.connection.ends.is_some_and(|ends| self.net.state().undiallable.contains(&ends));
+        is_undiallable || self.connection.is_held_up.load(Ordering::Relaxed) || self.net.is_cut(self.from, self.to)
+    }
+
+    /// Holds up the connection if the link loses a message of this size.
+    fn hold_up_if_lost(&self, bytes: usize) {
+        if bytes > SMALL_BYTES_MAX && self.net.state().narrow.contains(&(self.from, self.to)) {
+            let is_held_up = self.connection.is_held_up.clone();
+            is_held_up.store(true, Ordering::Relaxed);
+            self.net.time_out(vec![self.connection.clone()], move |_| is_held_up.load(Ordering::Relaxed));
+        }
+    }
+
     /// Waits until the connection breaks.
     async fn broken(&self) {
         let mut changed = self.net.changed.subscribe();
@@ -399,7 +448,7 @@ impl Way {
         let mut changed = self.net.changed.subscribe();
         let arrived = async {
             sleep_until(at).await;
-            drop(changed.wait_for(|_| self.is_broken() || !self.net.is_cut(self.from, self.to)).await);
+            drop(changed.wait_for(|_| self.is_broken() || !self.is_blocked()).await);
         };
         tokio::select! {
             biased;
@@ -435,7 +484,9 @@ impl Way {
                     next = input.next() => next,
                 };
                 let Some(message) = next else { return };
-                if let Some(sent_at) = way.net.transmit(way.from, way.to, on_send(&message)) {
+                let bytes = on_send(&message);
+                way.hold_up_if_lost(bytes);
+                if let Some(sent_at) = way.net.transmit(way.from, way.to, bytes) {
                     sleep_until(sent_at).await;
                 }
                 let Some(at) = way.arrival() else { return };

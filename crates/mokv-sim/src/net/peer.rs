@@ -114,7 +114,7 @@ impl SimPeer {
             return Ok(Way { net: net.clone(), connection: connection.clone(), from: self.from, to });
         }
         let begin = Instant::now();
-        let connection = Connection { broken: Arc::default() };
+        let connection = Connection { ends: Some((self.from, to)), ..Connection::default() };
         let way = Way { net: net.clone(), connection: connection.clone(), from: self.from, to };
         let reaching = async {
             way.travel().await?;
@@ -422,7 +422,7 @@ impl Peer for SimPeer {
                 if request.items.iter().any(|item| matches!(item.call, Some(Call::Command(_)))) {
                     trace.count(format!("forward.{}>{}", way.from, way.to));
                 }
-                0
+                request.encoded_len()
             }
         };
         let on_answer = move |way: &Way, answer: &ForwardResponse| {

@@ -1,0 +1,134 @@
+//! Gray faults: a machine or a link is half broken, and stays so.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+
+/// Sync latency of a slow disk.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
+
+/// A lasting fault around one host, the victim. The other hosts are healthy and form a majority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gray {
+    /// The victim's process is paused.
+    Paused,
+    /// The victim's machine loses power.
+    Vanished,
+    /// The victim receives nothing.
+    Deaf,
+    /// Nothing that the victim sends arrives.
+    Mute,
+    /// The connections that the victim opens fail, to one host after the other. Those to the victim work.
+    CannotDial,
+    /// The connections to the victim fail. Those that it opens work.
+    CannotBeDialled,
+    /// Messages that fill more than one packet are lost on the victim's links.
+    LargePacketsLost,
+    /// The victim's links lose one message in five.
+    Lossy,
+    /// The link between the victim and the next host is cut.
+    LinkCut,
+    /// The victim is cut off for one second in two.
+    Flapping,
+    /// The victim runs for a tenth of each second.
+    Starved,
+    /// The victim's disk is slow.
+    SlowDisk,
+    /// The victim's disk hangs.
+    HungDisk,
+    /// All disks are slow, and the victim is killed.
+    KilledAmidSlowDisks,
+}
+
+impl Gray {
+    /// All gray faults.
+    pub const ALL: [Self; 14] = [
+        Self::Paused,
+        Self::Vanished,
+        Self::Deaf,
+        Self::Mute,
+        Self::CannotDial,
+        Self::CannotBeDialled,
+        Self::LargePacketsLost,
+        Self::Lossy,
+        Self::LinkCut,
+        Self::Flapping,
+        Self::Starved,
+        Self::SlowDisk,
+        Self::HungDisk,
+        Self::KilledAmidSlowDisks,
+    ];
+
+    /// Returns the hosts that must keep serving while the fault lasts.
+    pub fn healthy(self, cluster: &Cluster, victim: usize) -> Vec<usize> {
+        let is_healthy = |host: &usize| *host != victim && (self != Self::LinkCut || *host != next(cluster, victim));
+        (0..cluster.len()).filter(is_healthy).collect()
+    }
+
+    /// Brings the fault about, and keeps it up until the future is dropped. [`heal`] ends it.
+    pub async fn last(self, cluster: &Cluster, victim: usize) -> ! {
+        cluster.trace().note(format_args!("gray fault: {self:?} {victim}"));
+        let net = cluster.net();
+        let others = (0..cluster.len()).filter(|host| *host != victim);
+        let links = others.clone().flat_map(|other| [(victim, other), (other, victim)]);
+        match self {
+            Self::Paused => cluster.pause(victim),
+            Self::Vanished => cluster.cut_power(victim),
+            Self::Deaf => others.for_each(|other| net.cut(other, victim)),
+            Self::Mute => others.for_each(|other| net.cut(victim, other)),
+            Self::CannotDial => {
+                for other in others {
+                    net.block_dialling(victim, other);
+                    sleep(Duration::from_millis(100)).await;
+                }
+            }
+            Self::CannotBeDialled => others.for_each(|other| net.block_dialling(other, victim)),
+            Self::LargePacketsLost => links.for_each(|(from, to)| net.lose_large_packets(from, to)),
+            Self::Lossy => links.for_each(|(from, to)| net.lose(from, to, 0.2)),
+            Self::LinkCut => {
+                net.cut(victim, next(cluster, victim));
+                net.cut(next(cluster, victim), victim);
+            }
+            Self::Flapping => loop {
+                cluster.isolate(victim);
+                sleep(Duration::from_secs(1)).await;
+                net.heal();
+                sleep(Duration::from_secs(1)).await;
+            },
+            Self::Starved => loop {
+                cluster.pause(victim);
+                sleep(Duration::from_millis(900)).await;
+                cluster.resume(victim);
+                sleep(Duration::from_millis(100)).await;
+            },
+            Self::SlowDisk => slow_down_disk(cluster, victim, SLOW_SYNC),
+            Self::HungDisk => cluster.disk_control(victim).set(|behaviour| behaviour.is_hung = true),
+            Self::KilledAmidSlowDisks => {
+                others.for_each(|other| slow_down_disk(cluster, other, SLOW_SYNC));
+                cluster.kill(victim);
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+/// Makes every sync on `host` take the time `sync`.
+pub fn slow_down_disk(cluster: &Cluster, host: usize, sync: Duration) {
+    cluster.disk_control(host).set(|behaviour| (behaviour.sync_min, behaviour.sync_max) = (sync, sync));
+}
+
+/// Ends all gray faults. A host that is down stays down.
+pub fn heal(cluster: &Cluster) {
+    cluster.net().heal();
+    for host in 0..cluster.len() {
+        cluster.resume(host);
+        cluster.disk_control(host).restore_syncs();
+        cluster.disk_control(host).set(|behaviour| behaviour.is_hung = false);
+    }
+}
+
+fn next(cluster: &Cluster, host: usize) -> usize {
+    (host + 1) % cluster.len()
+}
