@@ -42,6 +42,7 @@ mod active {
                         Self::RefusalHidesAttempt
                             | Self::LeaderRestored
                             | Self::LeaderNeverQuiet
+                            | Self::OldNewsRenewsTimer
                             | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
@@ -106,6 +107,8 @@ mod active {
         BusyRetry,
         /// A leader that has lost its quorum keeps sending heartbeats.
         LeaderNeverQuiet,
+        /// A follower renews its election timer whenever a read tells it of a commit that it already knows.
+        OldNewsRenewsTimer,
         /// Snapshots omit the cached responses of client sessions.
         SnapshotLosesAnswers,
         /// Installing a snapshot does not replace the existing client sessions.

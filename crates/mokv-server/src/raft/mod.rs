@@ -140,6 +140,8 @@ pub struct Raft {
     links: Arc<RoundLinks>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
+    /// Index of the last entry that [`Raft::learn_commit`] has passed on.
+    learnt: Arc<AtomicU64>,
     /// Whether [`Raft::shutdown`] has been called. Any other stop is a failure.
     is_stop_requested: Arc<AtomicBool>,
 }
@@ -198,6 +200,7 @@ impl Raft {
             term_state,
             links,
             rounds: Arc::default(),
+            learnt: Arc::default(),
             is_stop_requested,
         };
         tasks.spawn(this.clone().give_way_without_quorum(network));
@@ -227,6 +230,12 @@ impl Raft {
         };
         let is_follower = vote.committed && vote.leader_id.voted_for != self.node_id;
         if !is_follower || vote.leader_id.term != committed.term {
+            return;
+        }
+        // The simulated heartbeat below renews the election timer. If old news did that, reads on this node would keep
+        // a leader in office that no longer reaches it.
+        if self.learnt.fetch_max(committed.index, Ordering::Relaxed) >= committed.index && !mutant!(OldNewsRenewsTimer)
+        {
             return;
         }
         // Pass the commit index to openraft by simulating a heartbeat from the leader. Do not wait for the response,
