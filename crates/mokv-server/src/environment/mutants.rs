@@ -43,6 +43,8 @@ mod active {
                             | Self::LeaderRestored
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
+                            | Self::LateVoteDropped
+                            | Self::RoundCutShort
                             | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
@@ -109,6 +111,10 @@ mod active {
         LeaderNeverQuiet,
         /// A follower renews its election timer whenever a read tells it of a commit that it already knows.
         OldNewsRenewsTimer,
+        /// A candidate gives up on a vote that waits for a slow disk.
+        LateVoteDropped,
+        /// A node starts the next election while the one in which it has voted is still running.
+        RoundCutShort,
         /// Snapshots omit the cached responses of client sessions.
         SnapshotLosesAnswers,
         /// Installing a snapshot does not replace the existing client sessions.

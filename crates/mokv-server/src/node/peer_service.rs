@@ -165,6 +165,9 @@ impl PeerService {
         if let Some(refusal) = rejoin_check.refusal(&request, self.node.raft().term()) {
             return Ok(refusal);
         }
+        if request.pre_vote && self.node.raft().is_round_open() {
+            return Ok(VoteResponse { vote: self.node.raft().greeting(0).vote, granted: false, last_log_id: None });
+        }
         // Raft normally refuses to vote shortly after a heartbeat from the leader. Bypass that rule if the leader is known
         // to be dead or has sent no heartbeat to this process, by marking the request as a transfer from that leader.
         if let Some(leader) = self.node.failover().absent_leader() {

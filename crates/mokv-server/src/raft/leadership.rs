@@ -102,6 +102,11 @@ impl Raft {
         *self.election_timeouts().end()
     }
 
+    /// Returns whether the election in which this node has voted may still find a winner. No other may begin until then.
+    pub(crate) fn is_round_open(&self) -> bool {
+        self.election_round.is_open()
+    }
+
     /// Returns the latest term that this node has seen.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().vote.leader_id.term

@@ -13,6 +13,7 @@ pub mod admission;
 mod commit_news;
 mod contact;
 mod early_commit;
+mod election_round;
 mod handlers;
 mod leadership;
 pub mod log;
@@ -47,6 +48,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::watch;
 
 pub use self::contact::LeaderContact;
+use self::election_round::ElectionRound;
 pub use self::leadership::{Leader, Leadership, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
@@ -137,6 +139,7 @@ pub struct Raft {
     applied: watch::Receiver<crate::store::Progress>,
     awaited: Awaited,
     term_state: TermState,
+    election_round: ElectionRound,
     links: Arc<RoundLinks>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
@@ -176,8 +179,17 @@ impl Raft {
         let state_machine =
             StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let awaited = state_machine.awaited();
-        let network = Network::new(caller, peers, snapshots, options.network, counters.clone(), term_state.clone());
-        let reporting_log = log.reporting_to(term_state.clone());
+        let election_round = ElectionRound::new(options.election_timeout_min);
+        let network = Network::new(
+            caller,
+            peers,
+            snapshots,
+            options.network,
+            counters.clone(),
+            term_state.clone(),
+            election_round.clone(),
+        );
+        let reporting_log = log.reporting_to(term_state.clone(), election_round.clone());
         let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
@@ -198,6 +210,7 @@ impl Raft {
             store,
             awaited,
             term_state,
+            election_round,
             links,
             rounds: Arc::default(),
             learnt: Arc::default(),

@@ -8,6 +8,7 @@
 //! - An append stream fails when its oldest pending request exceeds [`NetworkOptions::append_timeout`].
 //! - A snapshot transfer fails when it stalls for [`NetworkOptions::snapshot_idle_timeout`].
 //! - A heartbeat fails after a few heartbeat intervals.
+//! - A vote may take as long as a round of an election, because it waits for the disk.
 //! - All other RPCs use the timeout supplied by openraft.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,6 +32,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use super::commit_news;
+use super::election_round::{ElectionRound, ROUND_MAX};
 use super::term_state::TermState;
 use super::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
@@ -77,6 +79,7 @@ pub struct Network {
     quiet: Quiet,
     counters: Arc<ConsensusMetrics>,
     term_state: TermState,
+    election_round: ElectionRound,
 }
 
 /// Whether the leader holds back its heartbeats, entries and snapshots.
@@ -105,16 +108,17 @@ impl Detours {
 
 impl Network {
     /// Creates a network that sends RPCs on behalf of the node `caller`.
-    pub fn new(
+    pub(super) fn new(
         caller: Caller,
         peers: Arc<dyn PeerNetwork>,
         snapshots: Snapshots,
         options: NetworkOptions,
         counters: Arc<ConsensusMetrics>,
         term_state: TermState,
+        election_round: ElectionRound,
     ) -> Self {
         let (detours, quiet) = (Detours::default(), Quiet::default());
-        Self { caller, peers, snapshots, options, detours, quiet, counters, term_state }
+        Self { caller, peers, snapshots, options, detours, quiet, counters, term_state, election_round }
     }
 
     /// Holds back or releases every request that would keep a follower from voting for another node.
@@ -150,6 +154,7 @@ impl Network {
             options: self.options,
             counters: self.counters.clone(),
             term_state: self.term_state.clone(),
+            election_round: self.election_round.clone(),
         }
     }
 }
@@ -192,6 +197,7 @@ pub struct MemberClient {
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
     term_state: TermState,
+    election_round: ElectionRound,
 }
 
 /// A reusable stream for sending heartbeats, one at a time.
@@ -248,14 +254,13 @@ impl MemberClient {
         self.detours.lock().insert(self.target, if has_next { next } else { 0 });
     }
 
-    /// Awaits a unary RPC, applying the timeout that openraft supplied in `option`.
+    /// Awaits a unary RPC, for at most the time `ttl`.
     async fn call<T>(
         &self,
         action: RPCTypes,
-        option: &RPCOption,
+        ttl: Duration,
         call: impl Future<Output = Result<T, Status>> + Send,
     ) -> RpcResult<T> {
-        let ttl = option.soft_ttl();
         let answer = match timeout(ttl, call).await {
             Ok(answer) => answer.map_err(unreachable),
             Err(_) => Err(self.timed_out(action, ttl).into()),
@@ -297,7 +302,8 @@ impl MemberClient {
             leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_proto),
             pre_vote,
         };
-        let answer = self.call(RPCTypes::Vote, option, self.peer().vote(message)).await?;
+        let ttl = if pre_vote || mutant!(LateVoteDropped) { option.soft_ttl() } else { ROUND_MAX };
+        let answer = self.call(RPCTypes::Vote, ttl, self.peer().vote(message)).await?;
         let vote = answer
             .vote
             .as_ref()
@@ -456,6 +462,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        if self.election_round.is_open() {
+            return Err(unreachable(Status::unavailable("the current election is still running")));
+        }
         self.ask_for_vote(request, true, &option).await
     }
 
@@ -506,7 +515,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             to_node_id: *request.to_node_id(),
             last_log_id: request.last_log_id().map(log_id_to_proto),
         };
-        let answer = self.call(RPCTypes::TransferLeader, &option, self.peer().transfer_leader(message)).await?;
+        let answer =
+            self.call(RPCTypes::TransferLeader, option.soft_ttl(), self.peer().transfer_leader(message)).await?;
         if answer.refused.is_empty() {
             return Ok(Ok(()));
         }

@@ -30,6 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
+use crate::raft::election_round::ElectionRound;
 use crate::raft::term_state::TermState;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote, log_id_to_proto};
 use crate::store::ClusterTime;
@@ -113,6 +114,8 @@ pub struct Log {
     awaited: AwaitedBatches,
     /// Learns of each vote and membership entry before it takes effect. Only openraft's handle has it.
     term_state: Option<TermState>,
+    /// Learns how long each vote takes. Only openraft's handle has it.
+    election_round: Option<ElectionRound>,
 }
 
 /// Read-only handle to the Raft log. Cheap to clone.
@@ -170,12 +173,19 @@ impl Log {
         tasks.spawn_disk("log", writer.run().boxed()).map_err(LogError::io("open", &dir))?;
         tasks.spawn_disk("log-read", reader::run(asked).boxed()).map_err(LogError::io("open", &dir))?;
         let reader = LogReader { shared, reads, batch_bytes_max };
-        Ok(Self { reader, requests, reserve_bytes, awaited: AwaitedBatches::default(), term_state: None })
+        Ok(Self {
+            reader,
+            requests,
+            reserve_bytes,
+            awaited: AwaitedBatches::default(),
+            term_state: None,
+            election_round: None,
+        })
     }
 
-    /// Returns a handle that tells `term_state` of each vote and membership entry that it writes.
-    pub(super) fn reporting_to(&self, term_state: TermState) -> Self {
-        Self { term_state: Some(term_state), ..self.clone() }
+    /// Returns a handle that reports each vote and membership entry that it writes.
+    pub(super) fn reporting_to(&self, term_state: TermState, election_round: ElectionRound) -> Self {
+        Self { term_state: Some(term_state), election_round: Some(election_round), ..self.clone() }
     }
 
     /// Returns a channel that receives the ID of the entry with `batch` once it is synced. Call this before the entry is
@@ -286,6 +296,12 @@ impl Log {
         outcome.await.map_err(|_| self.ended())?
     }
 
+    async fn write_vote(&self, vote: Vote) -> io::Result<()> {
+        self.ask(|done| Request::Vote { vote, done }).await?;
+        self.tail().vote = Some(vote);
+        Ok(())
+    }
+
     /// Returns the error to report after the writer task has stopped.
     fn ended(&self) -> io::Error {
         match &self.reader.shared.status.borrow().failure {
@@ -312,8 +328,21 @@ impl RaftLogStorage<TypeConfig> for Log {
         if let Some(term_state) = &self.term_state {
             term_state.enter(vote.leader_id.term);
         }
-        self.ask(|done| Request::Vote { vote, done }).await?;
-        self.tail().vote = Some(vote);
+        let (saved, committed) = {
+            let tail = self.tail();
+            (tail.vote, tail.committed.as_ref().map(log_id_to_proto))
+        };
+        let Some(round) = &self.election_round else { return self.write_vote(vote).await };
+        round.begin_save(&vote, committed.map_or(0, |entry| entry.term));
+        // If the candidate that this node voted for has won, the vote gains only that flag. Do not wait for it, because
+        // a crash may lose it without harm. It still reaches the disk before the winner's entries.
+        if saved.is_some_and(|saved| saved.leader_id == vote.leader_id) {
+            self.requests.send(Request::Winner { vote }).await.map_err(|_| self.ended())?;
+            self.tail().vote = Some(vote);
+        } else {
+            self.write_vote(vote).await?;
+        }
+        round.end_save(&vote);
         Ok(())
     }
 

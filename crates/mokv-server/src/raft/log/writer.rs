@@ -85,6 +85,10 @@ pub(super) enum Request {
         vote: Vote,
         done: FlushDone,
     },
+    /// Persists that the candidate of the saved vote has won. The caller does not wait.
+    Winner {
+        vote: Vote,
+    },
     /// Removes all entries at or after index `from`, both on disk and in memory.
     Truncate {
         from: u64,
@@ -337,6 +341,7 @@ impl Writer {
                 self.group.sync_mark = true;
                 self.put_state(State { vote: Some(vote), ..self.state }).await
             }
+            Request::Winner { vote } => self.put_state(State { vote: Some(vote), ..self.state }).await,
             Request::Truncate { from, done } => {
                 self.finish_group().await?;
                 self.group.waiting.push(Waiting::FlushDone(done));
@@ -646,7 +651,7 @@ impl Request {
             Self::Vote { done, .. } | Self::Truncate { done, .. } | Self::Close { done } => {
                 Some(Waiting::FlushDone(done))
             }
-            Self::Purge { .. } | Self::Reserve => None,
+            Self::Winner { .. } | Self::Purge { .. } | Self::Reserve => None,
         }
     }
 }

@@ -1,0 +1,107 @@
+//! Gives each round of an election the time to finish.
+//!
+//! A vote takes two syncs on the candidate and two on the voter. On slow disks, that is longer than the election timeout,
+//! so each round would be cut short by the next. A node therefore neither requests nor grants a pre-vote
+//! while its own round is open.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::types::Vote;
+use crate::environment::mutants::mutant;
+use crate::types::backoff::Backoff;
+
+/// Maximum time that a round stays open after this node has saved its vote. Also the timeout for a vote request.
+pub(super) const ROUND_MAX: Duration = Duration::from_secs(10);
+
+/// The latest round of an election in which this node has taken part. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct ElectionRound {
+    /// The additional time that the second round in a row gets. It doubles with each further round.
+    first_backoff: Backoff,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug)]
+struct State {
+    term: u64,
+    /// When the write of a vote began, if it has not ended.
+    saving_since: Option<Instant>,
+    open_until: Option<Instant>,
+    extra: Duration,
+    backoff: Backoff,
+}
+
+impl ElectionRound {
+    pub(super) fn new(election_timeout: Duration) -> Self {
+        let backoff = Backoff::new(election_timeout, ROUND_MAX);
+        let state = State { term: 0, saving_since: None, open_until: None, extra: Duration::ZERO, backoff };
+        Self { first_backoff: backoff, state: Arc::new(Mutex::new(state)) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that the write of `vote` begins. `committed_term` is the term of the last committed entry.
+    pub(super) fn begin_save(&self, vote: &Vote, committed_term: u64) {
+        let mut state = self.lock();
+        state.saving_since = Some(Instant::now());
+        if vote.leader_id.term > state.term {
+            (state.extra, state.backoff) = match committed_term >= state.term {
+                true => (Duration::ZERO, self.first_backoff),
+                false => (state.backoff.pause(), state.backoff),
+            };
+            state.term = vote.leader_id.term;
+        }
+    }
+
+    /// Records that `vote` is saved. The round stays open for twice as long as that took, unless it has a winner.
+    pub(super) fn end_save(&self, vote: &Vote) {
+        let mut state = self.lock();
+        let took = state.saving_since.take().map(|since| since.elapsed()).unwrap_or_default();
+        state.open_until = (!vote.committed).then(|| Instant::now() + ROUND_MAX.min(2 * took + state.extra));
+    }
+
+    /// Returns whether the round may still find a winner.
+    pub(super) fn is_open(&self) -> bool {
+        let state = self.lock();
+        let is_open = state.saving_since.is_some() || state.open_until.is_some_and(|until| Instant::now() < until);
+        is_open && !mutant!(RoundCutShort)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(100);
+
+    /// Saves a vote, which takes `STEP`, and returns the milliseconds for which the round then stays open.
+    async fn open_for(round: &ElectionRound, vote: Vote, committed_term: u64) -> u128 {
+        round.begin_save(&vote, committed_term);
+        advance(STEP).await;
+        assert!(round.is_open());
+        round.end_save(&vote);
+        let saved = Instant::now();
+        while round.is_open() {
+            advance(STEP).await;
+        }
+        saved.elapsed().as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_get_longer_until_an_entry_commits() {
+        let round = ElectionRound::new(Duration::from_secs(2));
+        let mut lengths = Vec::new();
+        for (term, committed_term) in [(2, 1), (3, 1), (4, 1), (5, 1), (6, 1), (7, 6), (8, 6)] {
+            lengths.push(open_for(&round, Vote::new(term, 1), committed_term).await);
+        }
+        assert_eq!(lengths, [200, 2200, 4200, 8200, 10_000, 200, 2200]);
+        assert_eq!(open_for(&round, Vote::new_committed(8, 1), 6).await, 0, "a winner ends the round");
+    }
+}
