@@ -10,10 +10,8 @@ import argparse
 import collections
 import contextlib
 import itertools
-import json
 import random
 import signal
-import subprocess
 import tempfile
 import threading
 import time
@@ -23,6 +21,7 @@ from typing import Any, Protocol
 import resp
 from network import Host
 from page import publish, table
+from recorder import LEGAL, Recorder
 from stores import Server, Store, redis_version, reserve_ports, start_mokv, wait_for
 
 CLIENTS = 16
@@ -115,7 +114,7 @@ class Clients:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster, self.stop, self.ids = cluster, threading.Event(), itertools.count(1)
-        self.events: list[dict[str, Any]] = []
+        self.recorder = Recorder()
         self.counts: list[int] = []
         self.locks: dict[str, list[str]] = collections.defaultdict(list)
         self.threads = [threading.Thread(target=self.run, args=(number,), daemon=True) for number in range(CLIENTS)]
@@ -138,15 +137,9 @@ class Clients:
     def call(self, connection: resp.Connection, client: int, op: dict[str, Any]) -> Any:
         """Makes a call and records it. Raises `OSError` if it fails."""
         words = {"increment": ["INCR", op["key"]], "get": ["GET", op["key"]]}.get(op["op"])
-        number, result = next(self.ids), {"outcome": "unknown", "reason": "no reply"}
-        self.events.append(
-            {"event": "call", "id": number, "client": client, "at": time.monotonic_ns() // 1000, "op": op}
-        )
-        try:
+        with self.recorder.call(client, op) as call:
             reply = connection(*words or ["SET", op["key"], op["value"], "NX", "EX", 3600])
-            result = outcome(op, reply)
-        finally:
-            self.events.append({"event": "return", "id": number, "at": time.monotonic_ns() // 1000, "result": result})
+            call.result = outcome(op, reply)
         if isinstance(reply, resp.Error):
             raise ConnectionError(reply.text)
         return reply
@@ -207,14 +200,6 @@ def disturb(cluster: Cluster, rounds: int, kills: bool) -> Clients:
     return clients
 
 
-def is_legal(clients: Clients, checker: Path) -> bool:
-    """Runs `mokv-check`, which prints its verdict."""
-    history = "\n".join(json.dumps(event) for event in sorted(clients.events, key=lambda event: event["at"]))
-    return not subprocess.run(
-        [checker, "check", "--without-revisions", "-"], input=history, text=True, check=False
-    ).returncode
-
-
 def main() -> None:
     """Parses the command line and runs both stores."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -234,7 +219,8 @@ def main() -> None:
         )
         if is_mokv:
             print(f"mokv-check ({rows[-1][0]}):", flush=True)
-            has_passed &= is_legal(clients, options.mokv.with_name("mokv-check")) and not figures[1] and not figures[3]
+            verdict = clients.recorder.check(options.mokv.with_name("mokv-check"), "--without-revisions")
+            has_passed &= verdict == LEGAL and not figures[1] and not figures[3]
     head = ["the primary is", "acknowledged increments", "lost", "locks granted", "lost or granted twice"]
     publish(table(head, rows), options.write, "lost writes")
     if not has_passed:
