@@ -6,7 +6,6 @@ cap is killed and started again, as in a container.
 """
 
 import argparse
-import base64
 import contextlib
 import dataclasses
 import functools
@@ -28,7 +27,7 @@ from typing import Any
 from loads import LOADS, MIB, Address, Load, fill
 from network import Host
 from page import publish, table
-from stores import Server, Store, start_etcd, start_mokv, wait_for
+from stores import Server, Store, encoded, start_etcd, start_mokv, wait_for
 
 CONNECTIONS = 16
 BUDGET_MIB = 256
@@ -61,11 +60,6 @@ class Result:
 
 
 Results = dict[str, Result]
-
-
-def encoded(text: str) -> str:
-    """Encodes a key or value for etcd's JSON API."""
-    return base64.b64encode(text.encode()).decode()
 
 
 class Neighbour:

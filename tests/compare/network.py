@@ -1,4 +1,4 @@
-"""The network between the nodes of a benchmark: loopback, or network namespaces with a delay."""
+"""The network between the nodes of a benchmark: loopback, or network namespaces with an optional delay."""
 
 import collections
 import contextlib
@@ -19,6 +19,7 @@ CLIENT = f"{SUBNET}.100"
 # From linux/if_tun.h and linux/sched.h.
 TUNSETIFF = 0x400454CA
 IFF_TUN_NO_PI = 0x1001
+CLONE_NEWNS = 0x20000
 CLONE_NEWNET = 0x40000000
 
 # Offset of the last byte of the destination address in an IPv4 packet.
@@ -33,40 +34,57 @@ class Host:
     enter: tuple[str, ...] = ()
 
 
+def hosts(count: int, round_trip_ms: float = 0) -> contextlib.AbstractContextManager[list[Host]]:
+    """Creates hosts with the given round-trip time between them. Without a delay, all hosts are on loopback."""
+    return namespaces(count, round_trip_ms) if round_trip_ms else contextlib.nullcontext([Host()] * count)
+
+
 @contextlib.contextmanager
-def hosts(count: int, round_trip_ms: float = 0) -> Iterator[list[Host]]:
-    """Creates hosts with the given round-trip time between them. Clients reach every host without a delay."""
-    if not round_trip_ms:
-        yield [Host()] * count
-        return
+def namespaces(count: int, round_trip_ms: float = 0) -> Iterator[list[Host]]:
+    """Creates hosts in network namespaces of their own, which have no route to the machine's network.
+
+    Hosts reach each other through the interface `peers`. Clients use the interface `clients`, which has no delay.
+    """
     # Move this process to a new namespace, so that the machine's own network is not changed.
-    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
-        raise SystemExit("can't create a network namespace: --delay needs root")
+    unshare(CLONE_NEWNET)
     # Ports are reserved on the loopback interface.
     ip("link set lo up")
+    if not round_trip_ms:
+        ip("link add switch up type bridge")
     with contextlib.ExitStack() as cleanup:
         created, devices = [], {}
         for number in range(1, count + 1):
             namespace, address = f"mokv-compare-{os.getpid()}-{number}", f"{SUBNET}.{number}"
             ip(f"netns add {namespace}")
             cleanup.callback(ip, f"netns delete {namespace}")
-            devices[number] = os.open("/dev/net/tun", os.O_RDWR)
-            fcntl.ioctl(devices[number], TUNSETIFF, struct.pack("16sH22x", b"peers", IFF_TUN_NO_PI))
-            ip(f"link set peers netns {namespace}")
+            if round_trip_ms:
+                devices[number] = os.open("/dev/net/tun", os.O_RDWR)
+                cleanup.callback(os.close, devices[number])
+                fcntl.ioctl(devices[number], TUNSETIFF, struct.pack("16sH22x", b"peers", IFF_TUN_NO_PI))
+                ip(f"link set peers mtu 65000 netns {namespace}")
+            else:
+                ip(f"link add port{number} up master switch type veth peer name peers netns {namespace}")
             ip(f"link add node{number} type veth peer name clients netns {namespace}")
             ip(f"address add {CLIENT} peer {address} dev node{number}")
             ip(f"link set node{number} up")
             ip(f"-n {namespace} address add {address} peer {CLIENT} dev clients")
             ip(f"-n {namespace} address add {address}/24 dev peers")
-            for link in ("lo", "clients", "peers mtu 65000"):
+            for link in ("lo", "clients", "peers"):
                 ip(f"-n {namespace} link set {link} up")
             created.append(Host(address, ("ip", "netns", "exec", namespace)))
-        stop = threading.Event()
-        thread = threading.Thread(target=relay, args=(devices, round_trip_ms / 2000, stop))
-        thread.start()
-        cleanup.callback(thread.join)
-        cleanup.callback(stop.set)
+        if round_trip_ms:
+            stop = threading.Event()
+            thread = threading.Thread(target=relay, args=(devices, round_trip_ms / 2000, stop))
+            thread.start()
+            cleanup.callback(thread.join)
+            cleanup.callback(stop.set)
         yield created
+
+
+def unshare(kind: int) -> None:
+    """Moves the calling thread, and the threads and processes that it starts later, to a new namespace."""
+    if ctypes.CDLL(None).unshare(kind):
+        raise SystemExit("can't create a namespace: run this as root")
 
 
 def ip(arguments: str) -> None:

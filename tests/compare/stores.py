@@ -1,5 +1,6 @@
 """Starts mökv, etcd and Redis for benchmarks. All three sync every write to disk before they respond."""
 
+import base64
 import json
 import os
 import socket
@@ -34,10 +35,10 @@ class Server(Process):
         with socket.socket() as probe:
             return probe.connect_ex((self.host.address, self.port)) == 0
 
-    def call(self, path: str, request: dict[str, Any]) -> Any:
+    def call(self, path: str, request: dict[str, Any], timeout: float = 5) -> Any:
         """Calls etcd's JSON API."""
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"http://{self.address}/v3/{path}", json.dumps(request).encode(), timeout=5) as response:
+        with direct.open(f"http://{self.address}/v3/{path}", json.dumps(request).encode(), timeout) as response:
             return json.load(response)
 
     def is_leader(self) -> bool:
@@ -83,6 +84,11 @@ class Store:
         return sum(server.cpu_seconds() for server in self.servers)
 
 
+def encoded(text: str) -> str:
+    """Encodes a key or value for etcd's JSON API."""
+    return base64.b64encode(text.encode()).decode()
+
+
 def start_mokv(
     binary: Path, name: str, work: Path, hosts: list[Host], flags: Sequence[str] = (), *, has_redis: bool = False
 ) -> Store:
@@ -96,7 +102,7 @@ def start_mokv(
     return Store(name, ["etcd", "mokv"], servers)
 
 
-def start_etcd(work: Path, hosts: list[Host]) -> Store:
+def start_etcd(work: Path, hosts: list[Host], flags: Sequence[str] = ()) -> Store:
     """Starts an etcd cluster with a quota that the benchmarks do not reach."""
     port = reserve_ports("etcd")
     peers = [f"http://{host.address}:{port + 2 * number + 1}" for number, host in enumerate(hosts)]
@@ -106,7 +112,7 @@ def start_etcd(work: Path, hosts: list[Host]) -> Store:
         url, directory = f"http://{host.address}:{port + 2 * number}", work / f"etcd-{number}"
         command = ["etcd", f"--name=e{number}", f"--data-dir={directory}", f"--initial-cluster={cluster}"]
         command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer}"]
-        command += [f"--initial-advertise-peer-urls={peer}", f"--quota-backend-bytes={8 << 30}"]
+        command += [f"--initial-advertise-peer-urls={peer}", f"--quota-backend-bytes={8 << 30}", *flags]
         servers.append(Server(host, port + 2 * number, directory, command))
     version = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
     return Store(f"etcd {version}", ["etcd"], servers)
