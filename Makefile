@@ -3,13 +3,15 @@
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny sim soak mutants \
 	faults root-faults interop upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
-	example bench compare compare-all failover hostile
+	example bench compare compare-all failover hostile gray stability histories
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
 SEEDS ?= 500
 SEED ?=
 # Duration of `make soak`.
 MINUTES ?= 480
+# More arguments for the scripts of `make gray`, `make stability` and `make histories`, such as --help.
+ARGS ?=
 
 # The oldest supported Rust, as Cargo.toml states it.
 OLDEST_RUST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -31,7 +33,11 @@ with_mutants = RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/mutants/rustc
 # Fails with an installation hint if a tool is missing.
 need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1; }
 
+# Builds an optimised mokv, and mokv-check beside it.
+build_with_checker = cargo build --locked --release --bin mokv --bin mokv-check --workspace
+
 compare = tests/compare/compare.py $(built)/production/mokv --write docs/performance.md
+histories = tests/compare/histories.py $(built)/release/mokv $(ARGS)
 
 ##@ Editing
 
@@ -105,6 +111,21 @@ faults: ## Inject faults into real processes, disks, networks and clocks (needs 
 root-faults: ## Run only the fault tests that need root, which `make test` leaves out
 	RUST_TEST_THREADS=2 cargo test --workspace --test processes --locked -- --ignored faults::
 
+gray: ## Measure how long half-broken machines and links stop mökv and etcd (needs root; ARGS=leader-paused runs one fault)
+	$(build_with_checker)
+	tests/compare/gray.py $(built)/release/mokv $(ARGS)
+
+stability: ## Check that busy cores, slow disks and a slow network cause no election, and measure idle CPU use (needs root)
+	$(build_with_checker)
+	tests/compare/stability.py $(built)/release/mokv $(ARGS)
+
+histories: ## Check linearizability under the faults of `make gray`, with and without read leases (needs root; OLD=path adds upgrades)
+	$(build_with_checker)
+	$(histories)
+	$(histories) --read-lease 200ms
+	$(if $(OLD),$(histories) --old $(OLD))
+	$(if $(OLD),$(histories) --old $(OLD) --read-lease 200ms)
+
 interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 	cargo test --workspace --test serf --locked interop::
 
@@ -160,7 +181,7 @@ compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs roo
 
 failover: ## Count the acknowledged writes that Redis with Sentinel and mökv lose in failovers, and update docs/redis.md
 	$(call need,redis-server,apt-get install redis-server)
-	cargo build --locked --release --bin mokv --bin mokv-check --workspace
+	$(build_with_checker)
 	tests/compare/lost_writes.py $(built)/release/mokv --write docs/redis.md
 
 hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/performance.md
