@@ -44,6 +44,8 @@ macro_rules! questions {
                 admin: Admin(AdminRequest) -> AdminResponse,
                 /// Fetches a peer's view of the caller's Raft state, so that a restarted node can detect lost data.
                 greet: Greet(GreetRequest) -> GreetResponse,
+                /// Tests the link to a voter, and exchanges health data with it.
+                ping: Ping(PingRequest) -> PingResponse,
                 /// Fetches a node's health report and recent events.
                 report: Report(ReportRequest) -> ReportResponse,
                 /// Fetches the leader's knowledge of the continuous backup.

@@ -392,6 +392,7 @@ impl Plan {
                 heartbeat_interval,
                 election_timeout_min: 4 * heartbeat_interval,
                 election_timeout_max: 7 * heartbeat_interval,
+                suspect_after: Some(heartbeat_interval * 8 / 3),
                 network: NetworkOptions {
                     append_timeout: 14 * heartbeat_interval,
                     snapshot_idle_timeout: Duration::from_secs(10),

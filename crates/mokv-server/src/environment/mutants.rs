@@ -45,6 +45,13 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::SuspectKeepsAppending
+                            | Self::UnansweredPingIgnored
+                            | Self::MissingHeartbeatIgnored
+                            | Self::MissingEntriesIgnored
+                            | Self::StalledNodeSuspects
+                            | Self::LeaseHolderSuspectedEarly
+                            | Self::CutOffNodeWaits
                             | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
@@ -115,6 +122,20 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// Voters accept the entries of a leader while they agree on its successor.
+        SuspectKeepsAppending,
+        /// A follower does not suspect a leader that leaves its pings unanswered.
+        UnansweredPingIgnored,
+        /// A follower does not suspect a leader that answers pings but sends no heartbeats.
+        MissingHeartbeatIgnored,
+        /// A follower does not suspect a leader whose entries do not arrive.
+        MissingEntriesIgnored,
+        /// A follower blames the leader for the time of its own stall.
+        StalledNodeSuspects,
+        /// A silent leader is replaced quickly although read leases are on.
+        LeaseHolderSuspectedEarly,
+        /// A node that is cut off lets its clients wait.
+        CutOffNodeWaits,
         /// Snapshots omit the cached responses of client sessions.
         SnapshotLosesAnswers,
         /// Installing a snapshot does not replace the existing client sessions.

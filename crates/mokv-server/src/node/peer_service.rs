@@ -14,11 +14,10 @@ use mokv_proto::internal::{
     LeaderTransferRequest, LeaderTransferResponse, LogId, ReportRequest, SnapshotChunk, SnapshotHeader,
     SnapshotResponse, VoteRequest, VoteResponse,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::cluster::members::leave::LastMember;
-use crate::cluster::rejoin_check::RejoinCheck;
 use crate::node::Node;
 use crate::node::forward;
 use crate::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
@@ -63,24 +62,23 @@ impl PeerService {
     }
 }
 
-/// Holds back the leader's append requests while this node is short of disk space, or is still checking at startup that
-/// its disk was not rolled back.
+/// Holds back the leader's append requests while this node is short of disk space, is about to replace the
+/// leader, or is still checking at startup that its disk was not rolled back.
 ///
 /// The stream ends as soon as a request is rejected or only some of its entries are accepted.
-fn let_in(
-    rejoin_check: RejoinCheck,
-    admission: Admission,
-    requests: MessageStream<AppendRequest>,
-) -> MessageStream<AppendRequest> {
-    let admitted = stream::unfold(Some((requests, rejoin_check, admission)), |state| async move {
-        let (mut requests, rejoin_check, admission) = state?;
+fn let_in(node: Node, admission: Admission, requests: MessageStream<AppendRequest>) -> MessageStream<AppendRequest> {
+    let admitted = stream::unfold(Some((requests, node, admission)), |state| async move {
+        let (mut requests, node, admission) = state?;
         let request = requests.next().await?;
-        rejoin_check.over().await.ok()?;
-        if !rejoin_check.is_current(request.vote.as_ref()) {
+        if let Some(until) = node.failover().holds_back(request.vote) {
+            sleep_until(until).await;
+        }
+        node.rejoin_check().over().await.ok()?;
+        if !node.rejoin_check().is_current(request.vote.as_ref()) {
             return None;
         }
         let (admitted, is_all) = admission.admit(request).await?;
-        Some((admitted, is_all.then_some((requests, rejoin_check, admission))))
+        Some((admitted, is_all.then_some((requests, node, admission))))
     });
     admitted.boxed()
 }
@@ -89,7 +87,7 @@ fn let_in(
 impl Peer for PeerService {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
         let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
-        let answers = self.node.raft().append(let_in(self.node.rejoin_check().clone(), admission.clone(), requests));
+        let answers = self.node.raft().append(let_in(self.node.clone(), admission.clone(), requests));
         Ok(answers.inspect(move |_| admission.answered()).boxed())
     }
 
@@ -138,7 +136,7 @@ impl Peer for PeerService {
         let answers = requests.map(move |request| {
             node.inner.caller.check_takes_part()?;
             // Promise nothing to a leader that is about to be replaced, because that would delay its successor.
-            Ok(node.raft().confirm(&request, !node.failover().is_leader_gone()))
+            Ok(node.raft().confirm(&request, !node.failover().wants_new_leader()))
         });
         Ok(answers.boxed())
     }
@@ -151,6 +149,7 @@ impl Peer for PeerService {
             Question::Report(ReportRequest {}) => Ok(Answer::Report(self.node.report().await)),
             Question::Backup(request) => self.node.answer_about_backup(request).await.map(Answer::Backup),
             Question::Greet(GreetRequest { node_id }) => Ok(Answer::Greet(self.node.raft().greeting(node_id))),
+            Question::Ping(request) => Ok(Answer::Ping(self.node.raft().answer_ping(&request))),
             Question::Identify(IdentifyRequest {}) => Ok(Answer::Identify(self.identify())),
             Question::Adopt(request) => self.adopt(request).await.map(Answer::Adopt),
             Question::Form(request) => self.node.bootstrap().answer(request).await.map(Answer::Form),

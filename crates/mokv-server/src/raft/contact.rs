@@ -36,9 +36,9 @@ impl LeaderContact {
         self.is_recent(*self.last.borrow())
     }
 
-    /// Returns `true` if a request from any leader has arrived since this node started.
-    pub(super) fn has_begun(&self) -> bool {
-        self.last.borrow().is_some()
+    /// Returns when the last request from a leader arrived.
+    pub fn last(&self) -> Option<Instant> {
+        *self.last.borrow()
     }
 
     /// Returns `true` if a request from the leader arrived after `moment`.

@@ -65,6 +65,10 @@ impl ElectionRound {
         state.open_until = (!vote.committed).then(|| Instant::now() + ROUND_MAX.min(2 * took + state.extra));
     }
 
+    pub(super) fn is_saving(&self) -> bool {
+        self.lock().saving_since.is_some()
+    }
+
     /// Returns whether the round may still find a winner.
     pub(super) fn is_open(&self) -> bool {
         let state = self.lock();

@@ -97,6 +97,11 @@ impl Raft {
         Duration::from_millis(config.election_timeout_min)..=Duration::from_millis(config.election_timeout_max)
     }
 
+    /// Returns the interval between the leader's heartbeats.
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.raft.config().heartbeat_interval)
+    }
+
     /// Returns the time within which a healthy member answers the leader.
     pub(crate) fn answer_timeout(&self) -> Duration {
         *self.election_timeouts().end()
@@ -105,6 +110,11 @@ impl Raft {
     /// Returns whether the election in which this node has voted may still find a winner. No other may begin until then.
     pub(crate) fn is_round_open(&self) -> bool {
         self.election_round.is_open()
+    }
+
+    /// Returns whether a vote is being written. openraft does nothing else meanwhile.
+    pub(crate) fn is_saving_vote(&self) -> bool {
+        self.election_round.is_saving()
     }
 
     /// Returns the latest term that this node has seen.
@@ -125,7 +135,7 @@ impl Raft {
     pub(crate) fn leader_before_restart(&self) -> Option<internal::Vote> {
         let vote = self.raft.metrics().borrow_watched().vote;
         let is_following = vote.committed && vote.leader_id.voted_for != self.node_id;
-        (is_following && !self.contact.has_begun()).then(|| vote_to_proto(&vote))
+        (is_following && self.contact.last().is_none()).then(|| vote_to_proto(&vote))
     }
 
     /// Waits until this node is no longer the leader of `term`.

@@ -11,6 +11,11 @@ use super::Raft;
 use super::types::{self, MemberInfo, NodeId, TypeConfig};
 use crate::environment::mutants::mutant;
 
+/// Returns the size of the smallest majority of `voters`.
+pub fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -166,6 +171,12 @@ impl Raft {
         let mut members = self.membership().members;
         members.retain(Member::has_started);
         members
+    }
+
+    /// Returns the name of the member `node_id`, or its ID if it is not a member.
+    pub fn name_of(&self, node_id: NodeId) -> String {
+        let stored = self.raft.metrics().borrow_watched().membership_config.clone();
+        stored.membership().get_node(&node_id).map_or_else(|| node_id.to_string(), |info| info.name.clone())
     }
 
     /// Returns the latest membership in this node's log, which may be uncommitted.

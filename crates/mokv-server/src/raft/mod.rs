@@ -22,6 +22,7 @@ pub mod metrics;
 pub mod network;
 mod options;
 mod parts;
+mod pings;
 mod quorum_loss;
 pub(crate) mod replay;
 pub mod room;
@@ -52,11 +53,12 @@ use self::election_round::ElectionRound;
 pub use self::leadership::{Leader, Leadership, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
-pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState};
+pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState, majority};
 use self::metrics::ConsensusMetrics;
 use self::network::Network;
 pub use self::options::RaftOptions;
 pub use self::parts::Parts;
+pub use self::pings::{Link, Links, Quality};
 use self::round_links::RoundLinks;
 use self::state_machine::{Awaited, StateMachine};
 pub use self::term_state::{LeaseOptions, TermState};
@@ -140,7 +142,8 @@ pub struct Raft {
     awaited: Awaited,
     term_state: TermState,
     election_round: ElectionRound,
-    links: Arc<RoundLinks>,
+    links: Links,
+    round_links: Arc<RoundLinks>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
     /// Index of the last entry that [`Raft::learn_commit`] has passed on.
@@ -175,7 +178,7 @@ impl Raft {
         let vote = log.get_log_reader().await.read_vote().await;
         let term = vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
         let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
-        let links = Arc::new(RoundLinks::new(tasks.clone(), caller.clone(), peers.clone()));
+        let round_links = Arc::new(RoundLinks::new(tasks.clone(), caller.clone(), peers.clone()));
         let state_machine =
             StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let awaited = state_machine.awaited();
@@ -211,11 +214,13 @@ impl Raft {
             awaited,
             term_state,
             election_round,
-            links,
+            links: Links::new(options),
+            round_links,
             rounds: Arc::default(),
             learnt: Arc::default(),
             is_stop_requested,
         };
+        tasks.spawn(this.clone().ping_voters(tasks.clone(), network.clone()));
         tasks.spawn(this.clone().give_way_without_quorum(network));
         Ok(this)
     }

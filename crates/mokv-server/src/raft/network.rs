@@ -126,15 +126,21 @@ impl Network {
         self.quiet.0.send_replace(is_quiet);
     }
 
-    /// Returns whether `target` answers a greeting within `limit`, on the connection that carries its heartbeats.
-    pub(super) async fn greet(&self, target: NodeId, node: &MemberInfo, limit: Duration) -> bool {
+    /// Pings `target` on the connection that carries heartbeats, and waits up to `limit` for the answer.
+    pub(super) async fn ping(
+        &self,
+        target: NodeId,
+        node: &MemberInfo,
+        request: internal::PingRequest,
+        limit: Duration,
+    ) -> Result<internal::PingResponse, Status> {
         let client = self.client(target, node, ConnectionClass::Heartbeat);
-        let request = internal::GreetRequest { node_id: self.caller.node_id };
-        let has_answered = timeout(limit, client.peer().greet(request)).await.is_ok_and(|answer| answer.is_ok());
-        if !has_answered {
+        let answer = timeout(limit, client.peer().ping(request)).await;
+        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
+        if answer.as_ref().is_err_and(|status| status.code() != tonic::Code::Unimplemented) {
             client.turn();
         }
-        has_answered
+        answer
     }
 
     fn client(&self, target: NodeId, node: &MemberInfo, class: ConnectionClass) -> MemberClient {

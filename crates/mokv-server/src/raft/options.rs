@@ -24,6 +24,9 @@ pub struct RaftOptions {
     pub election_timeout_min: Duration,
     /// Upper bound of the randomized election timeout. Also used as the duration of the leader lease.
     pub election_timeout_max: Duration,
+    /// Time after which a follower asks the others to replace a leader that is silent or sends no entries. `None` waits as
+    /// long as the election timeouts say.
+    pub suspect_after: Option<Duration>,
     /// Timeouts for RPCs between members.
     pub network: NetworkOptions,
     /// The leader's read lease, which is off by default.
@@ -36,6 +39,7 @@ impl Default for RaftOptions {
             heartbeat_interval: Duration::from_millis(150),
             election_timeout_min: Duration::from_millis(600),
             election_timeout_max: Duration::from_millis(1200),
+            suspect_after: Some(Duration::from_millis(400)),
             network: NetworkOptions::default(),
             lease: LeaseOptions::default(),
         }
@@ -43,6 +47,15 @@ impl Default for RaftOptions {
 }
 
 impl RaftOptions {
+    /// Returns the time for which the leader may be silent.
+    ///
+    /// With read leases, it is never shorter than the election timeouts say. A leader whose clock stands still during a
+    /// pause still trusts its lease, so a quicker election would let a shorter pause cause a stale read.
+    pub fn patience(&self) -> Duration {
+        let quick = self.suspect_after.filter(|_| self.lease.length.is_zero() || mutant!(LeaseHolderSuspectedEarly));
+        quick.unwrap_or(self.election_timeout_max + self.election_timeout_min)
+    }
+
     pub(super) fn config(&self) -> Result<Config, openraft::ConfigError> {
         Config {
             cluster_name: "mokv".into(),

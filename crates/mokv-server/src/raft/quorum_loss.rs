@@ -8,17 +8,15 @@
 
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::network::Network;
 use super::types::TypeConfig;
-use super::{Member, Raft};
+use super::{Raft, majority};
 use crate::environment::mutants::mutant;
 
 /// Length of a quiet period, in maximum election timeouts. A follower waits one, and then at most one more.
@@ -57,12 +55,12 @@ impl Raft {
             let last = self.until_quorum_lost().await;
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
-            // Voters may answer a greeting but no heartbeat. If so, the next period must last long enough for an election.
+            // Voters may answer a ping but no heartbeat. If so, the next period must last long enough for an election.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;
                 () = self.until_quorum_regained() => None,
-                () = self.until_majority_answers(network), if may_end_early => Some(last),
+                () = self.until_majority_answers(), if may_end_early => Some(last),
                 () = sleep(QUIET_TIMEOUTS * self.answer_timeout()) => None,
             };
             network.set_quiet(false);
@@ -94,17 +92,20 @@ impl Raft {
         }
     }
 
-    /// Waits until a majority of the voters has answered a greeting. Unlike a heartbeat, that delays no election.
-    async fn until_majority_answers(&self, network: &Network) {
-        let pause = Duration::from_millis(self.raft.config().heartbeat_interval);
-        let patience = *self.election_timeouts().start();
-        let answer = async |voter: Member| {
-            while voter.node_id != self.node_id && !network.greet(voter.node_id, &voter.info, patience).await {
-                sleep(pause).await;
+    /// Waits until a majority of the voters has answered a ping. Unlike a heartbeat, that delays no election.
+    async fn until_majority_answers(&self) {
+        let began = Instant::now();
+        loop {
+            sleep(self.links.leader_interval()).await;
+            let links = self.links.all();
+            if 1 + links.values().filter(|link| link.answered > Some(began)).count() >= majority(1 + links.len()) {
+                return;
             }
-        };
-        let answers: FuturesUnordered<_> = self.members().into_iter().filter(|it| it.is_voter).map(answer).collect();
-        let majority = answers.len() / 2 + 1;
-        answers.take(majority).count().await;
+        }
+    }
+
+    /// Returns whether a quorum has acknowledged a request that this leader sent within `limit`.
+    pub(super) fn has_quorum_within(&self, limit: Duration) -> bool {
+        acknowledged(&self.raft.metrics().borrow_watched()).is_some_and(|sent| TypeConfig::now() < sent + limit)
     }
 }

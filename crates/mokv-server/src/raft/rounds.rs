@@ -134,7 +134,7 @@ impl Raft {
         let leader_suffices = votes && leader != self.node_id && voters.len() <= 3;
         let (mut reached, mut has_leader) = (usize::from(votes), leader == self.node_id);
         for voter in voters.iter().filter(|voter| **voter != self.node_id && (**voter == leader || !leader_suffices)) {
-            if self.links.ask(*voter, &membership.get_node(voter)?.rpc_addr, request, &answers) {
+            if self.round_links.ask(*voter, &membership.get_node(voter)?.rpc_addr, request, &answers) {
                 reached += 1;
                 has_leader |= *voter == leader;
             }

@@ -232,6 +232,7 @@ fn node_options(config: &Config) -> NodeOptions {
             heartbeat_interval: config.heartbeat_interval,
             election_timeout_min: config.election_timeout_min,
             election_timeout_max: config.election_timeout_max,
+            suspect_after: RaftOptions::default().suspect_after.filter(|_| !config.has_own_timing),
             network: NetworkOptions {
                 append_timeout: APPEND_TIMEOUT_PART * config.election_timeout_max,
                 ..NetworkOptions::default()

@@ -11,6 +11,11 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Converts a duration to whole microseconds, saturating at `u64::MAX`.
+pub fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
 /// Parses a duration such as `150ms`, `1.5s`, `1h30m` or `2 days`. A bare number is interpreted as seconds.
 ///
 /// # Errors

@@ -1,17 +1,21 @@
-//! Fast failover: replaces a leader whose process has exited, without waiting for the election timeout.
+//! Fast failover: replaces a leader that has exited or does not work, without waiting for the election timeout.
 //!
-//! Each follower keeps a stream open to the leader. When the stream breaks, the follower probes the leader's latest
-//! address. If the connection is refused or the node has restarted, the follower considers the leader dead until the
-//! term ends or the leader contacts it again.
+//! A follower gives up on its leader in two ways:
 //!
-//! The follower then grants votes immediately, and starts an election as soon as a majority agrees that the leader is
-//! dead. A slow, paused or partitioned leader does not refuse connections, so it is replaced after the normal election
-//! timeout.
+//! - It keeps a stream open to the leader. When the stream breaks, the follower probes the leader's latest address. If
+//!   the connection is refused or the node has restarted, the follower considers the leader dead until the term ends or
+//!   the leader contacts it again.
+//! - It suspects a leader whose answers, heartbeats or entries fail to arrive, for as long as they do (`monitor`).
+//!
+//! The follower then grants votes immediately, and starts an election as soon as a majority agrees. A fault on one
+//! follower's side therefore replaces no leader.
 //!
 //! A restarted follower also grants votes immediately until its leader reaches it, and starts an election after one
 //! election timeout. openraft alone would wait twice as long.
 
 mod favourite;
+mod monitor;
+mod suspicion;
 
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,23 +24,27 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use mokv_proto::internal::{GreetRequest, Vote, VoteRequest, VoteResponse};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use self::favourite::Favourite;
+pub use self::monitor::CutOff;
+use self::monitor::{Monitor, Suspect};
 use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;
 use crate::peer::{ConnectionClass, Peer, Target, is_refused};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id_from_proto, log_id_to_proto};
-use crate::raft::{Parts, Role, leader_changed};
+use crate::raft::{Parts, Role, leader_changed, majority};
 use crate::store::features::NO_LEASES;
 use crate::types::Start;
 use crate::types::backoff::Backoff;
 
-/// Timeout for probing the leader, and for a pre-vote after its exit. A healthy node nearby responds much faster.
+/// Timeout for probing the leader, and for a pre-vote. A healthy node nearby responds much faster. A distant node gets
+/// `ASK_ROUND_TRIPS` more.
 const ASK_TIMEOUT: Duration = Duration::from_millis(100);
+const ASK_ROUND_TRIPS: u32 = 3;
 
 /// Voters stagger their election attempts by this delay to avoid split votes.
 const HEAD_START: Duration = Duration::from_millis(20);
@@ -51,7 +59,7 @@ const ASKED_MAX: usize = 30;
 const LOOK_AGAIN_MIN: Duration = Duration::from_millis(10);
 const LOOK_AGAIN_MAX: Duration = Duration::from_millis(500);
 
-/// Detects that the leader's process has exited and triggers an early election. Cheap to clone.
+/// Detects that the leader has exited or does not work, and triggers an early election. Cheap to clone.
 #[derive(Clone)]
 pub struct Failover {
     parts: Parts,
@@ -59,7 +67,13 @@ pub struct Failover {
     /// Whether this node is shutting down, in which case it must not become the leader.
     stopping: watch::Receiver<bool>,
     gone: Arc<Mutex<Option<Gone>>>,
+    suspect: watch::Receiver<Option<Suspect>>,
+    cut_off: watch::Receiver<Option<CutOff>>,
     favourite: Arc<Mutex<Favourite>>,
+    /// Notified when this node refuses a pre-vote because its own log is longer. It should then stand itself.
+    is_ahead: Arc<Notify>,
+    /// The suspect whose entries are held back, and until when.
+    held_back: Arc<Mutex<Option<(Vote, Instant)>>>,
 }
 
 /// Records that a leader was found to be dead.
@@ -75,15 +89,33 @@ impl Failover {
     /// Spawns the task that monitors the current leader.
     pub fn start(parts: &Parts, rejoin_check: RejoinCheck, stopping: watch::Receiver<bool>) -> Self {
         let favourite = Arc::new(Mutex::new(Favourite::new(parts.caller.node_id)));
-        let this = Self { parts: parts.clone(), rejoin_check, stopping, gone: Arc::default(), favourite };
+        let (suspect, cut_off) = (watch::Sender::new(None), watch::Sender::new(None));
+        let this = Self {
+            parts: parts.clone(),
+            rejoin_check,
+            stopping: stopping.clone(),
+            gone: Arc::default(),
+            suspect: suspect.subscribe(),
+            cut_off: cut_off.subscribe(),
+            favourite,
+            is_ahead: Arc::default(),
+            held_back: Arc::default(),
+        };
+        parts.tasks.spawn(Monitor::new(parts.clone(), stopping, suspect, cut_off).run());
+        parts.tasks.spawn(this.clone().stand_against_suspects());
         parts.tasks.spawn(this.clone().run());
         parts.tasks.spawn(this.clone().stand_after_restart());
         this
     }
 
-    /// Returns whether this node has detected that the current leader's process has exited.
-    pub fn is_leader_gone(&self) -> bool {
-        self.gone_leader(self.parts.raft.term()).is_some()
+    /// Returns whether this node has detected that the current leader has exited or does not work.
+    pub fn wants_new_leader(&self) -> bool {
+        self.suspect.borrow().is_some() || self.gone_leader(self.parts.raft.term()).is_some()
+    }
+
+    /// Returns a channel that says why this node sends its clients to other nodes, while it does.
+    pub fn cut_off(&self) -> watch::Receiver<Option<CutOff>> {
+        self.cut_off.clone()
     }
 
     /// Returns the vote of the leader of `term` if this node has detected that its process has exited, and has heard from
@@ -93,20 +125,35 @@ impl Failover {
         (vote.term == term && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
     }
 
-    /// Returns the current leader's vote if that leader's process has exited, or if it has not reached this node since
-    /// this node restarted.
+    /// Returns the current leader's vote if that leader has exited, is suspected, or has not reached this node since this
+    /// node restarted.
     pub(crate) fn absent_leader(&self) -> Option<Vote> {
-        self.gone_leader(self.parts.raft.term()).or_else(|| self.parts.raft.leader_before_restart())
+        let term = self.parts.raft.term();
+        let suspect = self.suspect.borrow().as_ref().map(|suspect| suspect.vote).filter(|vote| vote.term == term);
+        suspect.or_else(|| self.gone_leader(term)).or_else(|| self.parts.raft.leader_before_restart())
     }
 
     /// Handles a pre-vote request without waiting for the leader to time out.
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
+        let until = Instant::now() + self.parts.raft.links().patience();
+        let held_back = self.suspect.borrow().as_ref().map(|suspect| (suspect.vote, until));
+        *self.held_back.lock().unwrap_or_else(PoisonError::into_inner) = held_back;
         let (vote, last) = (self.parts.raft.greeting(0).vote, self.parts.log.last());
         let candidate = request.vote.map_or(0, |vote| vote.node_id);
         let is_ahead = request.last_log_id.as_ref().map(log_id_from_proto) > last;
+        if request.last_log_id.as_ref().map(log_id_from_proto) < last {
+            self.is_ahead.notify_one();
+        }
         let granted =
             is_better(request, vote.as_ref(), last) && self.favourite().is(candidate, is_ahead, Instant::now());
         VoteResponse { vote, granted, last_log_id: last.as_ref().map(log_id_to_proto) }
+    }
+
+    /// Returns until when the requests of `leader` must wait. They wait while the voters agree on its successor, because
+    /// a growing log would make each voter refuse the other.
+    pub fn holds_back(&self, leader: Option<Vote>) -> Option<Instant> {
+        let (suspect, until) = (*self.held_back.lock().unwrap_or_else(PoisonError::into_inner))?;
+        (Some(suspect) == leader && Instant::now() < until && !mutant!(SuspectKeepsAppending)).then_some(until)
     }
 
     fn favourite(&self) -> MutexGuard<'_, Favourite> {
@@ -159,7 +206,7 @@ impl Failover {
                 let gone = Gone { vote, at: Instant::now() };
                 *self.gone.lock().unwrap_or_else(PoisonError::into_inner) = Some(gone);
                 if !*self.stopping.borrow() {
-                    self.stand(leader, ASK_TIMEOUT).await;
+                    self.stand(leader, ASK_TIMEOUT, ASKED_MAX).await;
                 }
             }
             sleep(backoff.pause()).await;
@@ -179,9 +226,40 @@ impl Failover {
             && Instant::now() < end
             && !*self.stopping.borrow()
         {
-            self.stand(leader.node_id, *timeouts.start()).await;
+            self.stand(leader.node_id, *timeouts.start(), ASKED_MAX).await;
             sleep(ASK_TIMEOUT).await;
         }
+    }
+
+    /// Asks for pre-votes while this node suspects its leader. It asks less and less often, because the fault may be its
+    /// own.
+    async fn stand_against_suspects(mut self) {
+        if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
+            return;
+        }
+        let first = Backoff::new(ASK_AGAIN, LOOK_AGAIN_MAX);
+        let mut backoff = first;
+        loop {
+            let suspect = self.suspect.borrow_and_update().clone().filter(|_| !*self.stopping.borrow());
+            if let Some(suspect) = &suspect {
+                self.stand(suspect.vote.node_id, ASK_TIMEOUT, 1).await;
+            }
+            tokio::select! {
+                biased;
+                changed = self.suspect.changed() => match changed {
+                    Ok(()) => backoff = first,
+                    Err(_) => return,
+                },
+                () = self.is_ahead.notified() => {}
+                () = sleep(backoff.pause()), if suspect.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns `patience` plus the time that a request to `node_id` may spend on the network.
+    fn with_distance(&self, node_id: NodeId, patience: Duration) -> Duration {
+        patience
+            + self.parts.raft.links().to(node_id).map_or(Duration::ZERO, |link| ASK_ROUND_TRIPS * link.round_trip())
     }
 
     fn peer(&self, node_id: NodeId, rpc_addr: String) -> Arc<dyn Peer> {
@@ -219,26 +297,30 @@ impl Failover {
     async fn is_gone(&self, leader: NodeId, info: &MemberInfo, held: Option<Start>) -> bool {
         let newest = self.parts.peers.addresses_of(leader).into_iter().next().unwrap_or_else(|| info.rpc_addr.clone());
         let peer = self.peer(leader, newest);
-        let answer = timeout(ASK_TIMEOUT, peer.greet(GreetRequest { node_id: self.parts.caller.node_id })).await;
+        let answer = timeout(
+            self.with_distance(leader, ASK_TIMEOUT),
+            peer.greet(GreetRequest { node_id: self.parts.caller.node_id }),
+        )
+        .await;
         let newest = self.parts.caller.starts.known(leader);
         tracing::debug!(leader = info.name, ?held, ?newest, ?answer, "the connection to the leader broke");
         let is_later = held.is_some_and(|held| newest.is_some_and(|newest| newest.incarnation > held.incarnation));
         is_evidence(answer.ok().map(|answer| answer.map(drop)), is_later)
     }
 
-    /// Starts an election as soon as a pre-vote shows that a majority would replace the leader. Waits up to
-    /// `patience` for each answer.
-    async fn stand(&self, leader: NodeId, patience: Duration) {
+    /// Starts an election as soon as a pre-vote shows that a majority would replace the leader. Asks up to
+    /// `attempts` times, and waits up to `patience` for each answer.
+    async fn stand(&self, leader: NodeId, patience: Duration, attempts: usize) {
         let (me, raft) = (self.parts.caller.node_id, &self.parts.raft);
         let mut voters = raft.members();
         voters.retain(|member| member.is_voter);
         voters.sort_by_key(|member| member.node_id);
-        let majority = voters.len() / 2 + 1;
+        let majority = majority(voters.len());
         voters.retain(|member| member.node_id != leader);
         let Some(rank) = voters.iter().position(|member| member.node_id == me) else { return };
         sleep(HEAD_START * u32::try_from(rank).unwrap_or(u32::MAX)).await;
         voters.remove(rank);
-        for _ in 0..ASKED_MAX {
+        for _ in 0..attempts {
             if self.absent_leader().is_none() || raft.is_round_open() {
                 return;
             }
@@ -254,6 +336,7 @@ impl Failover {
             };
             let asked = voters.iter().map(|voter| async {
                 let peer = self.peer(voter.node_id, voter.info.rpc_addr.clone());
+                let patience = self.with_distance(voter.node_id, patience);
                 matches!(timeout(patience, peer.vote(request)).await, Ok(Ok(answer)) if answer.granted)
             });
             let grants = asked.collect::<FuturesUnordered<_>>().filter(|granted| ready(*granted));

@@ -23,7 +23,7 @@ use crate::raft::Member;
 use crate::raft::types::NodeId;
 use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs, ROOT};
-use crate::types::units::millis;
+use crate::types::units::{micros, millis};
 
 /// Timeout for fetching a member's health report, including the time the member spends probing its peers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,7 +102,6 @@ impl Node {
         let (disk_bytes, disk_free_bytes) = statvfs(&self.options().data_dir).map_or((0, 0), |disk| {
             ((disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize, disk.f_bavail * disk.f_frsize)
         });
-        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let not_ready_reason = match &status.readiness {
             Readiness::Ready => String::new(),
             Readiness::NotReady(reason) | Readiness::NoLeader(reason) => reason.clone(),

@@ -4,11 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::environment::histogram::{Histogram, HistogramSnapshot, latencies};
+use crate::types::units::micros;
 
 /// Metrics collected since the log was opened.
 #[derive(Debug)]
 pub struct LogMetrics {
     syncs: Histogram,
+    last_sync_us: AtomicU64,
     entries_written: AtomicU64,
     bytes_written: AtomicU64,
 }
@@ -18,6 +20,7 @@ impl LogMetrics {
         Self {
             // The buckets range from a fast disk to one that is slow enough to trigger an election.
             syncs: Histogram::new(latencies(Duration::from_micros(100), Duration::from_millis(2500))),
+            last_sync_us: AtomicU64::new(0),
             entries_written: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
         }
@@ -25,6 +28,7 @@ impl LogMetrics {
 
     pub(super) fn synced(&self, took: Duration) {
         self.syncs.observe(took);
+        self.last_sync_us.store(micros(took), Ordering::Relaxed);
     }
 
     pub(super) fn wrote(&self, bytes: usize) {
@@ -38,6 +42,11 @@ impl LogMetrics {
     /// Returns the histogram of sync latencies, with one sample per sync.
     pub fn syncs(&self) -> HistogramSnapshot {
         self.syncs.snapshot()
+    }
+
+    /// Returns the duration of the last sync that has ended.
+    pub fn last_sync(&self) -> Duration {
+        Duration::from_micros(self.last_sync_us.load(Ordering::Relaxed))
     }
 
     /// Returns the number of entries written and synced to disk.

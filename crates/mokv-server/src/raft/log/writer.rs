@@ -307,6 +307,7 @@ impl Writer {
     async fn write_groups(&mut self) -> Result<(), LogFailure> {
         while !self.closing {
             let Some(request) = self.requests.recv().await else { break };
+            self.shared.set_writing(Some(Instant::now()));
             self.take(request).await?;
             while !self.closing
                 && self.group.buffer.len() < GROUP_BYTES_MAX
@@ -315,6 +316,7 @@ impl Writer {
                 self.take(request).await?;
             }
             self.finish_group().await?;
+            self.shared.set_writing(None);
         }
         Ok(())
     }
@@ -603,7 +605,6 @@ impl Writer {
     async fn sync(&mut self) -> Result<(), LogFailure> {
         let segment = self.current().clone();
         let buffer = &mut self.group.buffer;
-        self.shared.set_writing(Some(Instant::now()));
         segment.file.write_at(self.offset, buffer).await.map_err(LogFailure::io("write", &segment.path))?;
         self.shared.metrics.wrote(buffer.len());
         self.offset += buffer.len() as u64;
@@ -620,7 +621,6 @@ impl Writer {
             segment.file.sync().await.map_err(LogFailure::io("sync", &segment.path))?;
         }
         self.shared.metrics.synced(begin.elapsed());
-        self.shared.set_writing(None);
         self.synced_record = self.last_record;
         Ok(())
     }

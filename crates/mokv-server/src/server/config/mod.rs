@@ -153,6 +153,9 @@ pub struct Config {
     /// Upper bound of the random election delay. Also the time for which a follower considers the leader alive after a
     /// heartbeat.
     pub election_timeout_max: Duration,
+    /// Whether the operator has set the heartbeat interval or an election timeout. A silent leader is then replaced only
+    /// after the election timeouts.
+    pub has_own_timing: bool,
     /// Whether the deprecated `lease-reads` setting is enabled. Its only effect is a warning at startup.
     pub lease_reads: bool,
     /// Length of the leader's read lease. Zero disables leases.
@@ -368,6 +371,9 @@ impl Config {
             heartbeat_interval: settings.short_duration("heartbeat-interval", HEARTBEAT_INTERVAL_MIN)?,
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
             election_timeout_max: settings.short_duration("election-timeout-max", Duration::ZERO)?,
+            has_own_timing: ["heartbeat-interval", "election-timeout-min", "election-timeout-max"]
+                .iter()
+                .any(|name| settings.layers.iter().any(|layer| layer.get(name).is_some())),
             lease_reads: settings.required("lease-reads", parse_bool)?,
             read_lease,
             leases_all_reads: settings.required("read-lease-reads", |text| leases_all_reads(text, read_lease))?,

@@ -1,0 +1,196 @@
+//! Watches the pings and heartbeats, and publishes whether this node suspects its leader or is cut off.
+
+use std::collections::BTreeMap;
+
+use mokv_proto::internal::Vote;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::suspicion::{Complaint, Signs, Suspicion};
+use crate::environment::mutants::mutant;
+use crate::raft::types::NodeId;
+use crate::raft::{Leadership, Link, Parts, Role, majority};
+use crate::store::features::NO_LEASES;
+
+/// A node that reaches no majority for this multiple of its patience sends its clients away.
+const ISOLATED_AFTER: u32 = 2;
+
+/// A leader that this node wants to replace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Suspect {
+    /// The vote that elected the leader.
+    pub(super) vote: Vote,
+    /// What this node has observed, for the log.
+    pub(super) reason: String,
+}
+
+/// Why this node sends its clients to other nodes, instead of letting them wait.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CutOff {
+    /// Most voters are silent, so they may be going on without this node.
+    #[error("this node cannot reach a majority of the voters")]
+    Isolated,
+    /// Another voter has a working leader, but this node has none.
+    #[error("the cluster goes on without this node: {0}")]
+    LeftOut(String),
+}
+
+pub(super) struct Monitor {
+    parts: Parts,
+    stopping: watch::Receiver<bool>,
+    suspect: watch::Sender<Option<Suspect>>,
+    cut_off: watch::Sender<Option<CutOff>>,
+    suspicion: Suspicion,
+    /// The vote of the leader that this node follows.
+    followed: Option<Vote>,
+    /// The leader that was suspected last and when, until it is clear whether that was a false alarm.
+    alarm: Option<(NodeId, Instant)>,
+    /// Since when this node has run without a stall.
+    running_since: Instant,
+    /// Since when this node has had no working leader.
+    unserved_since: Option<Instant>,
+}
+
+impl Monitor {
+    pub(super) fn new(
+        parts: Parts,
+        stopping: watch::Receiver<bool>,
+        suspect: watch::Sender<Option<Suspect>>,
+        cut_off: watch::Sender<Option<CutOff>>,
+    ) -> Self {
+        let (now, timeouts) = (Instant::now(), parts.raft.election_timeouts());
+        let suspicion = Suspicion::new(*timeouts.start() + *timeouts.end(), now);
+        Self {
+            parts,
+            stopping,
+            suspect,
+            cut_off,
+            suspicion,
+            followed: None,
+            alarm: None,
+            running_since: now,
+            unserved_since: None,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        let mut leadership = self.parts.raft.leadership();
+        let tick = self.parts.raft.links().leader_interval();
+        let mut next = Instant::now();
+        loop {
+            let now = Instant::now();
+            // After a stall of this node, the answers may have arrived and not have been read yet.
+            if now > next + tick && !mutant!(StalledNodeSuspects) {
+                self.running_since = now;
+                self.suspicion.start_over(now);
+            }
+            let current = leadership.borrow_and_update().clone();
+            let due = self.look(&current, now);
+            next = due.filter(|due| *due > now).map_or(now + tick, |due| due.min(now + tick));
+            if timeout_at(next, leadership.changed()).await.is_ok_and(|changed| changed.is_err()) {
+                return;
+            }
+        }
+    }
+
+    /// Publishes the current verdicts. Returns when the next complaint is due.
+    fn look(&mut self, leadership: &Leadership, now: Instant) -> Option<Instant> {
+        let (links, patience) = (self.parts.raft.links().all(), self.parts.raft.links().patience());
+        if self.is_isolated(&links, 1, now) {
+            self.suspicion.start_over(now);
+        }
+        if !self.parts.log.has_room() || self.parts.log.writing_for() > patience / 4 {
+            self.suspicion.note_own_disk(now);
+        }
+        self.follow(leadership, now);
+        self.judge_alarm(&links, now);
+        let due = self.followed.and_then(|vote| self.first_due(links.get(&vote.node_id)?, now));
+        let complaint = due.filter(|(due, _)| *due <= now).map(|(_, complaint)| complaint);
+        let suspect = self.followed.zip(complaint).map(|(vote, complaint)| self.suspect(vote, complaint));
+        if let Some(Suspect { vote, reason }) = suspect.as_ref().filter(|_| self.suspect.borrow().is_none()) {
+            tracing::info!(term = vote.term, "{reason}; asking the other voters whether to replace it");
+            self.alarm = Some((vote.node_id, now));
+        }
+        let cut_off = self.cut_off(&links, suspect.as_ref(), now).filter(|_| !mutant!(CutOffNodeWaits));
+        self.suspect.send_if_modified(|known| std::mem::replace(known, suspect) != *known);
+        self.cut_off.send_if_modified(|known| std::mem::replace(known, cut_off) != *known);
+        due.map(|(due, _)| due)
+    }
+
+    /// Notes a change of the leader. A suspect that was replaced is barred from returning soon.
+    fn follow(&mut self, leadership: &Leadership, now: Instant) {
+        let leader = leadership.leader.as_ref().filter(|_| leadership.role == Role::Follower);
+        // Below `NO_LEASES`, the leader assumes that it is not replaced before the election timeout.
+        let leader = leader.filter(|_| self.parts.store.feature_level() >= NO_LEASES);
+        let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
+        if followed != self.followed {
+            if let Some(replaced) = self.suspect.send_replace(None) {
+                self.parts.raft.links().bar(replaced.vote.node_id);
+            }
+            self.followed = followed;
+            self.suspicion.start_over(now);
+        }
+    }
+
+    /// Counts an alarm as false if the suspect answers so soon that twice the patience would have been enough.
+    fn judge_alarm(&mut self, links: &BTreeMap<NodeId, Link>, now: Instant) {
+        let Some((link, at)) = self.alarm.and_then(|(leader, at)| Some((links.get(&leader)?, at))) else { return };
+        if now - at >= link.patience() {
+            self.alarm = None;
+            if link.answered > Some(at) {
+                self.suspicion.note_false_alarm(now);
+            }
+        }
+    }
+
+    fn first_due(&self, link: &Link, now: Instant) -> Option<(Instant, Complaint)> {
+        let signs = Signs {
+            patience: link.patience(),
+            silent_since: link.silent_since,
+            answered: link.answered,
+            heartbeat_due: self.parts.raft.leader_contact().last()? + self.parts.raft.heartbeat_interval(),
+            unacknowledged: link.unacknowledged.map(|(entries, since)| (since, entries.bytes)),
+        };
+        self.suspicion.first_due(&signs, now)
+    }
+
+    fn suspect(&self, vote: Vote, complaint: Complaint) -> Suspect {
+        let name = |node_id| self.parts.raft.name_of(node_id);
+        Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
+    }
+
+    /// Returns whether the voters that have not been silent for `times` the patience are a minority. A voter that refuses
+    /// connections does not count as silent, because it serves no clients either.
+    fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, times: u32, now: Instant) -> bool {
+        let is_silent = |link: &&Link| {
+            let since = link.silent_since.filter(|_| !link.is_refused);
+            since.is_some_and(|since| now - since.max(self.running_since) >= times * link.patience())
+        };
+        let voters = links.len() + 1;
+        voters - links.values().filter(is_silent).count() < majority(voters)
+    }
+
+    /// Tells the other voters whether this node has a working leader, and decides whether it is cut off.
+    fn cut_off(&mut self, links: &BTreeMap<NodeId, Link>, suspect: Option<&Suspect>, now: Instant) -> Option<CutOff> {
+        let raft = &self.parts.raft;
+        let patience = links.values().map(Link::patience).max()?;
+        let trouble = match suspect {
+            _ if raft.is_saving_vote() => Some("its disk has not finished writing a vote"),
+            Some(suspect) => Some(suspect.reason.as_str()),
+            None if self.is_isolated(links, 1, now) => Some("it cannot reach a majority of the voters"),
+            None if !raft.has_working_leader(patience + raft.heartbeat_interval()) => Some("no leader reaches it"),
+            None => None,
+        };
+        raft.links().announce(trouble.is_none(), *self.stopping.borrow());
+        self.unserved_since = trouble.and(self.unserved_since.or(Some(now)));
+        // Count only a report that is so recent that the voter would have noticed a common fault too.
+        let noticed = self.unserved_since?.max(self.running_since) + patience;
+        let is_served = |link: &Link| {
+            link.health.is_some_and(|health| health.is_served) && link.answered >= Some(noticed) && !link.is_silent(now)
+        };
+        match links.values().any(is_served) {
+            true => trouble.map(|trouble| CutOff::LeftOut(trouble.to_owned())),
+            false => self.is_isolated(links, ISOLATED_AFTER, now).then_some(CutOff::Isolated),
+        }
+    }
+}

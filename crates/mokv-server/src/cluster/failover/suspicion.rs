@@ -1,0 +1,159 @@
+//! Decides when a follower has waited long enough for its leader. This module does no I/O.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::environment::mutants::mutant;
+
+/// Slowest transfer of entries that counts as progress, in bytes per second.
+const BYTES_PER_SECOND_MIN: f64 = 512.0 * 1024.0;
+
+/// Time without a false alarm after which the patience returns to its usual length.
+const CALM_AFTER: Duration = Duration::from_secs(60);
+
+/// A follower's reason for wanting another leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Complaint {
+    /// The leader is paused, gone or cut off, or does not accept this node's connections.
+    NoAnswer,
+    /// The leader answers, but its own connections to this node fail.
+    NoHeartbeat,
+    /// Heartbeats arrive, but the log does not advance.
+    NoEntries,
+}
+
+impl Complaint {
+    /// Describes what `follower` has observed of `leader`.
+    pub(super) fn describe(self, leader: &str, follower: &str) -> String {
+        match self {
+            Self::NoAnswer => format!("the leader {leader} did not answer {follower}"),
+            Self::NoHeartbeat => format!("the leader {leader} answered {follower}, but its heartbeats did not arrive"),
+            Self::NoEntries => {
+                format!("the heartbeats of the leader {leader} reached {follower}, but its entries did not")
+            }
+        }
+    }
+}
+
+/// What a follower has seen of its leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Signs {
+    /// Time for which the leader may be silent on this link.
+    pub(super) patience: Duration,
+    /// When the oldest unanswered ping was sent.
+    pub(super) silent_since: Option<Instant>,
+    /// When the leader last answered a ping.
+    pub(super) answered: Option<Instant>,
+    /// When the next heartbeat was due.
+    pub(super) heartbeat_due: Instant,
+    /// Since when the leader has awaited an acknowledgement, and for how many bytes.
+    pub(super) unacknowledged: Option<(Instant, u64)>,
+}
+
+/// Counts only the time for which the leader is to blame, and becomes more patient after a false alarm.
+#[derive(Debug)]
+pub(super) struct Suspicion {
+    /// Limit for each wait. By then, openraft would start an election.
+    patience_max: Duration,
+    /// Since when this node has followed the leader, run without a stall and reached a majority.
+    attentive_since: Instant,
+    /// Since when this node's disk has been able to take entries promptly.
+    receptive_since: Instant,
+    /// Multiple of the usual patience, and the last false alarm that raised it.
+    raised: Option<(u32, Instant)>,
+}
+
+impl Suspicion {
+    pub(super) fn new(patience_max: Duration, now: Instant) -> Self {
+        Self { patience_max, attentive_since: now, receptive_since: now, raised: None }
+    }
+
+    /// Forgets all silence up to `now`, because the leader is not to blame for it.
+    pub(super) fn start_over(&mut self, now: Instant) {
+        self.attentive_since = now;
+    }
+
+    /// Records that this node's disk is slow or full, which holds up the leader's heartbeats and entries.
+    pub(super) fn note_own_disk(&mut self, now: Instant) {
+        self.receptive_since = now;
+    }
+
+    /// Doubles the patience for a while, because a suspected leader has answered after all.
+    pub(super) fn note_false_alarm(&mut self, now: Instant) {
+        self.raised = Some((self.factor(now).saturating_mul(2), now));
+    }
+
+    fn factor(&self, now: Instant) -> u32 {
+        self.raised.filter(|(_, at)| now - *at < CALM_AFTER).map_or(1, |(factor, _)| factor)
+    }
+
+    /// Returns the complaint that is due first if nothing arrives, and when it is due.
+    pub(super) fn first_due(&self, signs: &Signs, now: Instant) -> Option<(Instant, Complaint)> {
+        let patience = signs.patience.saturating_mul(self.factor(now)).min(self.patience_max);
+        let receptive_since = self.receptive_since.max(self.attentive_since);
+        let no_answer = signs.silent_since.filter(|_| !mutant!(UnansweredPingIgnored));
+        let no_answer = no_answer.map(|since| (since.max(self.attentive_since) + patience, Complaint::NoAnswer));
+        let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::NoHeartbeat));
+        let no_entries = signs.unacknowledged.filter(|_| !mutant!(MissingEntriesIgnored)).map(|(since, bytes)| {
+            let transfer = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN).min(self.patience_max);
+            (since.max(receptive_since) + patience + transfer, Complaint::NoEntries)
+        });
+        // Only an answer after the deadline shows that the entries are still missing.
+        let no_entries = no_entries.filter(|(due, _)| signs.answered >= Some(*due));
+        let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
+        // Of the complaints that are due, prefer the one that says most.
+        [no_answer, no_heartbeat, no_entries].into_iter().flatten().map(|(due, why)| (due.max(now), why)).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_millis(400);
+
+    /// Returns a follower whose leader has just fallen silent.
+    fn silent(start: Instant) -> (Suspicion, Signs) {
+        let heartbeat_due = start + Duration::from_secs(3600);
+        let signs = Signs {
+            patience: PATIENCE,
+            silent_since: Some(start),
+            answered: None,
+            heartbeat_due,
+            unacknowledged: None,
+        };
+        (Suspicion::new(Duration::from_millis(1800), start), signs)
+    }
+
+    #[test]
+    fn false_alarms_double_the_patience_for_a_while() {
+        let start = Instant::now();
+        let (mut suspicion, signs) = silent(start);
+        for millis in [400, 800, 1600, 1800] {
+            assert_eq!(
+                suspicion.first_due(&signs, start),
+                Some((start + Duration::from_millis(millis), Complaint::NoAnswer))
+            );
+            suspicion.note_false_alarm(start);
+        }
+        let calm = start + CALM_AFTER;
+        suspicion.start_over(calm);
+        assert_eq!(suspicion.first_due(&signs, calm), Some((calm + PATIENCE, Complaint::NoAnswer)));
+    }
+
+    #[test]
+    fn entries_get_time_for_their_size_and_for_the_own_disk() {
+        let start = Instant::now();
+        let (mut suspicion, signs) = silent(start);
+        let later = start + 2 * PATIENCE;
+        let signs =
+            |bytes| Signs { silent_since: None, answered: Some(later), unacknowledged: Some((start, bytes)), ..signs };
+        let is_due = |suspicion: &Suspicion, bytes| {
+            suspicion.first_due(&signs(bytes), later) == Some((later, Complaint::NoEntries))
+        };
+        assert!(is_due(&suspicion, 4000) && !is_due(&suspicion, 1 << 20));
+        suspicion.note_own_disk(later - PATIENCE / 2);
+        assert!(!is_due(&suspicion, 4000));
+    }
+}

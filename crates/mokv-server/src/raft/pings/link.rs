@@ -1,0 +1,175 @@
+//! Judges the link to one voter from the pings in both directions. This module does no I/O.
+
+use std::time::Duration;
+
+use mokv_proto::internal::{Health, PingResponse, Unacknowledged};
+use tokio::time::Instant;
+
+/// A link counts as silent only after this many round trips, so that a retransmission on a long link is no fault.
+const SILENT_ROUND_TRIPS: u32 = 10;
+
+/// The estimate of the round-trip time rises by at most this fraction with each ping. It falls at once.
+const ROUND_TRIP_RISE: u32 = 8;
+
+/// Length of the memory for late pings, as a multiple of the patience.
+const MEMORY: f64 = 25.0;
+
+/// Share of the time spent on late pings above which a link is doubtful, and above which it is poor.
+const DOUBTFUL_SHARE: f64 = 0.03;
+const POOR_SHARE: f64 = 0.1;
+
+/// The state of a link, from best to worst. The gap between `Good` and `Poor` keeps chance from moving the leadership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Quality {
+    /// Pings pass promptly in both directions.
+    Good,
+    /// Some pings are late.
+    Doubtful,
+    /// Many pings are late, because packets get lost or one of the nodes keeps stalling.
+    Poor,
+    /// Pings fail in at least one direction.
+    Down,
+}
+
+/// The timing of the pings.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timing {
+    /// Time without an answer after which a short link counts as silent.
+    pub(super) patience: Duration,
+    /// Interval between the pings to a voter that does not lead.
+    pub(super) interval: Duration,
+}
+
+/// What this node knows about another voter and the link to it.
+#[derive(Debug, Clone)]
+pub struct Link {
+    timing: Timing,
+    /// When the oldest unanswered ping was sent.
+    pub silent_since: Option<Instant>,
+    /// Whether the last ping was refused, which means that the machine is up and the node is not.
+    pub is_refused: bool,
+    /// When the last answer arrived.
+    pub answered: Option<Instant>,
+    /// When the last ping from the voter arrived.
+    called: Instant,
+    round_trip: Option<Duration>,
+    late_share: f64,
+    /// The voter's last report. `None` before the first, and if its release sends none.
+    pub health: Option<Health>,
+    /// What the leader last said that this node has not acknowledged, and since when it has said so.
+    pub unacknowledged: Option<(Unacknowledged, Instant)>,
+}
+
+impl Link {
+    pub(super) fn new(timing: Timing, now: Instant) -> Self {
+        Self {
+            timing,
+            silent_since: None,
+            is_refused: false,
+            answered: None,
+            called: now,
+            round_trip: None,
+            late_share: 0.0,
+            health: None,
+            unacknowledged: None,
+        }
+    }
+
+    /// Records the answer to a ping. A ping that was `sent` after it was `due` shows a stall of this node.
+    pub(super) fn note_answer(&mut self, answer: &PingResponse, due: Instant, sent: Instant, now: Instant) {
+        let round_trip = self.round_trip.map_or(now - sent, |known| (now - sent).min(known + known / ROUND_TRIP_RISE));
+        let is_late = now - due > 2 * round_trip + self.timing.patience * 3 / 8;
+        let span = if is_late { now - due } else { self.answered.map_or(Duration::ZERO, |last| now - last) };
+        let weight = (span.div_duration_f64(self.timing.patience) / MEMORY).min(POOR_SHARE);
+        self.late_share += weight * (f64::from(u8::from(is_late)) - self.late_share);
+        // Start from a millisecond at least, so that the estimate can rise.
+        self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
+        (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
+        self.unacknowledged = match (self.unacknowledged, answer.unacknowledged) {
+            (Some(known @ (before, _)), Some(told)) if before.after == told.after => Some(known),
+            (_, told) => told.map(|told| (told, now)),
+        };
+    }
+
+    /// Records a ping from the voter. Returns whether it ends a silence.
+    pub(super) fn note_call(&mut self, health: Option<Health>, now: Instant) -> bool {
+        let was_silent = !self.is_calling(now);
+        (self.called, self.health) = (now, health);
+        was_silent
+    }
+
+    /// Returns the estimated round-trip time, or zero before the first answer.
+    pub fn round_trip(&self) -> Duration {
+        self.round_trip.unwrap_or_default()
+    }
+
+    /// Returns the time without an answer after which this link counts as silent.
+    pub fn patience(&self) -> Duration {
+        self.timing.patience.max(SILENT_ROUND_TRIPS * self.round_trip())
+    }
+
+    /// Returns whether the voter has left a ping unanswered for too long.
+    pub fn is_silent(&self, now: Instant) -> bool {
+        self.silent_since.is_some_and(|since| now - since >= self.patience())
+    }
+
+    fn is_calling(&self, now: Instant) -> bool {
+        now - self.called < self.timing.interval + self.patience()
+    }
+
+    /// Returns the state of the link. A voter of an older release sends no pings, so only its answers count.
+    pub fn quality(&self, now: Instant) -> Quality {
+        match self.late_share {
+            _ if self.is_silent(now) || (self.health.is_some() && !self.is_calling(now)) => Quality::Down,
+            share if share > POOR_SHARE => Quality::Poor,
+            share if share > DOUBTFUL_SHARE => Quality::Doubtful,
+            _ => Quality::Good,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMING: Timing = Timing { patience: Duration::from_millis(400), interval: Duration::from_millis(300) };
+
+    /// Answers pings after the given times in milliseconds, and returns the link and the time of the last answer.
+    fn pinged(times: impl IntoIterator<Item = u64>) -> (Link, Instant) {
+        let mut now = Instant::now();
+        let mut link = Link::new(TIMING, now);
+        for time in times {
+            let sent = now + TIMING.interval;
+            now = sent + Duration::from_millis(time);
+            link.note_answer(&PingResponse::default(), sent, sent, now);
+        }
+        (link, now)
+    }
+
+    #[test]
+    fn only_repeated_delays_make_a_link_poor() {
+        let quality = |pattern: &[u64], count| {
+            let (link, now) = pinged(pattern.iter().copied().cycle().take(count));
+            link.quality(now)
+        };
+        assert_eq!(quality(&[1, 1, 201], 3), Quality::Good, "one retransmission");
+        assert_eq!(quality(&[1, 1, 60_000], 3), Quality::Doubtful, "one long stall");
+        assert_eq!(quality(&[1, 1, 201], 60), Quality::Poor);
+        assert_eq!(quality(&[150, 160, 350], 60), Quality::Good, "a long link");
+    }
+
+    #[test]
+    fn a_long_link_gets_more_patience_but_one_stall_does_not() {
+        assert_eq!(pinged([150; 3]).0.patience(), Duration::from_millis(1500));
+        assert_eq!(pinged([1, 1, 900]).0.patience(), TIMING.patience);
+    }
+
+    #[test]
+    fn a_link_is_down_if_a_voter_that_sends_pings_has_stopped() {
+        let (mut link, now) = pinged([1; 5]);
+        assert_eq!(link.quality(now), Quality::Good, "an older release sends none");
+        assert!(link.note_call(Some(Health::default()), now));
+        assert_eq!(link.quality(now + TIMING.interval), Quality::Good);
+        assert_eq!(link.quality(now + TIMING.interval + TIMING.patience), Quality::Down);
+    }
+}

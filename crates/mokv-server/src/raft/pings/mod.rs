@@ -1,0 +1,218 @@
+//! Pings between all voters, which find the faults that heartbeats cannot show.
+//!
+//! Heartbeats test only the connections that the leader opens. Each voter therefore pings every other voter, and the
+//! leader more often. A ping waits for neither a disk nor openraft. It carries the sender's [`Health`], so that each
+//! voter can compare itself with the others.
+
+mod link;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mokv_proto::internal::{Health, PingRequest, PingResponse, Unacknowledged};
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Code;
+
+use self::link::Timing;
+pub use self::link::{Link, Quality};
+use super::network::Network;
+use super::types::{MemberInfo, NodeId};
+use super::{Leader, Raft, RaftOptions};
+use crate::environment::runtime::Tasks;
+use crate::peer::is_refused;
+use crate::types::backoff::Backoff;
+use crate::types::units::micros;
+
+/// Number of pings to the leader within the time that the leader may be silent.
+const PINGS_PER_PATIENCE: u32 = 4;
+
+/// Interval between the pings to a voter that does not lead, in heartbeat intervals.
+const PEER_PING_HEARTBEATS: u32 = 2;
+
+/// Time for which an unfit leader is not chosen again. It doubles with each relapse, up to the maximum.
+const BAR_MIN: Duration = Duration::from_secs(20);
+const BAR_MAX: Duration = Duration::from_secs(3600);
+
+/// What the pings have shown about the other voters. Cheap to clone.
+#[derive(Clone)]
+pub struct Links {
+    timing: Timing,
+    leader_interval: Duration,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Empty unless this node votes.
+    links: BTreeMap<NodeId, Link>,
+    /// The nodes that were unfit to lead, each with the end of its bar. This node may be among them.
+    bars: BTreeMap<NodeId, (Instant, Backoff)>,
+    is_served: bool,
+    is_stopping: bool,
+}
+
+impl Links {
+    pub(super) fn new(options: &RaftOptions) -> Self {
+        let patience = options.patience();
+        let timing = Timing { patience, interval: PEER_PING_HEARTBEATS * options.heartbeat_interval };
+        let leader_interval = options.heartbeat_interval.min(patience / PINGS_PER_PATIENCE);
+        Self { timing, leader_interval, state: Arc::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update<T>(&self, voter: NodeId, update: impl FnOnce(&mut Link) -> T) -> Option<T> {
+        self.lock().links.get_mut(&voter).map(update)
+    }
+
+    /// Returns the time for which the leader may be silent on a short link. See [`RaftOptions::patience`].
+    pub fn patience(&self) -> Duration {
+        self.timing.patience
+    }
+
+    /// Returns the interval between the pings to the leader.
+    pub fn leader_interval(&self) -> Duration {
+        self.leader_interval
+    }
+
+    /// Returns the links to all other voters. A node that does not vote has none.
+    pub fn all(&self) -> BTreeMap<NodeId, Link> {
+        self.lock().links.clone()
+    }
+
+    /// Returns the link to `voter`.
+    pub fn to(&self, voter: NodeId) -> Option<Link> {
+        self.lock().links.get(&voter).cloned()
+    }
+
+    /// Returns the number of links whose quality is `quality` or worse.
+    pub fn count_from(&self, quality: Quality) -> u32 {
+        let now = Instant::now();
+        self.lock().links.values().map(|link| u32::from(link.quality(now) >= quality)).sum()
+    }
+
+    /// Sets what this node tells the others about itself. See [`Health`].
+    pub fn announce(&self, is_served: bool, is_stopping: bool) {
+        let mut state = self.lock();
+        (state.is_served, state.is_stopping) = (is_served, is_stopping);
+    }
+
+    /// Keeps the leadership from being moved to `node` for a while, because the node was unfit to lead.
+    pub fn bar(&self, node: NodeId) {
+        let (now, mut state) = (Instant::now(), self.lock());
+        state.bars.retain(|_, (end, _)| now < *end + BAR_MAX);
+        let (end, backoff) = state.bars.entry(node).or_insert((now, Backoff::new(BAR_MIN, BAR_MAX)));
+        *end = now + backoff.pause();
+    }
+
+    pub(super) fn is_barred(&self, node: NodeId) -> bool {
+        self.lock().bars.get(&node).is_some_and(|(end, _)| Instant::now() < *end)
+    }
+}
+
+impl Raft {
+    /// Returns what the pings have shown about the other voters.
+    pub fn links(&self) -> &Links {
+        &self.links
+    }
+
+    /// Keeps one task running for each voter that this node pings.
+    pub(super) async fn ping_voters(self, tasks: Tasks, network: Network) {
+        loop {
+            let voters = self.raft.voter_ids().filter(|voter| self.pinged_voter(*voter).is_some());
+            for voter in voters.filter(|voter| self.links.to(*voter).is_none()) {
+                self.links.lock().links.insert(voter, Link::new(self.links.timing, Instant::now()));
+                tasks.spawn(self.clone().ping(network.clone(), voter));
+            }
+            sleep(self.links.timing.interval).await;
+        }
+    }
+
+    /// Returns the name and address of `node` if this node pings it.
+    fn pinged_voter(&self, node: NodeId) -> Option<MemberInfo> {
+        let stored = self.raft.metrics().borrow_watched().membership_config.clone();
+        let votes = |node| stored.membership().voter_ids().any(|voter| voter == node);
+        stored
+            .membership()
+            .get_node(&node)
+            .filter(|_| node != self.node_id && votes(node) && votes(self.node_id))
+            .cloned()
+    }
+
+    async fn ping(self, network: Network, voter: NodeId) {
+        let (mut leadership, mut due) = (self.leadership(), Instant::now());
+        while let Some(info) = self.pinged_voter(voter) {
+            let last_index = self.log.last().map_or(0, |last| last.index);
+            let request =
+                PingRequest { node_id: self.node_id, health: Some(self.health()), last_index, ..Default::default() };
+            let sent = Instant::now();
+            self.links.update(voter, |link| link.silent_since = link.silent_since.or(Some(sent)));
+            let limit = self.answer_timeout().max(self.links.to(voter).map_or(Duration::ZERO, |link| link.patience()));
+            let answer = match network.ping(voter, &info, request, limit).await {
+                // An older release does not know pings, but its refusal shows that the link works.
+                Err(status) if status.code() == Code::Unimplemented => Ok(PingResponse::default()),
+                answer => answer,
+            };
+            self.links.update(voter, |link| match answer {
+                Ok(answer) => link.note_answer(&answer, due.min(sent), sent, Instant::now()),
+                Err(status) => link.is_refused = is_refused(&status),
+            });
+            let leads = leadership.borrow_and_update().leader.as_ref().is_some_and(|(leader, _)| *leader == voter);
+            let interval = if leads { self.links.leader_interval } else { self.links.timing.interval };
+            due = Instant::now().max(sent + interval);
+            if timeout_at(due, leadership.changed()).await.is_ok_and(|changed| changed.is_err()) {
+                return;
+            }
+        }
+        self.links.lock().links.remove(&voter);
+    }
+
+    /// Answers another node's ping.
+    pub fn answer_ping(&self, request: &PingRequest) -> PingResponse {
+        // A ping without a report only tests whether its padding passes.
+        let Some(health) = request.health else { return PingResponse::default() };
+        let is_back = self.links.update(request.node_id, |link| link.note_call(Some(health), Instant::now()));
+        if is_back == Some(true) && self.is_leader() {
+            // Appends have failed for a while, so openraft would wait up to a second before it tries again.
+            let (raft, voter) = (self.raft.clone(), request.node_id);
+            #[allow(clippy::disallowed_methods, reason = "the answer must not wait for openraft")]
+            tokio::spawn(async move { drop(raft.trigger().reset_backoff([voter]).await) });
+        }
+        PingResponse { health: Some(self.health()), unacknowledged: self.unacknowledged(request) }
+    }
+
+    /// Returns the entries that this leader expects the sender of `request` to acknowledge. Returns `None` if the sender
+    /// needs a snapshot, which may take any time.
+    fn unacknowledged(&self, request: &PingRequest) -> Option<Unacknowledged> {
+        let matched = *self.raft.metrics().borrow_watched().replication.as_ref()?.get(&request.node_id)?;
+        let after = matched.map_or(request.last_index, |entry| entry.index);
+        let bytes = self.log.bytes_since(after);
+        let is_in_log = self.log.purged().is_none_or(|purged| purged.index <= after);
+        (is_in_log && bytes > 0).then_some(Unacknowledged { after, bytes })
+    }
+
+    /// Returns what this node tells the other voters about itself.
+    pub fn health(&self) -> Health {
+        let State { is_served, is_stopping, .. } = *self.links.lock();
+        Health {
+            sync_us: micros(self.log.metrics().last_sync()),
+            writing_us: micros(self.log.writing_for()),
+            doubtful_links: self.links.count_from(Quality::Doubtful),
+            is_served,
+            declines_lead: is_stopping || !self.log.has_room() || self.links.is_barred(self.node_id),
+        }
+    }
+
+    /// Returns whether this node follows a leader, or leads with a quorum that has answered within `limit`.
+    pub(crate) fn has_working_leader(&self, limit: Duration) -> bool {
+        match self.leader() {
+            Leader::Unknown => false,
+            Leader::ThisNode => self.has_quorum_within(limit),
+            Leader::Other(..) => true,
+        }
+    }
+}
