@@ -45,6 +45,7 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::ForwardedWriteWaits
                             | Self::SuspectKeepsAppending
                             | Self::UnansweredPingIgnored
                             | Self::MissingHeartbeatIgnored
@@ -122,6 +123,8 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// A forwarded write waits for a silent leader that has been replaced.
+        ForwardedWriteWaits,
         /// Voters accept the entries of a leader while they agree on its successor.
         SuspectKeepsAppending,
         /// A follower does not suspect a leader that leaves its pings unanswered.

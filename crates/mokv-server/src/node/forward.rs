@@ -20,8 +20,9 @@ use mokv_proto::internal::{
 };
 use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::cluster::failover::{CutOff, until_cut_off};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::node::placed::Placed;
@@ -50,6 +51,9 @@ const QUEUE_MAX: usize = 16 * 1024;
 /// a full disk cannot apply the write.
 const APPLY_MAX: Duration = Duration::from_millis(200);
 
+/// Number of syncs in a row that a change of the leader takes, up to the new leader's first commit.
+const HAND_OVER_SYNCS: u32 = 8;
+
 /// Error from a request sent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardFailure {
@@ -69,6 +73,7 @@ pub struct Forwarder {
     tasks: Tasks,
     raft: Raft,
     progress: watch::Receiver<Progress>,
+    cut_off: watch::Receiver<Option<CutOff>>,
     link: Arc<Mutex<Option<Link>>>,
 }
 
@@ -102,8 +107,9 @@ impl Forwarder {
         peers: Arc<dyn PeerNetwork>,
         raft: Raft,
         progress: watch::Receiver<Progress>,
+        cut_off: watch::Receiver<Option<CutOff>>,
     ) -> Self {
-        Self { caller, peers, tasks: tasks.clone(), raft, progress, link: Arc::default() }
+        Self { caller, peers, tasks: tasks.clone(), raft, progress, cut_off, link: Arc::default() }
     }
 
     /// Forwards a request to the leader and waits for the response.
@@ -144,8 +150,13 @@ impl Forwarder {
         let pending = Pending::default();
         let running = run_link(peer, self.raft.clone(), queue, pending.clone(), replaced, unapplied);
         let current = Arc::downgrade(&self.link);
+        let (hopeless, unanswered) = (hopeless(self.raft.clone(), leader.0, self.cut_off.clone()), pending.clone());
         self.tasks.spawn(async move {
-            running.await;
+            tokio::select! {
+                biased;
+                () = running => {}
+                reason = hopeless, if !mutant!(ForwardedWriteWaits) => unanswered.fail(&reason),
+            }
             // Drop the closed link now, so that requests left in its queue fail instead of waiting for their deadline.
             if let Some(current) = current.upgrade() {
                 current.lock().unwrap_or_else(PoisonError::into_inner).take_if(|link| !link.is_open());
@@ -153,6 +164,25 @@ impl Forwarder {
         });
         *link = Some(Link { leader: leader.clone(), jobs: jobs.clone(), pending });
         jobs
+    }
+}
+
+/// Waits until no answer from `leader` can be expected any more, and returns why. The connection may take much longer to
+/// fail.
+async fn hopeless(raft: Raft, leader: NodeId, cut_off: watch::Receiver<Option<CutOff>>) -> String {
+    let replaced = async {
+        leader_changed(raft.leadership(), leader).await;
+        // An old leader that works still answers, once it has saved its vote and heard what was committed.
+        let link = raft.links().to(leader);
+        if link.as_ref().is_none_or(|link| !link.is_silent(Instant::now())) {
+            let patience = link.map_or(raft.answer_timeout(), |link| 2 * link.patience());
+            sleep(patience + HAND_OVER_SYNCS * raft.majority_sync()).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = replaced => format!("the leader {} was replaced before it answered", raft.name_of(leader)),
+        cut_off = until_cut_off(cut_off) => cut_off.to_string(),
     }
 }
 

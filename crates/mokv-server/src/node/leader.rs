@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Node;
 use super::leases::lease_to_proto;
+use crate::cluster::failover::{CutOff, until_cut_off};
 use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;
 use crate::environment::traces;
@@ -33,14 +34,20 @@ pub struct LeaderClient {
     raft: Raft,
     forwarder: Forwarder,
     rejoin_check: RejoinCheck,
+    cut_off: watch::Receiver<Option<CutOff>>,
     /// Whether this node has caught up with the commit index at least once since startup.
     has_caught_up: Arc<AtomicBool>,
 }
 
 impl LeaderClient {
     /// Creates a client that uses `raft` to find the current leader.
-    pub fn new(raft: Raft, forwarder: Forwarder, rejoin_check: RejoinCheck) -> Self {
-        Self { raft, forwarder, rejoin_check, has_caught_up: Arc::default() }
+    pub fn new(
+        raft: Raft,
+        forwarder: Forwarder,
+        rejoin_check: RejoinCheck,
+        cut_off: watch::Receiver<Option<CutOff>>,
+    ) -> Self {
+        Self { raft, forwarder, rejoin_check, cut_off, has_caught_up: Arc::default() }
     }
 
     /// Returns an error that sends the client to another node if this node is still catching up after startup. The
@@ -72,6 +79,11 @@ impl LeaderClient {
         }
     }
 
+    /// Waits until this node is cut off, and returns an error that sends the client to another node.
+    pub async fn until_cut_off(&self) -> RequestError {
+        go_elsewhere(&until_cut_off(self.cut_off.clone()).await)
+    }
+
     /// Waits until this node has caught up with the commit index for the first time since startup, or until `deadline`.
     pub async fn await_catch_up(&self, deadline: Instant) {
         while !self.has_caught_up() && Instant::now() < deadline {
@@ -92,8 +104,8 @@ impl LeaderClient {
 
     /// Sends a request to the leader once, on behalf of `asker`. If this node is the leader, runs `own` instead.
     ///
-    /// A forwarded write waits for its response even if the leader changes. Other requests are abandoned on a leader
-    /// change, because they are safe to retry.
+    /// If the leader changes, a forwarded write waits for its response as long as the old leader may still send it. Other
+    /// requests are abandoned at once, because they are safe to retry.
     ///
     /// # Errors
     ///
@@ -155,6 +167,9 @@ impl LeaderClient {
         // Whether an earlier attempt may have had an effect.
         let mut may_have_effect = false;
         loop {
+            if let Some(cut_off) = &*self.cut_off.borrow() {
+                return Err(in_the_end(go_elsewhere(cut_off), may_have_effect));
+            }
             // Read the leadership state before the attempt, so that a leader change during the attempt is not missed.
             let is_known = leadership.borrow_and_update().leader.is_some();
             match timeout_at(deadline, attempt()).await {
@@ -168,6 +183,7 @@ impl LeaderClient {
                 biased;
                 waited = await_leader(&mut leadership, is_known, began, deadline) => waited,
                 refused = self.left_behind() => Err(refused),
+                refused = Box::pin(self.until_cut_off()) => Err(refused),
             };
             waited.map_err(|error| match may_have_effect {
                 true => RequestError::OutcomeUnknown { reason: error.to_string() },
@@ -246,6 +262,10 @@ impl Node {
             }
         }
     }
+}
+
+fn go_elsewhere(cut_off: &CutOff) -> RequestError {
+    RequestError::Unavailable { reason: format!("{cut_off}. Try another node") }
 }
 
 /// Waits for a leadership change before a retry. If a leader is already known, waits at most `LEADER_RETRY`, because

@@ -17,9 +17,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+use crate::cluster::failover::{CutOff, until_cut_off};
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::leases::cluster_clock::SharedClusterClock;
 use crate::node::leases::lessor::Lessor;
@@ -164,6 +165,8 @@ pub struct Proposing {
     /// Maximum total size of in-flight batches, in bytes. A single batch may exceed this limit. See
     /// [`Log::reserve_bytes`](crate::raft::log::Log::reserve_bytes).
     pub bytes_max: usize,
+    /// Says why this node sends its clients away, while it does.
+    pub cut_off: watch::Receiver<Option<CutOff>>,
     /// Clock used to stamp each batch with the wall-clock time.
     pub wall_clock: WallClock,
 }
@@ -200,6 +203,7 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
     let mut in_flight: FuturesUnordered<Proposal> = FuturesUnordered::new();
     let mut bytes_in_flight = 0;
     let mut is_busy = false;
+    let mut cut_off = to.cut_off.clone();
     let mut last_began = Instant::now();
     loop {
         let room = if in_flight.is_empty() { usize::MAX } else { to.bytes_max.saturating_sub(bytes_in_flight) };
@@ -225,6 +229,14 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
                 if let Some((bytes, proposal)) = next_batch(&to, &mut waiting.next, room) {
                     bytes_in_flight += bytes;
                     in_flight.push(proposal);
+                }
+            }
+            Ok(()) = cut_off.changed(), if !has_room => {
+                // Return the waiting writes to their callers, which refuse them if this node is cut off.
+                let queued = std::iter::from_fn(|| queue.try_recv().ok());
+                let Backlog { next, expensive, .. } = std::mem::take(&mut waiting);
+                for Waiting { reply, .. } in next.into_iter().chain(expensive.into_values()).chain(queued) {
+                    drop(reply.send(Err(ProposeError::NotLeader)));
                 }
             }
         }
@@ -289,8 +301,15 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
     }
     let to = to.clone();
     let proposal = async move {
-        let result = to.propose(groups, forwarded).await;
-        answer(replies, result);
+        let mut proposed = pin!(to.propose(groups, forwarded));
+        tokio::select! {
+            biased;
+            result = &mut proposed => answer(replies, result),
+            cut_off = until_cut_off(to.cut_off.clone()) => {
+                answer(replies, Err(ProposeError::Unknown(cut_off.to_string())));
+                drop(proposed.await);
+            }
+        }
         bytes
     };
     Some((bytes, Box::pin(proposal)))

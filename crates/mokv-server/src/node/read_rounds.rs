@@ -50,9 +50,16 @@ impl ReadIndexRounds {
                 async move {
                     let (raft, client, leader, fresh) = &*parts;
                     let began = Instant::now();
-                    let LogId { term, index } = match raft.confirmed_mark().await {
-                        Some(mark) => mark,
-                        None => Box::pin(ask_leader(client, leader, began + timeout)).await?,
+                    let round = async {
+                        match raft.confirmed_mark().await {
+                            Some(mark) => Ok(mark),
+                            None => Box::pin(ask_leader(client, leader, began + timeout)).await,
+                        }
+                    };
+                    let LogId { term, index } = tokio::select! {
+                        biased;
+                        mark = round => mark?,
+                        _ = client.until_cut_off() => return Err(ReadIndexError::NotLeader),
                     };
                     fresh.lock().unwrap_or_else(PoisonError::into_inner).note_round(began, Position { term, index });
                     Ok(LogId { term, index })

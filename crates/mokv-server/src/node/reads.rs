@@ -117,6 +117,7 @@ impl Node {
                 true => Ok(()),
                 false => Err(RequestError::ReadTimeout { waited: began.elapsed() }),
             },
+            refused = self.inner.leader.until_cut_off() => Err(refused),
             () = self.stays_behind() => {
                 let reason = "the node's disk is full, so it is missing recent writes: try another node";
                 Err(RequestError::Unavailable { reason: reason.into() })

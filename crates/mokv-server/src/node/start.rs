@@ -95,7 +95,7 @@ impl Node {
         parts.tasks.spawn(feature_level::raise(parts.clone()));
         let watches = Watches::start(&parts.tasks, parts.store.clone());
         let RequestPath { leader, rounds, clock, lessor, proposer } =
-            RequestPath::start(&parts, &options, &rejoin_check);
+            RequestPath::start(&parts, &options, &rejoin_check, &failover);
         let (restores, backup) = (options.begins_with_backup, BackupLink::default());
         let readiness =
             readiness::watch(&parts, rounds.any().clone(), bootstrap.outlook(), drained, restores, backup.clone());
@@ -199,17 +199,24 @@ struct RequestPath {
 }
 
 impl RequestPath {
-    fn start(parts: &Parts, options: &NodeOptions, rejoin_check: &RejoinCheck) -> Self {
+    fn start(parts: &Parts, options: &NodeOptions, rejoin_check: &RejoinCheck, failover: &Failover) -> Self {
         let Parts { tasks, caller, log, store, raft, peers, .. } = parts;
-        let forwarder = Forwarder::new(tasks, caller.clone(), peers.clone(), raft.clone(), store.progress());
-        let leader = LeaderClient::new(raft.clone(), forwarder, rejoin_check.clone());
+        let forwarder =
+            Forwarder::new(tasks, caller.clone(), peers.clone(), raft.clone(), store.progress(), failover.cut_off());
+        let leader = LeaderClient::new(raft.clone(), forwarder, rejoin_check.clone(), failover.cut_off());
         let rounds = ReadIndexRounds::start(tasks, raft.clone(), leader.clone(), options.limits.request_timeout);
         let clock = SharedClusterClock::new(raft.leadership(), store.clone());
         let lessor = Lessor::new(clock.clone(), store.clone(), rounds.leader().clone());
         let bytes_max = usize::try_from(log.reserve_bytes()).unwrap_or(usize::MAX);
         let wall_clock = options.wall_clock;
-        let proposing =
-            Proposing { raft: raft.clone(), clock: clock.clone(), lessor: lessor.clone(), bytes_max, wall_clock };
+        let proposing = Proposing {
+            raft: raft.clone(),
+            clock: clock.clone(),
+            lessor: lessor.clone(),
+            bytes_max,
+            cut_off: failover.cut_off(),
+            wall_clock,
+        };
         Self { leader, rounds, clock, lessor, proposer: Proposer::start(tasks, proposing) }
     }
 }

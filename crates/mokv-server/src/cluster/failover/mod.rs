@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use self::favourite::Favourite;
-pub use self::monitor::CutOff;
+pub use self::monitor::{CutOff, until_cut_off};
 use self::monitor::{Monitor, Suspect};
 use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;

@@ -35,6 +35,13 @@ pub enum CutOff {
     LeftOut(String),
 }
 
+/// Waits until `cut_off` says that this node is cut off, and returns why.
+pub async fn until_cut_off(mut cut_off: watch::Receiver<Option<CutOff>>) -> CutOff {
+    let why = cut_off.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+    let Some(why) = why else { return std::future::pending().await };
+    why
+}
+
 pub(super) struct Monitor {
     parts: Parts,
     stopping: watch::Receiver<bool>,

@@ -19,7 +19,7 @@ use self::link::Timing;
 pub use self::link::{Link, Quality};
 use super::network::Network;
 use super::types::{MemberInfo, NodeId};
-use super::{Leader, Raft, RaftOptions};
+use super::{Leader, Raft, RaftOptions, majority};
 use crate::environment::runtime::Tasks;
 use crate::peer::is_refused;
 use crate::types::backoff::Backoff;
@@ -205,6 +205,15 @@ impl Raft {
             is_served,
             declines_lead: is_stopping || !self.log.has_room() || self.links.is_barred(self.node_id),
         }
+    }
+
+    /// Returns the time within which a majority of the voters ended their last sync. A commit takes about as long.
+    pub(crate) fn majority_sync(&self) -> Duration {
+        let own = self.log.metrics().last_sync();
+        let sync = |link: &Link| link.health.map_or(own, |health| Duration::from_micros(health.sync_us));
+        let mut syncs: Vec<_> = self.links.lock().links.values().map(sync).chain([own]).collect();
+        syncs.sort();
+        syncs[majority(syncs.len()) - 1]
     }
 
     /// Returns whether this node follows a leader, or leads with a quorum that has answered within `limit`.
