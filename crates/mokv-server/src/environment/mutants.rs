@@ -45,6 +45,9 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::UnfitLeaderStays
+                            | Self::UnfitLeaderReturns
+                            | Self::LagIgnored
                             | Self::ForwardedWriteWaits
                             | Self::SuspectKeepsAppending
                             | Self::UnansweredPingIgnored
@@ -123,6 +126,12 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// A leader with a slow disk or bad links does not hand over.
+        UnfitLeaderStays,
+        /// The leadership returns to a leader that was just replaced as unfit.
+        UnfitLeaderReturns,
+        /// A node that falls behind stays ready and keeps its watches open.
+        LagIgnored,
         /// A forwarded write waits for a silent leader that has been replaced.
         ForwardedWriteWaits,
         /// Voters accept the entries of a leader while they agree on its successor.

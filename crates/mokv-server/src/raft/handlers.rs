@@ -6,12 +6,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
 
-use super::Raft;
 use super::network;
 use super::types::{
     NodeId, SnapshotMeta, log_id_from_proto, log_id_to_proto, stored_membership_from_proto, vote_from_proto,
     vote_to_proto,
 };
+use super::{Raft, Replacement};
 use crate::peer::{AnswerStream, MessageStream};
 use crate::raft::snapshot::SnapshotInfo;
 
@@ -87,6 +87,8 @@ impl Raft {
             .from_leader
             .as_ref()
             .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `from_leader` field"))?;
+        let reason = format!("the leader {} handed over", self.name_of(from.node_id));
+        self.note_replacement(Replacement { term: from.term, reason, is_unfit: false });
         let last_log_id = request.last_log_id.as_ref().map(log_id_from_proto);
         let request = TransferLeaderRequest::new(vote_from_proto(from), request.to_node_id, last_log_id);
         let answer = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;

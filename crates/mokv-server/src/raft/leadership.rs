@@ -59,6 +59,17 @@ pub struct Leadership {
     pub failure: Option<String>,
 }
 
+/// Why the leader of a term is being replaced, as far as this node has seen.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replacement {
+    /// The term of the old leader.
+    pub term: u64,
+    /// What this node has observed.
+    pub reason: String,
+    /// Whether the leader was found not to work well, although it may still be running.
+    pub is_unfit: bool,
+}
+
 /// The current leader, from this node's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leader {
@@ -184,6 +195,41 @@ impl Raft {
     /// Returns `true` if this node started a leadership transfer in `term`.
     pub fn has_handed_over(&self, term: u64) -> bool {
         self.handed_over.load(Ordering::Relaxed) == term
+    }
+
+    /// Records why a leader is being replaced. Call this before the election or the transfer begins.
+    pub fn note_replacement(&self, replacement: Replacement) {
+        self.replacement.send_replace(Some(replacement));
+    }
+
+    /// Returns a channel with the latest reason that this node had for replacing a leader.
+    pub fn replacement(&self) -> watch::Receiver<Option<Replacement>> {
+        self.replacement.subscribe()
+    }
+
+    /// Logs each election in which this node stands, with its reason.
+    pub(super) async fn log_elections(self) {
+        let mut metrics = self.raft.server_metrics();
+        let mut before = metrics.borrow_watched().vote;
+        while metrics.changed().await.is_ok() {
+            let vote = metrics.borrow_watched().vote;
+            if vote.leader_id.term > before.leader_id.term && vote.leader_id.voted_for == self.node_id {
+                let known = self.replacement.borrow().clone().filter(|known| known.term == before.leader_id.term);
+                let reason = match known {
+                    Some(known) => known.reason,
+                    None if !before.committed => "no leader is known".into(),
+                    None if before.leader_id.voted_for == self.node_id => {
+                        "this node restarted, or could not hand over".into()
+                    }
+                    None => format!(
+                        "no heartbeat from the leader {} within the election timeout",
+                        self.name_of(before.leader_id.voted_for)
+                    ),
+                };
+                tracing::info!(term = vote.leader_id.term, reason, "standing for election");
+            }
+            before = vote;
+        }
     }
 
     /// Starts an election immediately, beginning with a pre-vote.

@@ -15,6 +15,7 @@ mod contact;
 mod early_commit;
 mod election_round;
 mod handlers;
+mod lag;
 mod leadership;
 pub mod log;
 mod members;
@@ -50,7 +51,9 @@ use tokio::sync::watch;
 
 pub use self::contact::LeaderContact;
 use self::election_round::ElectionRound;
-pub use self::leadership::{Leader, Leadership, Role, leader_changed};
+pub use self::lag::Lag;
+use self::lag::Lags;
+pub use self::leadership::{Leader, Leadership, Replacement, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
 pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState, majority};
@@ -58,7 +61,7 @@ use self::metrics::ConsensusMetrics;
 use self::network::Network;
 pub use self::options::RaftOptions;
 pub use self::parts::Parts;
-pub use self::pings::{Link, Links, Quality};
+pub use self::pings::{Link, Links, Quality, disk_delay, is_much_slower};
 use self::round_links::RoundLinks;
 use self::state_machine::{Awaited, StateMachine};
 pub use self::term_state::{LeaseOptions, TermState};
@@ -143,6 +146,8 @@ pub struct Raft {
     term_state: TermState,
     election_round: ElectionRound,
     links: Links,
+    lags: Lags,
+    replacement: watch::Sender<Option<Replacement>>,
     round_links: Arc<RoundLinks>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
@@ -215,12 +220,16 @@ impl Raft {
             term_state,
             election_round,
             links: Links::new(options),
+            lags: Lags::default(),
+            replacement: watch::Sender::default(),
             round_links,
             rounds: Arc::default(),
             learnt: Arc::default(),
             is_stop_requested,
         };
         tasks.spawn(this.clone().ping_voters(tasks.clone(), network.clone()));
+        tasks.spawn(this.clone().measure_lags());
+        tasks.spawn(this.clone().log_elections());
         tasks.spawn(this.clone().give_way_without_quorum(network));
         Ok(this)
     }

@@ -18,8 +18,8 @@ const HAND_OVER_LAG_MAX: u64 = 1000;
 const SUCCESSOR_MAX: Duration = Duration::from_secs(1);
 
 impl Raft {
-    /// Transfers leadership to a voter that satisfies `may_lead`, trying the most up-to-date voter first. Waits up to
-    /// `grace` for a new leader.
+    /// Transfers leadership to a voter that satisfies `may_lead`, trying the fit voters first, and among them the most
+    /// up-to-date. Waits up to `grace` for a new leader.
     ///
     /// Does nothing if this node is not the leader or no voter is eligible.
     pub async fn hand_over(&self, may_lead: impl Fn(&Member) -> bool, grace: Duration) {
@@ -28,11 +28,12 @@ impl Raft {
             return;
         }
         let others = self.members().into_iter().filter(|member| member.is_voter && member.node_id != self.node_id);
-        let fit = others.filter(|member| may_lead(member)).filter_map(|member| Some((member.lag?, member.node_id)));
-        let fit: BTreeSet<(u64, NodeId)> = fit.filter(|(lag, _)| *lag <= HAND_OVER_LAG_MAX).collect();
+        let near = others.filter(|member| may_lead(member)).filter_map(|member| Some((member.lag?, member.node_id)));
+        let near = near.filter(|(lag, _)| *lag <= HAND_OVER_LAG_MAX);
+        let ranked: BTreeSet<_> = near.map(|(lag, voter)| (!self.is_fit_to_lead(voter), lag, voter)).collect();
         let deadline = Instant::now() + grace;
         let retry = *self.election_timeouts().start() / 2;
-        for (_, to) in fit.iter().cycle() {
+        for (.., to) in ranked.iter().cycle() {
             self.transfer_leader(*to).await;
             // A leader that was removed becomes a learner, and never hears from its successor.
             let taken = leadership.wait_for(|now| {

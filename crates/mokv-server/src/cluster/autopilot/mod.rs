@@ -237,6 +237,9 @@ impl Reconciler {
     async fn move_leader(&self, members: &Members, node_id: NodeId) -> Result<(), Failure> {
         let raft = &self.membership.raft;
         let heir = members.get(node_id).ok_or_else(|| Failure::Overtaken("the voter is no longer a member".into()))?;
+        if !raft.is_fit_to_lead(node_id) {
+            return Err(Failure::Node(node_id, "it is not fit to lead yet".into()));
+        }
         let node = self.identify(node_id, &heir.info).await?;
         if node.stopping || node.leaving || node.disk_full || !raft.is_answering(node_id).await {
             return Err(Failure::Node(node_id, "it cannot lead now".into()));

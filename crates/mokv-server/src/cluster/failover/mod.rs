@@ -10,10 +10,13 @@
 //! The follower then grants votes immediately, and starts an election as soon as a majority agrees. A fault on one
 //! follower's side therefore replaces no leader.
 //!
+//! A leader that works, but worse than another voter would, hands over by itself (`fitness`).
+//!
 //! A restarted follower also grants votes immediately until its leader reaches it, and starts an election after one
 //! election timeout. openraft alone would wait twice as long.
 
 mod favourite;
+mod fitness;
 mod monitor;
 mod suspicion;
 
@@ -36,7 +39,7 @@ use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;
 use crate::peer::{ConnectionClass, Peer, Target, is_refused};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id_from_proto, log_id_to_proto};
-use crate::raft::{Parts, Role, leader_changed, majority};
+use crate::raft::{Parts, Replacement, Role, leader_changed, majority};
 use crate::store::features::NO_LEASES;
 use crate::types::Start;
 use crate::types::backoff::Backoff;
@@ -103,6 +106,7 @@ impl Failover {
         };
         parts.tasks.spawn(Monitor::new(parts.clone(), stopping, suspect, cut_off).run());
         parts.tasks.spawn(this.clone().stand_against_suspects());
+        parts.tasks.spawn(fitness::hand_over_if_unfit(parts.raft.clone(), parts.caller.node_id));
         parts.tasks.spawn(this.clone().run());
         parts.tasks.spawn(this.clone().stand_after_restart());
         this
@@ -256,6 +260,16 @@ impl Failover {
         }
     }
 
+    fn replacement(&self, leader: NodeId) -> Replacement {
+        let (term, name) = (self.parts.raft.term(), self.parts.raft.name_of(leader));
+        let (reason, is_unfit) = match self.suspect.borrow().clone() {
+            _ if self.gone_leader(term).is_some() => (format!("the process of the leader {name} is gone"), false),
+            Some(suspect) => (suspect.reason, true),
+            None => (format!("the leader {name} has not reached this node since it started"), false),
+        };
+        Replacement { term, reason, is_unfit }
+    }
+
     /// Returns `patience` plus the time that a request to `node_id` may spend on the network.
     fn with_distance(&self, node_id: NodeId, patience: Duration) -> Duration {
         patience
@@ -342,6 +356,7 @@ impl Failover {
             let grants = asked.collect::<FuturesUnordered<_>>().filter(|granted| ready(*granted));
             let granted = 1 + grants.take(majority - 1).count().await;
             if granted >= majority && self.favourite().may_stand(Instant::now()) {
+                raft.note_replacement(self.replacement(leader));
                 raft.stand_for_election_at_once().await;
                 return;
             }

@@ -20,6 +20,7 @@ pub use self::link::{Link, Quality};
 use super::network::Network;
 use super::types::{MemberInfo, NodeId};
 use super::{Leader, Raft, RaftOptions, majority};
+use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::peer::is_refused;
 use crate::types::backoff::Backoff;
@@ -34,6 +35,19 @@ const PEER_PING_HEARTBEATS: u32 = 2;
 /// Time for which an unfit leader is not chosen again. It doubles with each relapse, up to the maximum.
 const BAR_MIN: Duration = Duration::from_secs(20);
 const BAR_MAX: Duration = Duration::from_secs(3600);
+
+/// A disk counts as slow only beside one that is this many times as fast.
+const SLOWER_TIMES: u32 = 4;
+
+/// Returns how long a write takes on a node's disk, counting the write that is still running.
+pub fn disk_delay(health: &Health) -> Duration {
+    Duration::from_micros(health.sync_us.max(health.writing_us))
+}
+
+/// Returns whether a disk with `delay` is slow, and much slower than a disk with the delay `other`.
+pub fn is_much_slower(delay: Duration, other: Duration, patience: Duration) -> bool {
+    delay >= patience && delay > SLOWER_TIMES * other
+}
 
 /// What the pings have shown about the other voters. Cheap to clone.
 #[derive(Clone)]
@@ -109,7 +123,7 @@ impl Links {
         *end = now + backoff.pause();
     }
 
-    pub(super) fn is_barred(&self, node: NodeId) -> bool {
+    fn is_barred(&self, node: NodeId) -> bool {
         self.lock().bars.get(&node).is_some_and(|(end, _)| Instant::now() < *end)
     }
 }
@@ -205,6 +219,21 @@ impl Raft {
             is_served,
             declines_lead: is_stopping || !self.log.has_room() || self.links.is_barred(self.node_id),
         }
+    }
+
+    /// Returns whether `voter` is reachable, keeps up, has no recent record as an unfit leader, and would not be a worse
+    /// leader than this one. Only meaningful on the leader.
+    pub(crate) fn is_fit_to_lead(&self, voter: NodeId) -> bool {
+        let Some(link) = self.links.to(voter) else { return false };
+        let own = self.health();
+        let is_as_good = |other: Health| {
+            let is_slow = is_much_slower(disk_delay(&other), disk_delay(&own), self.links.patience());
+            !other.declines_lead && !is_slow && other.doubtful_links <= own.doubtful_links
+        };
+        link.quality(Instant::now()) < Quality::Down
+            && link.health.is_none_or(is_as_good)
+            && (!self.links.is_barred(voter) || mutant!(UnfitLeaderReturns))
+            && self.lag_of(voter).is_some_and(|lag| !lag.is_excessive)
     }
 
     /// Returns the time within which a majority of the voters ended their last sync. A commit takes about as long.

@@ -1,0 +1,154 @@
+//! Hands the leadership over if another voter has a faster disk or better links.
+//!
+//! The leader compares itself with the others, so a fault that all share moves nothing. It then bars itself for a while,
+//! so the leadership cannot circle.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::environment::mutants::mutant;
+use crate::raft::types::NodeId;
+use crate::raft::{Quality, Raft, Replacement, disk_delay, is_much_slower, majority};
+
+/// Timeout for a transfer. If it fails, the leader stays silent, and the followers elect another.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A reason to hand over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Flaw {
+    CutLinks,
+    PoorLinks,
+    SlowDisk,
+}
+
+impl Flaw {
+    /// Returns how long the flaw must last. Even a cut link must outlast the delay of the other voters' reports.
+    fn must_last(self, patience: Duration) -> Duration {
+        match self {
+            Self::CutLinks => patience * 3 / 2,
+            Self::PoorLinks | Self::SlowDisk => patience * 5,
+        }
+    }
+
+    fn describe(self, leader: &str) -> String {
+        match self {
+            Self::CutLinks => format!("the leader {leader} reached fewer voters than another voter did"),
+            Self::PoorLinks => format!("the leader {leader} kept stalling or losing packets, unlike another voter"),
+            Self::SlowDisk => format!("the disk of the leader {leader} was much slower than the others"),
+        }
+    }
+}
+
+/// What the leader knows about itself and the other voters.
+#[derive(Debug)]
+struct Comparison {
+    patience: Duration,
+    disk_delay: Duration,
+    down_links: u32,
+    /// Number of links that are poor or down.
+    bad_links: u32,
+    /// The disk delay of each other voter, if it is known.
+    other_disks: Vec<Option<Duration>>,
+    /// The voters that are fit to lead, each with its number of doubtful links.
+    successors: Vec<(NodeId, u32)>,
+}
+
+impl Comparison {
+    fn of(raft: &Raft) -> Self {
+        let (links, now) = (raft.links().all(), Instant::now());
+        let fit = links.iter().filter(|(voter, _)| raft.is_fit_to_lead(**voter));
+        Self {
+            patience: raft.links().patience(),
+            disk_delay: disk_delay(&raft.health()),
+            down_links: raft.links().count_from(Quality::Down),
+            bad_links: raft.links().count_from(Quality::Poor),
+            other_disks: links
+                .values()
+                .map(|link| link.health.as_ref().filter(|_| !link.is_silent(now)).map(disk_delay))
+                .collect(),
+            successors: fit.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links))).collect(),
+        }
+    }
+
+    /// Returns the leader's most urgent flaw, and the voters that are free of it.
+    fn flaw(&self) -> Option<(Flaw, BTreeSet<NodeId>)> {
+        let faster =
+            self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
+        let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
+        let limits = [
+            (Flaw::CutLinks, self.down_links),
+            (Flaw::PoorLinks, self.bad_links),
+            (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
+        ];
+        limits.into_iter().find_map(|(flaw, limit)| {
+            let better = self.successors.iter().filter(|(_, doubtful)| *doubtful < limit);
+            let better: BTreeSet<NodeId> = better.map(|(voter, _)| *voter).collect();
+            (!better.is_empty()).then_some((flaw, better))
+        })
+    }
+}
+
+/// Hands over whenever this node leads although another voter would do better.
+pub(super) async fn hand_over_if_unfit(raft: Raft, node_id: NodeId) {
+    let mut leadership = raft.leadership();
+    while let Ok(term) = leadership.wait_for(|now| now.is_leader()).await.map(|now| now.term) {
+        let (flaw, better) = tokio::select! {
+            biased;
+            () = raft.until_deposed(term) => continue,
+            found = lasting_flaw(&raft), if !mutant!(UnfitLeaderStays) => found,
+        };
+        let reason = flaw.describe(&raft.name_of(node_id));
+        tracing::warn!(term, "{reason}; handing over the leadership");
+        raft.note_replacement(Replacement { term, reason, is_unfit: true });
+        raft.links().bar(node_id);
+        raft.hand_over(|to| better.contains(&to.node_id), HAND_OVER_TIMEOUT).await;
+        raft.until_deposed(term).await;
+    }
+}
+
+async fn lasting_flaw(raft: &Raft) -> (Flaw, BTreeSet<NodeId>) {
+    let mut known: Option<(Flaw, Instant)> = None;
+    loop {
+        sleep(raft.heartbeat_interval()).await;
+        let comparison = Comparison::of(raft);
+        let Some((flaw, better)) = comparison.flaw() else {
+            known = None;
+            continue;
+        };
+        known.take_if(|(earlier, _)| *earlier != flaw);
+        if known.get_or_insert((flaw, Instant::now())).1.elapsed() >= flaw.must_last(comparison.patience) {
+            return (flaw, better);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Compares a leader, given by its disk delay and its down and bad links, with the voters 2 and 3.
+    fn flaw(own: (u64, u32, u32), disks: [u64; 2], doubtful: [u32; 2]) -> Option<(Flaw, Vec<NodeId>)> {
+        let comparison = Comparison {
+            patience: Duration::from_millis(400),
+            disk_delay: Duration::from_millis(own.0),
+            down_links: own.1,
+            bad_links: own.2,
+            other_disks: disks.map(|millis| Some(Duration::from_millis(millis))).into(),
+            successors: [2, 3].into_iter().zip(doubtful).collect(),
+        };
+        comparison.flaw().map(|(flaw, better)| (flaw, better.into_iter().collect()))
+    }
+
+    #[test]
+    fn only_a_strict_gain_moves_the_leadership() {
+        assert_eq!(flaw((500, 0, 0), [1, 2], [0, 0]), Some((Flaw::SlowDisk, vec![2, 3])));
+        assert_eq!(flaw((300, 0, 0), [1, 2], [0, 0]), None, "the delay is short");
+        assert_eq!(flaw((700, 0, 0), [1, 600], [0, 0]), None, "a majority is slow in any case");
+        assert_eq!(flaw((1, 1, 1), [1, 1], [1, 0]), Some((Flaw::CutLinks, vec![3])));
+        assert_eq!(flaw((1, 1, 1), [1, 1], [2, 1]), None, "voter 2 is down for all");
+        assert_eq!(flaw((1, 0, 2), [1, 1], [1, 1]), Some((Flaw::PoorLinks, vec![2, 3])));
+        assert_eq!(flaw((1, 0, 2), [1, 1], [2, 2]), None, "all links are poor");
+    }
+}

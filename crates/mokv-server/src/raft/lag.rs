@@ -1,0 +1,154 @@
+//! The measure of progress: how long a node has lacked entries that it should have, and how long it has made no headway.
+//!
+//! Each node measures itself. A follower should have applied its latest read index, and the leader its whole log. The
+//! leader also measures each member's acknowledgements. Readiness, watches, `mokv doctor`, the alerts and the choice of
+//! a successor all use this measure, whatever holds a node up.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mokv_proto::internal::LogId;
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::{Instant, sleep};
+
+use super::Raft;
+use super::types::{NodeId, log_id_to_proto};
+use crate::environment::mutants::mutant;
+use crate::store::Position;
+
+/// A node that advances may be behind for this many times as long as it may stand still.
+const BEHIND_TIMES: u32 = 4;
+
+/// Number of syncs that an entry may wait for on top of that: the one that is running, and its own.
+const SYNCS: u32 = 2;
+
+/// Maximum number of goals that are remembered for one node. The oldest matter most, so further ones are dropped.
+const GOALS_MAX: usize = 256;
+
+/// How far one node lags, in time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// Age of the oldest entry that the node lacks.
+    pub behind: Duration,
+    /// Time for which the node has lacked an entry without getting any.
+    pub stalled: Duration,
+    /// Whether the node no longer keeps up. The limits grow if most disks are slow.
+    pub is_excessive: bool,
+}
+
+/// The positions that one node should reach, and when each became known.
+#[derive(Debug, Default)]
+struct Goals {
+    open: VecDeque<(Instant, Position)>,
+    /// The position that the node has reached, and since when.
+    reached: Option<(Option<Position>, Instant)>,
+}
+
+impl Goals {
+    fn add(&mut self, goal: Position, now: Instant) {
+        if self.open.len() < GOALS_MAX && self.open.back().is_none_or(|(_, last)| *last < goal) {
+            self.open.push_back((now, goal));
+        }
+    }
+
+    fn reach(&mut self, position: Option<Position>, now: Instant) {
+        self.open.retain(|(_, goal)| Some(*goal) > position);
+        self.reached.take_if(|(before, _)| *before != position);
+        self.reached.get_or_insert((position, now));
+    }
+
+    /// Returns the lag of a node that may stand still for `patience` while most disks take the time `sync`.
+    fn lag(&self, patience: Duration, sync: Duration, now: Instant) -> Lag {
+        let behind = self.open.front().map_or(Duration::ZERO, |(since, _)| now - *since);
+        let stalled = self.reached.map_or(behind, |(_, since)| behind.min(now - since));
+        let limit = patience + SYNCS * sync;
+        Lag {
+            behind,
+            stalled,
+            is_excessive: (stalled > limit || behind > BEHIND_TIMES * limit) && !mutant!(LagIgnored),
+        }
+    }
+}
+
+/// The goals of this node and, on the leader, of all other members. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Lags(Arc<Mutex<BTreeMap<NodeId, Goals>>>);
+
+impl Lags {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Goals>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn position(LogId { term, index }: LogId) -> Position {
+    Position { term, index }
+}
+
+impl Raft {
+    /// Records a read index that this node should apply.
+    pub fn note_read_index(&self, entry: LogId) {
+        self.lags.lock().entry(self.node_id).or_default().add(position(entry), Instant::now());
+    }
+
+    /// Returns how far this node lags.
+    pub fn lag(&self) -> Lag {
+        self.lag_of(self.node_id).unwrap_or_default()
+    }
+
+    /// Returns how far `member` lags. Only the leader knows that of other members.
+    pub fn lag_of(&self, member: NodeId) -> Option<Lag> {
+        self.sample_progress();
+        let sync = self.majority_sync();
+        Some(self.lags.lock().get(&member)?.lag(self.answer_timeout(), sync, Instant::now()))
+    }
+
+    pub(super) async fn measure_lags(self) {
+        loop {
+            self.sample_progress();
+            sleep(2 * self.heartbeat_interval()).await;
+        }
+    }
+
+    fn sample_progress(&self) {
+        let matched = self.raft.metrics().borrow_watched().replication.clone();
+        let last = self.log.last().filter(|_| matched.is_some()).map(|last| position(log_id_to_proto(&last)));
+        let matched = matched.into_iter().flatten();
+        let mut reached: BTreeMap<_, _> =
+            matched.map(|(member, entry)| (member, entry.map(|entry| position(log_id_to_proto(&entry))))).collect();
+        reached.insert(self.node_id, self.applied.borrow().applied);
+        let (mut lags, now) = (self.lags.lock(), Instant::now());
+        lags.retain(|member, _| reached.contains_key(member));
+        for (member, position) in reached {
+            let goals = lags.entry(member).or_default();
+            last.into_iter().for_each(|last| goals.add(last, now));
+            goals.reach(position, now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns the first second in which the lag is excessive. Each second brings ten entries.
+    fn excessive_at(applied_per_second: u64, sync: Duration) -> Option<u64> {
+        let (start, mut goals) = (Instant::now(), Goals::default());
+        (0..60).find(|second| {
+            let now = start + Duration::from_secs(*second);
+            goals.add(Position { term: 1, index: 10 * (second + 1) }, now);
+            goals.reach(Some(Position { term: 1, index: applied_per_second * second }), now);
+            goals.lag(SECOND, sync, now).is_excessive
+        })
+    }
+
+    #[test]
+    fn standing_still_counts_sooner_than_being_slow() {
+        assert_eq!(excessive_at(0, Duration::ZERO), Some(2));
+        assert_eq!(excessive_at(0, SECOND), Some(4), "most disks are slow");
+        assert_eq!(excessive_at(5, Duration::ZERO), Some(9));
+        assert_eq!(excessive_at(10, Duration::ZERO), None);
+    }
+}
