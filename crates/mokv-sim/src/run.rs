@@ -9,7 +9,6 @@ use std::future::Future;
 use std::time::Duration;
 
 use mokv_check::{Event, History, Op, Outcome, Read, Ruling};
-use mokv_server::node::Readiness;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -254,7 +253,7 @@ impl World {
                 let why = self.cluster.ended(host).unwrap_or_else(|| "it is down".into());
                 return Err(format!("node {host} is not running: {why}"));
             };
-            if let Readiness::NotReady(why) | Readiness::NoLeader(why) = &*running.node.readiness().borrow() {
+            if let Some(why) = running.node.readiness().borrow().reason() {
                 return Err(format!("node {host} is not ready: {why}"));
             }
             if running.node.status().is_leader() {

@@ -13,7 +13,6 @@ pub mod diagnosis;
 pub mod forward;
 pub mod freshness;
 mod leader;
-mod leaderless;
 pub mod leases;
 mod limits;
 mod options;
@@ -26,6 +25,7 @@ pub mod read_rounds;
 mod read_sample;
 mod readiness;
 mod reads;
+mod staleness;
 mod start;
 pub mod status;
 mod stop;
@@ -79,6 +79,7 @@ pub(crate) use access::login::is_bcrypt;
 pub use leader::LeaderClient;
 pub use limits::Limits;
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
+pub(crate) use staleness::Staleness;
 pub use start::NodeError;
 pub(crate) use start::check_no_gap;
 
@@ -91,6 +92,18 @@ pub enum Readiness {
     NotReady(String),
     /// The node is not ready because there is no leader or the leader is unreachable.
     NoLeader(String),
+    /// The node is not ready because it does not keep up with the log.
+    Behind(String),
+}
+
+impl Readiness {
+    /// Returns why the node is not ready, or `None` if it is ready.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Ready => None,
+            Self::NotReady(reason) | Self::NoLeader(reason) | Self::Behind(reason) => Some(reason),
+        }
+    }
 }
 
 /// A handle to a running node. Cheap to clone.
@@ -141,7 +154,7 @@ struct Inner {
     rejoin_check: RejoinCheck,
     failover: Failover,
     readiness: watch::Receiver<Readiness>,
-    leaderless: watch::Receiver<bool>,
+    staleness: watch::Receiver<Option<Staleness>>,
     /// Whether the voters are out of disk space or memory. See [`room::start`].
     shortage: watch::Receiver<Shortage>,
     notes: Notes,
@@ -277,11 +290,6 @@ impl Node {
         self.inner.readiness.clone()
     }
 
-    /// Returns a channel that tracks whether the node has had no leader for longer than the election timeout.
-    pub(crate) fn leaderless(&self) -> watch::Receiver<bool> {
-        self.inner.leaderless.clone()
-    }
-
     /// Returns the current status of the node.
     pub fn status(&self) -> NodeStatus {
         let inner = &*self.inner;
@@ -330,6 +338,7 @@ impl Node {
             leases: stats.leases,
             keep_alives: inner.lessor.keep_alives(),
             expired_keys: inner.expired.keys(),
+            lag: inner.raft.lag(),
             readiness: inner.readiness.borrow().clone(),
             disk_full: !inner.log.has_room(),
             warning: self.warning(),

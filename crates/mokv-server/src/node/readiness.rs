@@ -6,12 +6,13 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cluster::bootstrap::BootstrapStatus;
+use crate::cluster::failover::CutOff;
 use crate::node::Readiness;
 use crate::node::access::awaits_restore;
 use crate::node::backup_link::BackupLink;
 use crate::node::read_index::ReadIndexBatcher;
-use crate::raft::{Leadership, Parts, Raft, Role};
-use crate::store::Store;
+use crate::raft::room::Shortage;
+use crate::raft::{Parts, Role};
 
 /// Interval between periodic readiness checks.
 const TICK: Duration = Duration::from_millis(500);
@@ -22,119 +23,118 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The node reports itself as not ready if a single disk write takes longer than this.
 const DISK_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The node reports itself as not ready if more than this many committed entries are waiting to be applied.
-const READY_LAG_MAX: u64 = 10_000;
-
-/// Spawns a task that publishes the node's readiness, both periodically and when its state changes. If the node is not
-/// in a cluster, `bootstrap` supplies the reason.
-pub(super) fn watch(
-    parts: &Parts,
-    reads: ReadIndexBatcher,
-    bootstrap: watch::Receiver<BootstrapStatus>,
-    draining: watch::Receiver<bool>,
-    begins_with_backup: bool,
-    backup: BackupLink,
-) -> watch::Receiver<Readiness> {
-    let (publish, watched) = watch::channel(Readiness::NotReady("the node is starting".into()));
-    parts.tasks.spawn(publish_readiness(
-        parts.clone(),
-        reads,
-        bootstrap,
-        draining,
-        begins_with_backup,
-        backup,
-        publish,
-    ));
-    watched
+/// What a node's readiness depends on.
+pub(super) struct ReadinessCheck {
+    pub(super) parts: Parts,
+    pub(super) reads: ReadIndexBatcher,
+    /// Supplies the reason if the node is not in a cluster.
+    pub(super) bootstrap: watch::Receiver<BootstrapStatus>,
+    pub(super) draining: watch::Receiver<bool>,
+    pub(super) cut_off: watch::Receiver<Option<CutOff>>,
+    pub(super) shortage: watch::Receiver<Shortage>,
+    pub(super) begins_with_backup: bool,
+    pub(super) backup: BackupLink,
 }
 
-async fn publish_readiness(
-    parts: Parts,
-    reads: ReadIndexBatcher,
-    bootstrap: watch::Receiver<BootstrapStatus>,
-    mut draining: watch::Receiver<bool>,
-    begins_with_backup: bool,
-    backup: BackupLink,
-    publish: watch::Sender<Readiness>,
-) {
-    let Parts { raft, log, store, .. } = parts;
-    let (mut leadership, mut contact) = (raft.leadership(), raft.leader_contact().comes_back());
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        let BootstrapStatus { waits_for, halted, .. } = bootstrap.borrow().clone();
-        let draining_now = *draining.borrow_and_update();
-        contact.borrow_and_update();
-        let mut now = match halted {
-            Some(why) => Readiness::NotReady(why),
-            None if log.writing_for() > DISK_PATIENCE => Readiness::NotReady(format!(
-                "the disk is stalled: a write has been pending for {} s",
-                log.writing_for().as_secs()
-            )),
-            None => readiness(&leadership.borrow_and_update(), &raft, &store, waits_for, draining_now),
-        };
-        if now == Readiness::Ready && awaits_restore(&store, begins_with_backup) {
-            now = Readiness::NotReady(backup.restore_reason());
-        }
-        // Probe the leader, because a follower keeps reporting a dead leader until a new one is elected.
-        if now == Readiness::Ready {
-            now = match timeout(PROBE_TIMEOUT, reads.read_index()).await {
-                Ok(Ok(at)) if !log.has_room() && !store.progress().borrow().covers(at) => {
-                    Readiness::NotReady("the disk is full, so the node is missing recent writes".into())
-                }
-                Ok(Ok(_)) => now,
-                _ => Readiness::NoLeader(format!("no leader has confirmed its leadership within {PROBE_TIMEOUT:?}")),
+impl ReadinessCheck {
+    /// Spawns a task that publishes the node's readiness, both periodically and when its state changes.
+    pub(super) fn watch(self) -> watch::Receiver<Readiness> {
+        let (publish, watched) = watch::channel(Readiness::NotReady("the node is starting".into()));
+        self.parts.tasks.clone().spawn(self.run(publish));
+        watched
+    }
+
+    async fn run(mut self, publish: watch::Sender<Readiness>) {
+        let (mut leadership, mut contact) =
+            (self.parts.raft.leadership(), self.parts.raft.leader_contact().comes_back());
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let was_ready = *publish.borrow() == Readiness::Ready;
+            let now = self.check(was_ready).await.err().unwrap_or(Readiness::Ready);
+            publish.send_if_modified(|last| std::mem::replace(last, now) != *last);
+            let changed = tokio::select! {
+                biased;
+                changed = leadership.changed() => changed,
+                changed = contact.changed() => changed,
+                changed = self.draining.changed() => changed,
+                changed = self.cut_off.changed() => changed,
+                _ = ticks.tick() => Ok(()),
             };
-        }
-        publish.send_if_modified(|last| {
-            let changed = *last != now;
-            if changed {
-                *last = now;
+            if changed.is_err() {
+                return;
             }
-            changed
-        });
-        tokio::select! {
-            biased;
-            changed = leadership.changed() => if changed.is_err() { return },
-            changed = contact.changed() => if changed.is_err() { return },
-            changed = draining.changed() => if changed.is_err() { return },
-            _ = ticks.tick() => {}
         }
     }
-}
 
-fn readiness(
-    leadership: &Leadership,
-    raft: &Raft,
-    store: &Store,
-    waits_for: Option<String>,
-    draining: bool,
-) -> Readiness {
-    let not_ready = |why: String| Readiness::NotReady(why);
-    if draining {
-        return not_ready("the node is stopping".into());
+    /// Returns the first reason why the node is not ready.
+    async fn check(&self, was_ready: bool) -> Result<(), Readiness> {
+        self.check_member().map_err(Readiness::NotReady)?;
+        self.check_leader()?;
+        if awaits_restore(&self.parts.store, self.begins_with_backup) {
+            return Err(Readiness::NotReady(self.backup.restore_reason()));
+        }
+        self.check_progress(was_ready).await?;
+        self.stalled_disk().map_or(Ok(()), |stall| Err(Readiness::NotReady(stall)))
     }
-    if let Some(failure) = &leadership.failure {
-        return not_ready(failure.clone());
+
+    fn check_member(&self) -> Result<(), String> {
+        let BootstrapStatus { waits_for, halted, .. } = self.bootstrap.borrow().clone();
+        let leadership = self.parts.raft.leadership().borrow().clone();
+        let stopping = self.draining.borrow().then(|| "the node is stopping".into());
+        let stopped = (leadership.role == Role::Stopped).then(|| "consensus has stopped".into());
+        let outside = self.parts.raft.members().is_empty().then(|| {
+            let waits_for = waits_for.unwrap_or_else(|| "add it with `mokv member add`".into());
+            format!("the node has not joined a cluster: {waits_for}")
+        });
+        halted.or(stopping).or(leadership.failure).or(stopped).or(outside).map_or(Ok(()), Err)
     }
-    if leadership.role == Role::Stopped {
-        return not_ready("consensus has stopped".into());
+
+    fn check_leader(&self) -> Result<(), Readiness> {
+        let raft = &self.parts.raft;
+        let cut_off = self.cut_off.borrow().clone();
+        let why = match cut_off {
+            Some(left_out @ CutOff::LeftOut(_)) => return Err(Readiness::Behind(self.with_disk(left_out.to_string()))),
+            Some(isolated @ CutOff::Isolated) => isolated.to_string(),
+            None if raft.leadership().borrow().leader.is_none() => "no leader is known".into(),
+            None if raft.is_leader() || raft.leader_contact().is_there() => return Ok(()),
+            None => "the leader does not contact this node: it is down or cut off, or uses an old address of this node"
+                .into(),
+        };
+        Err(Readiness::NoLeader(self.with_disk(why)))
     }
-    if raft.members().is_empty() {
-        let waits_for = waits_for.unwrap_or_else(|| "add it with `mokv member add`".into());
-        return not_ready(format!("the node has not joined a cluster: {waits_for}"));
+
+    /// Gets a read index as a read would, and checks that the node keeps up with it.
+    async fn check_progress(&self, was_ready: bool) -> Result<(), Readiness> {
+        let Parts { raft, store, .. } = &self.parts;
+        // Probe the leader, because a follower keeps reporting a dead leader until a new one is elected.
+        let Ok(Ok(read_index)) = timeout(PROBE_TIMEOUT, self.reads.read_index()).await else {
+            self.check_leader()?;
+            let why = format!("no leader has confirmed its leadership within {PROBE_TIMEOUT:?}");
+            return Err(Readiness::NoLeader(self.with_disk(why)));
+        };
+        raft.note_read_index(read_index);
+        let mut progress = store.progress();
+        let has_caught_up = was_ready || timeout(TICK, progress.wait_for(|now| now.covers(read_index))).await.is_ok();
+        // While most disks are full, the leader refuses writes at once. One that it cannot commit holds up no read.
+        let serves_reads = self.shortage.borrow().of_disk && progress.borrow().covers(read_index);
+        let why = match raft.is_leader() {
+            _ if serves_reads || (has_caught_up && !raft.lag().is_excessive) => return Ok(()),
+            true => "the node leads, but its entries are not being committed and applied",
+            false if self.parts.log.has_room() => "the node is missing recent writes",
+            false => "the disk is full, so the node is missing recent writes",
+        };
+        Err(Readiness::Behind(self.with_disk(why.into())))
     }
-    if leadership.leader.is_none() {
-        return Readiness::NoLeader("no leader is known".into());
+
+    fn stalled_disk(&self) -> Option<String> {
+        let pending = self.parts.log.writing_for();
+        (pending > DISK_PATIENCE)
+            .then(|| format!("the disk is stalled: a write has been pending for {} s", pending.as_secs()))
     }
-    if !leadership.is_leader() && !raft.leader_contact().is_there() {
-        return Readiness::NoLeader(
-            "the leader does not contact this node: it is down or cut off, or uses an old address of this node".into(),
-        );
+
+    /// Names a stalled disk instead of `why`, because that is the likely cause.
+    fn with_disk(&self, why: String) -> String {
+        self.stalled_disk().unwrap_or(why)
     }
-    let lag = raft.progress().committed.saturating_sub(store.stats().applied.map_or(0, |at| at.index));
-    if lag > READY_LAG_MAX {
-        return not_ready(format!("{lag} committed entries are not applied yet"));
-    }
-    Readiness::Ready
 }

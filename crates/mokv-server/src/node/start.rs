@@ -17,8 +17,9 @@ use super::proposer::{Proposer, Proposing};
 use super::read_lease::ReadLease;
 use super::read_rounds::ReadIndexRounds;
 use super::read_sample::ReadSample;
+use super::readiness::ReadinessCheck;
 use super::watches::Watches;
-use super::{Environment, Inner, LeaderClient, Node, NodeOptions, access, compaction, leaderless, readiness};
+use super::{Environment, Inner, LeaderClient, Node, NodeOptions, access, compaction, staleness};
 use crate::cluster::addresses::Addresses;
 use crate::cluster::autopilot;
 use crate::cluster::bootstrap::Bootstrap;
@@ -96,13 +97,21 @@ impl Node {
         let watches = Watches::start(&parts.tasks, parts.store.clone());
         let RequestPath { leader, rounds, clock, lessor, proposer } =
             RequestPath::start(&parts, &options, &rejoin_check, &failover);
-        let (restores, backup) = (options.begins_with_backup, BackupLink::default());
-        let readiness =
-            readiness::watch(&parts, rounds.any().clone(), bootstrap.outlook(), drained, restores, backup.clone());
-        let leaderless = leaderless::watch(&parts.tasks, readiness.clone(), options.raft.election_timeout_max);
+        let (backup, shortage) = (BackupLink::default(), room::start(&parts, options.raft.heartbeat_interval));
+        let check = ReadinessCheck {
+            parts: parts.clone(),
+            reads: rounds.any().clone(),
+            bootstrap: bootstrap.outlook(),
+            draining: drained,
+            cut_off: failover.cut_off(),
+            shortage: shortage.clone(),
+            begins_with_backup: options.begins_with_backup,
+            backup: backup.clone(),
+        };
+        let readiness = check.watch();
+        let staleness = staleness::watch(&parts.tasks, readiness.clone(), options.raft.election_timeout_max);
         let log_hold = watch::Sender::new(None);
         compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
-        let shortage = room::start(&parts, options.raft.heartbeat_interval);
         let membership = start_membership(&parts, &options, peers.clone(), &bootstrap);
 
         let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
@@ -132,7 +141,7 @@ impl Node {
             rejoin_check,
             failover,
             readiness,
-            leaderless,
+            staleness,
             shortage,
             notes: Notes::default(),
             backup,

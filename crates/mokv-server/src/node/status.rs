@@ -7,6 +7,7 @@ use crate::cluster::discovery::PeerState;
 use crate::environment::histogram::HistogramSnapshot;
 use crate::node::Readiness;
 use crate::node::watches::WatchStats;
+use crate::raft::Lag;
 use crate::raft::metrics::ConsensusStats;
 use crate::raft::types::NodeId;
 use crate::store::{ClusterTime, HistoryStats};
@@ -88,6 +89,8 @@ pub struct NodeStatus {
     pub keep_alives: u64,
     /// Number of keys that expired while this node was the leader.
     pub expired_keys: u64,
+    /// How far the node lags, in time.
+    pub lag: Lag,
     /// Whether the node is ready to serve requests.
     pub readiness: Readiness,
     /// Whether the log has run out of disk space.

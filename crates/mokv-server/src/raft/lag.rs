@@ -1,7 +1,7 @@
 //! The measure of progress: how long a node has lacked entries that it should have, and how long it has made no headway.
 //!
-//! Each node measures itself. A follower should have applied its latest read index, and the leader its whole log. The
-//! leader also measures each member's acknowledgements. Readiness, watches, `mokv doctor`, the alerts and the choice of
+//! Each node measures itself. It should have applied its latest read index and whatever another voter has, and the
+//! leader its whole log. The leader also measures each member's acknowledgements. Readiness, watches, `mokv doctor`, the alerts and the choice of
 //! a successor all use this measure, whatever holds a node up.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -117,11 +117,12 @@ impl Raft {
         let mut reached: BTreeMap<_, _> =
             matched.map(|(member, entry)| (member, entry.map(|entry| position(log_id_to_proto(&entry))))).collect();
         reached.insert(self.node_id, self.applied.borrow().applied);
+        let elsewhere = self.links.all().into_values().filter_map(|link| link.health?.applied).map(position).max();
         let (mut lags, now) = (self.lags.lock(), Instant::now());
         lags.retain(|member, _| reached.contains_key(member));
         for (member, position) in reached {
             let goals = lags.entry(member).or_default();
-            last.into_iter().for_each(|last| goals.add(last, now));
+            last.max(elsewhere).into_iter().for_each(|goal| goals.add(goal, now));
             goals.reach(position, now);
         }
     }

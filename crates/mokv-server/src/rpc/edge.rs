@@ -165,14 +165,15 @@ impl Service<Request<Body>> for Edge {
         }
         let connection = connection.filter(|connection| connection.is_for_nodes());
         let speaks_etcd = etcd::error::is_of_etcd(request.uri().path());
-        let mut leader = if speaks_etcd { RequiredLeader::of_call(request.headers(), &self.node) } else { None };
+        let leader =
+            speaks_etcd.then(|| RequiredLeader::of_call(request.uri().path(), request.headers(), &self.node)).flatten();
         let refusal = match (&admission, connection) {
             (Admission::Refused(_, refused), _) => Some(super::refused_nodes::logged(&request, refused)),
             (_, Some(_)) if is_public => Some(status::too_many_connections()),
             (_, connection) => {
                 connection.into_iter().for_each(ConnectionInfo::called_by_node);
                 let other_cluster = meant.and_then(|meant| self.cluster.refusal(meant));
-                other_cluster.or_else(|| leader.as_mut().and_then(RequiredLeader::refusal))
+                other_cluster.or_else(|| leader.as_ref().and_then(RequiredLeader::refusal))
             }
         };
         let handler = match (refusal, admission) {

@@ -11,6 +11,7 @@ mod disks;
 mod failover;
 mod files;
 mod full_disk;
+mod gray;
 mod hand_over;
 mod incarnations;
 mod leadership;

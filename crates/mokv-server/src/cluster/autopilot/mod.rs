@@ -189,7 +189,7 @@ impl Reconciler {
         let known = self.deferred.get(&node_id).map(|deferred| deferred.backoff);
         let mut backoff = known.unwrap_or(Backoff::new(RETRY_MIN, RETRY_MAX));
         if known.is_none() {
-            tracing::warn!(node_id, why, "cannot reach or add a node found by gossip; retrying with backoff");
+            tracing::warn!(node_id, why, "a planned change that involves this node has failed; retrying with backoff");
         }
         self.deferred.insert(node_id, Deferred { until: Instant::now() + backoff.pause(), backoff });
     }

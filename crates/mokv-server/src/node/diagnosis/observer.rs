@@ -140,12 +140,9 @@ impl Observer {
         if *now == self.readiness {
             return;
         }
-        let (kind, text) = match now {
-            Readiness::Ready => ("ready", "ready to serve requests".to_owned()),
-            Readiness::NotReady(reason) | Readiness::NoLeader(reason) => ("not_ready", reason.clone()),
-        };
+        let (kind, text) = now.reason().map_or(("ready", "ready to serve requests"), |reason| ("not_ready", reason));
         self.readiness = now.clone();
-        self.note(kind, text, Duration::ZERO);
+        self.note(kind, text.to_owned(), Duration::ZERO);
     }
 
     /// Checks for stalls and lack of space, and samples metrics. `late` is how long this tick is overdue.

@@ -102,10 +102,7 @@ impl Node {
         let (disk_bytes, disk_free_bytes) = statvfs(&self.options().data_dir).map_or((0, 0), |disk| {
             ((disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize, disk.f_bavail * disk.f_frsize)
         });
-        let not_ready_reason = match &status.readiness {
-            Readiness::Ready => String::new(),
-            Readiness::NotReady(reason) | Readiness::NoLeader(reason) => reason.clone(),
-        };
+        let not_ready_reason = status.readiness.reason().unwrap_or_default().to_owned();
         let backup = self.backup_state().unwrap_or_default();
         let full_prefixes = status.prefixes.into_iter().filter(|prefix| prefix.percent() >= NEARLY_FULL);
         NodeReport {

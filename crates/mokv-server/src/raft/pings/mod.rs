@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mokv_proto::internal::{Health, PingRequest, PingResponse, Unacknowledged};
+use mokv_proto::internal::{Health, LogId, PingRequest, PingResponse, Unacknowledged};
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
@@ -23,6 +23,7 @@ use super::{Leader, Raft, RaftOptions, majority};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::peer::is_refused;
+use crate::store::Position;
 use crate::types::backoff::Backoff;
 use crate::types::units::micros;
 
@@ -216,6 +217,7 @@ impl Raft {
             sync_us: micros(self.log.metrics().last_sync()),
             writing_us: micros(self.log.writing_for()),
             doubtful_links: self.links.count_from(Quality::Doubtful),
+            applied: self.applied.borrow().applied.map(|Position { term, index }| LogId { term, index }),
             is_served,
             declines_lead: is_stopping || !self.log.has_room() || self.links.is_barred(self.node_id),
         }

@@ -40,7 +40,7 @@ impl Maintenance for Etcd {
         let mut errors = match status.readiness {
             Readiness::Ready => Vec::new(),
             Readiness::NoLeader(_) => vec!["etcdserver: no leader".into()],
-            Readiness::NotReady(reason) => vec![reason],
+            Readiness::NotReady(reason) | Readiness::Behind(reason) => vec![reason],
         };
         // Use etcd's exact format for the NOSPACE alarm.
         errors.extend(self.node.no_space().map(|_| format!("memberID:{} alarm:NOSPACE ", status.node_id)));

@@ -1,52 +1,55 @@
 //! Supports etcd's `hasleader` request metadata (`clientv3.WithRequireLeader` in Go).
 //!
 //! If a call sets this flag, a node without a leader rejects the call or ends its stream, so that the client fails over
-//! to another node. Without the flag, a watch on a partitioned node silently stops receiving events.
+//! to another node. Without the flag, a watch on a partitioned node silently stops receiving events. It ends only
+//! if the node knows that the cluster goes on without it.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::task::unconstrained;
 use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::{Code, Status};
 
 use super::error;
-use crate::node::Node;
+use crate::node::{Node, Staleness};
 
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
 /// Fails a call once the node has been without a leader for longer than a normal election takes.
-pub(in crate::rpc) struct RequiredLeader(BoxFuture<'static, ()>);
+pub(in crate::rpc) struct RequiredLeader {
+    staleness: Option<Staleness>,
+    lost: BoxFuture<'static, Staleness>,
+}
 
 impl RequiredLeader {
-    /// Starts watching for loss of the leader. Returns `None` if the request does not set `hasleader`.
-    pub(in crate::rpc) fn of_call(headers: &HeaderMap, node: &Node) -> Option<Self> {
-        headers.get(HAS_LEADER).filter(|value| *value == "true")?;
-        let mut leaderless = node.leaderless();
-        let lost = async move {
-            if leaderless.wait_for(|is_leaderless| *is_leaderless).await.is_err() {
-                // Wait forever: the node is shutting down and will close the stream itself.
-                std::future::pending::<()>().await;
-            }
+    /// Starts watching for loss of the leader. Returns `None` if the request does not depend on that.
+    pub(in crate::rpc) fn of_call(path: &str, headers: &HeaderMap, node: &Node) -> Option<Self> {
+        let least = match headers.get(HAS_LEADER).is_some_and(|value| value == "true") {
+            true => Staleness::NoLeader,
+            false => (path == WATCH).then_some(Staleness::Behind)?,
         };
-        Some(Self(lost.boxed()))
+        Some(Self { staleness: node.staleness(least), lost: node.until_stale(least).boxed() })
     }
 
-    /// Returns an error if the node currently has no leader.
-    pub(in crate::rpc) fn refusal(&mut self) -> Option<Status> {
-        // Bypass tokio's budget for this task, because an exhausted budget would hide a missing leader.
-        unconstrained(&mut self.0).now_or_never().map(|()| no_leader())
+    /// Returns an error if the node had no leader when the call arrived.
+    pub(in crate::rpc) fn refusal(&self) -> Option<Status> {
+        self.staleness.map(refusal)
     }
 
     /// Polls for loss of the leader, and returns the error to end the call with.
     pub(in crate::rpc) fn poll_lost(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        ready!(Pin::new(&mut self.0).poll(cx));
-        Poll::Ready(no_leader())
+        Pin::new(&mut self.lost).poll(cx).map(refusal)
     }
 }
 
-fn no_leader() -> Status {
-    error::error(Code::Unavailable, "no leader")
+/// etcd's Go client hands "no leader" to the program, but resumes a watch by itself after any other `Unavailable`.
+fn refusal(staleness: Staleness) -> Status {
+    match staleness {
+        Staleness::NoLeader => error::error(Code::Unavailable, "no leader"),
+        Staleness::Behind => error::error(Code::Unavailable, "this member is missing recent writes"),
+    }
 }

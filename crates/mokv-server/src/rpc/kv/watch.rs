@@ -10,6 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use mokv_proto::api::{GetResponse, WatchEvent, WatchRequest, WatchResponse, watch_event};
 use prost::Message;
@@ -18,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use crate::node::watches::{WatchError, Watcher};
-use crate::node::{Consistency, Limits, Node};
+use crate::node::{Consistency, Limits, Node, Staleness};
 use crate::rpc::call::bill::Bill;
 use crate::rpc::call::caller::asker_of;
 use crate::rpc::call::held_view::chunk_for;
@@ -49,11 +51,12 @@ pub(in crate::rpc) async fn watch(
     let shape = Shape::of(&request, node.limits())?;
     let freshness = convert::freshness(request.consistency, 0, 0)?;
     // On a linearizable watch, a progress notification promises that the client has not missed any change in the
-    // cluster. A node cannot confirm that without a leader, so such a watch requires one.
-    let follows_cluster = shape.progress_interval.is_some() && freshness.consistency != Consistency::Local;
-    let leaderless = follows_cluster.then(|| node.leaderless());
-    if leaderless.as_ref().is_some_and(|leaderless| *leaderless.borrow()) {
-        return Err(no_leader());
+    // cluster. A node cannot confirm that without a leader, so such a watch requires one. Any other linearizable watch
+    // ends only if the node knows that it misses changes.
+    let least = if shape.progress_interval.is_some() { Staleness::NoLeader } else { Staleness::Behind };
+    let ends_at = Some(least).filter(|_| freshness.consistency != Consistency::Local);
+    if let Some(staleness) = ends_at.and_then(|least| node.staleness(least)) {
+        return Err(stale(staleness));
     }
     let after = match request.start_revision {
         0 => {
@@ -75,7 +78,7 @@ pub(in crate::rpc) async fn watch(
         bill,
         reading,
         watcher,
-        leaderless,
+        until_stale: ends_at.map_or_else(|| std::future::pending().boxed(), |least| node.until_stale(least).boxed()),
         shape,
         next,
         begin: after,
@@ -209,8 +212,8 @@ struct Answers {
     bill: Bill,
     reading: Reading,
     watcher: Watcher,
-    /// Becomes `true` when the node loses its leader. `None` if this watch does not require a leader.
-    leaderless: Option<tokio::sync::watch::Receiver<bool>>,
+    /// Completes when the node is too stale for this watch.
+    until_stale: BoxFuture<'static, Staleness>,
     shape: Shape,
     next: Next,
     /// The revision of the initial list. The watch reports changes after this revision.
@@ -279,7 +282,7 @@ impl Answers {
             let changes = tokio::select! {
                 biased;
                 refused = self.reading.ended() => return Err(refused),
-                () = lost_leader(&mut self.leaderless) => return Err(no_leader()),
+                staleness = &mut self.until_stale => return Err(stale(staleness)),
                 changes = self.watcher.changes() => Some(changes.map_err(failed)?),
                 () = at(self.deadline) => return Err(status::deadline_exceeded()),
                 () = at(self.progress_at) => None,
@@ -359,16 +362,11 @@ pub(in crate::rpc) async fn at(time: Option<Instant>) {
     }
 }
 
-/// Completes when the node has lost its leader.
-async fn lost_leader(leaderless: &mut Option<tokio::sync::watch::Receiver<bool>>) {
-    let lost = async { leaderless.as_mut()?.wait_for(|is_leaderless| *is_leaderless).await.ok().map(drop) };
-    if lost.await.is_none() {
-        std::future::pending::<()>().await;
-    }
-}
-
-fn no_leader() -> Status {
-    let reason = "it has no leader. Watch another node";
+fn stale(staleness: Staleness) -> Status {
+    let reason = match staleness {
+        Staleness::Behind => "it is missing recent writes. Watch another node",
+        Staleness::NoLeader => "it has no leader. Watch another node",
+    };
     status::from_error(&RequestError::Unavailable { reason: reason.into() })
 }
 

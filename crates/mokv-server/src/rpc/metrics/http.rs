@@ -33,7 +33,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::environment::runtime::{Tasks, WallClock};
-use crate::node::{Node, Readiness};
+use crate::node::Node;
 use crate::rpc::call::status;
 use crate::rpc::metrics::{self, GrpcMetrics};
 use crate::rpc::port::incoming::{Listener, accept};
@@ -246,26 +246,21 @@ impl Started {
     /// `exclude=NOSPACE` overlooks that it is out of space.
     fn sickness(&self, query: &str) -> Option<String> {
         let has = |parameter| query.split('&').any(|part| part.eq_ignore_ascii_case(parameter));
-        match &*self.node.readiness().borrow() {
-            Readiness::NotReady(reason) | Readiness::NoLeader(reason) if !has("serializable=true") => {
-                Some(reason.clone())
-            }
+        match self.node.readiness().borrow().reason() {
+            Some(reason) if !has("serializable=true") => Some(reason.to_owned()),
             _ => self.node.no_space().filter(|_| !has("exclude=NOSPACE")).map(|_| "ALARM NOSPACE".into()),
         }
     }
 
     fn readiness(&self) -> Response<Full<Bytes>> {
-        match &*self.node.readiness().borrow() {
+        match self.node.readiness().borrow().reason() {
             // Report ready even if the node is out of space. Otherwise Kubernetes would stop routing requests to it,
             // including the deletes that free up space.
-            Readiness::Ready => match self.node.no_space().or(self.node.bootstrap().outlook().borrow().warning.clone())
-            {
+            None => match self.node.no_space().or(self.node.bootstrap().outlook().borrow().warning.clone()) {
                 None => page(StatusCode::OK, "ok\n"),
                 Some(warning) => page(StatusCode::OK, format!("ok, but {warning}\n")),
             },
-            Readiness::NotReady(reason) | Readiness::NoLeader(reason) => {
-                page(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
-            }
+            Some(reason) => page(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         }
     }
 

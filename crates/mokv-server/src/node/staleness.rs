@@ -1,0 +1,119 @@
+//! Detects when this node has missed changes for longer than an election takes.
+//!
+//! A node that is partitioned or has fallen behind receives no changes, so its watches would silently go stale. The node
+//! ends them instead, and clients resume them on another node.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::environment::runtime::Tasks;
+use crate::node::{Node, Readiness};
+
+/// The watches of a node end within this time, so that their clients do not all reconnect at once.
+const SPREAD: Duration = Duration::from_millis(250);
+
+/// Why this node's watches may miss changes, from the weaker to the stronger evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Staleness {
+    /// This node has no leader. The other nodes may have none either.
+    NoLeader,
+    /// The cluster has changes that this node does not get.
+    Behind,
+}
+
+impl Staleness {
+    fn of(readiness: &Readiness) -> Option<Self> {
+        match readiness {
+            Readiness::NoLeader(_) => Some(Self::NoLeader),
+            Readiness::Behind(_) => Some(Self::Behind),
+            Readiness::Ready | Readiness::NotReady(_) => None,
+        }
+    }
+}
+
+impl Node {
+    /// Returns why this node has been stale for a while, if the evidence is at least `least`.
+    pub(crate) fn staleness(&self, least: Staleness) -> Option<Staleness> {
+        self.inner.staleness.borrow().filter(|staleness| *staleness >= least)
+    }
+
+    /// Waits until [`Node::staleness`] has a value, and a random moment longer.
+    pub(crate) fn until_stale(&self, least: Staleness) -> impl Future<Output = Staleness> + Send + use<> {
+        let (mut staleness, tasks) = (self.inner.staleness.clone(), self.tasks().clone());
+        async move {
+            let found = staleness.wait_for(|now| *now >= Some(least)).await.ok().and_then(|now| *now);
+            // Wait forever if the node is shutting down, because it will close the stream itself.
+            let Some(found) = found else { return std::future::pending().await };
+            let delay = SPREAD.mul_f64(tasks.rng().random());
+            sleep(delay).await;
+            found
+        }
+    }
+}
+
+/// Returns a channel that has a value while the node has been stale for longer than `patience`.
+pub(super) fn watch(
+    tasks: &Tasks,
+    readiness: watch::Receiver<Readiness>,
+    patience: Duration,
+) -> watch::Receiver<Option<Staleness>> {
+    let (publish, staleness) = watch::channel(None);
+    tasks.spawn(publish_staleness(readiness, patience, publish));
+    staleness
+}
+
+async fn publish_staleness(
+    mut readiness: watch::Receiver<Readiness>,
+    patience: Duration,
+    publish: watch::Sender<Option<Staleness>>,
+) {
+    while readiness.wait_for(|now| Staleness::of(now).is_some()).await.is_ok() {
+        if timeout(patience, readiness.wait_for(|now| Staleness::of(now).is_none())).await.is_ok() {
+            continue;
+        }
+        loop {
+            let staleness = Staleness::of(&readiness.borrow_and_update());
+            publish.send_replace(staleness);
+            if staleness.is_none() || readiness.changed().await.is_err() {
+                break;
+            }
+        }
+        if readiness.has_changed().is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::environment::runtime::DiskTasks;
+
+    #[tokio::test(start_paused = true)]
+    async fn short_election_does_not_count_as_stale() {
+        const PATIENCE: Duration = Duration::from_secs(1);
+        let (publish, readiness) = watch::channel(Readiness::Ready);
+        let mut staleness = super::watch(&Tasks::new(1, DiskTasks::Inline), readiness, PATIENCE);
+        let lose_leader = || publish.send_replace(Readiness::NoLeader("an election".into()));
+        for _ in 0..5 {
+            lose_leader();
+            sleep(PATIENCE / 2).await;
+            publish.send_replace(Readiness::Ready);
+            sleep(PATIENCE / 2).await;
+        }
+        assert!(!staleness.has_changed().expect("the task is running"));
+        lose_leader();
+        let began = Instant::now();
+        staleness.wait_for(|now| *now == Some(Staleness::NoLeader)).await.expect("the task is running");
+        publish.send_replace(Readiness::Behind("a full disk".into()));
+        staleness.wait_for(|now| *now == Some(Staleness::Behind)).await.expect("the task is running");
+        assert_eq!(began.elapsed(), PATIENCE);
+        publish.send_replace(Readiness::Ready);
+        staleness.wait_for(Option::is_none).await.expect("the task is running");
+    }
+}
