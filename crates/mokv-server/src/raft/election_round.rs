@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::types::Vote;
@@ -22,11 +23,12 @@ pub(super) struct ElectionRound {
     /// The additional time that the second round in a row gets. It doubles with each further round.
     first_backoff: Backoff,
     state: Arc<Mutex<State>>,
+    /// The term of the last vote whose write has begun.
+    entered: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct State {
-    term: u64,
     /// When the write of a vote began, if it has not ended.
     saving_since: Option<Instant>,
     open_until: Option<Instant>,
@@ -37,8 +39,8 @@ struct State {
 impl ElectionRound {
     pub(super) fn new(election_timeout: Duration) -> Self {
         let backoff = Backoff::new(election_timeout, ROUND_MAX);
-        let state = State { term: 0, saving_since: None, open_until: None, extra: Duration::ZERO, backoff };
-        Self { first_backoff: backoff, state: Arc::new(Mutex::new(state)) }
+        let state = State { saving_since: None, open_until: None, extra: Duration::ZERO, backoff };
+        Self { first_backoff: backoff, state: Arc::new(Mutex::new(state)), entered: watch::Sender::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -49,12 +51,12 @@ impl ElectionRound {
     pub(super) fn begin_save(&self, vote: &Vote, committed_term: u64) {
         let mut state = self.lock();
         state.saving_since = Some(Instant::now());
-        if vote.leader_id.term > state.term {
-            (state.extra, state.backoff) = match committed_term >= state.term {
+        let before = self.entered.send_replace(vote.leader_id.term);
+        if vote.leader_id.term > before {
+            (state.extra, state.backoff) = match committed_term >= before {
                 true => (Duration::ZERO, self.first_backoff),
                 false => (state.backoff.pause(), state.backoff),
             };
-            state.term = vote.leader_id.term;
         }
     }
 
@@ -63,6 +65,11 @@ impl ElectionRound {
         let mut state = self.lock();
         let took = state.saving_since.take().map(|since| since.elapsed()).unwrap_or_default();
         state.open_until = (!vote.committed).then(|| Instant::now() + ROUND_MAX.min(2 * took + state.extra));
+    }
+
+    /// Returns a channel with the term of the last vote whose write has begun.
+    pub(super) fn entered(&self) -> watch::Receiver<u64> {
+        self.entered.subscribe()
     }
 
     pub(super) fn is_saving(&self) -> bool {

@@ -251,6 +251,7 @@ pub(super) async fn publish_leadership(
     raft: openraft::Raft<TypeConfig, StateMachine>,
     publish: watch::Sender<Leadership>,
     term_state: TermState,
+    mut entered: watch::Receiver<u64>,
     is_stop_requested: Arc<AtomicBool>,
 ) {
     let mut metrics = raft.metrics();
@@ -267,6 +268,11 @@ pub(super) async fn publish_leadership(
             last_settled = settled;
             leadership(&metrics, is_stop_requested.load(Ordering::SeqCst))
         };
+        // openraft reports a later term only once it has saved its vote, which takes for ever on a hung disk.
+        let term = *entered.borrow_and_update();
+        if now.is_leader() && term > now.term {
+            (now.role, now.leader, now.term) = (Role::Follower, None, term);
+        }
         publish.send_if_modified(|last| {
             let another = now.leader.is_some() && Some(now.term) > last_led;
             now.leader_changes = last.leader_changes + u64::from(another);
@@ -279,8 +285,10 @@ pub(super) async fn publish_leadership(
             }
             changed
         });
-        if metrics.changed().await.is_err() {
-            return;
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { return },
+            Ok(()) = entered.changed() => {}
         }
     }
 }

@@ -203,7 +203,13 @@ impl Raft {
             .map_err(|error| StartError::Storage(error.to_string()))?;
         let is_stop_requested = Arc::<AtomicBool>::default();
         let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
-        tasks.spawn(publish_leadership(raft.clone(), publish, term_state.clone(), is_stop_requested.clone()));
+        tasks.spawn(publish_leadership(
+            raft.clone(),
+            publish,
+            term_state.clone(),
+            election_round.entered(),
+            is_stop_requested.clone(),
+        ));
         let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
         let this = Self {
             node_id,
