@@ -8,9 +8,7 @@ use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
 use mokv_proto::phrases::{NEW_CLUSTER, PROCESS_ENDED};
 
-/// Maximum replication lag of a healthy member, in log entries. A member that is further behind cannot acknowledge new
-/// writes promptly.
-const LAG_MAX: u64 = 10_000;
+use crate::raft::majority;
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,6 +29,9 @@ const OFFENDERS_MAX: usize = 10;
 
 /// The kind of event that records a refused request for a snapshot in etcd's format.
 pub(super) const ETCD_SNAPSHOT: &str = "etcd_snapshot";
+
+/// The kind of event that records why a running leader was replaced. Its term is that leader's.
+pub(super) const UNFIT: &str = "unfit_leader";
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -69,12 +70,30 @@ impl<'a> View<'a> {
     }
 
     fn leader(&self) -> Option<&'a NodeReport> {
-        self.answering().find(|node| node.state == "leader" && node.ready)
+        let works =
+            |node: &NodeReport| node.ready || (node.has_leader && !node.not_ready_reason.starts_with(NEW_CLUSTER));
+        self.answering().filter(|node| node.state == "leader" && works(node)).max_by_key(|node| node.term)
+    }
+
+    /// Returns why the voter `node` would not help to commit a write, or `None` if it would.
+    fn weakness(&self, node: &NodeReport) -> Option<String> {
+        let leader = self.leader().filter(|leader| leader.node_id != node.node_id);
+        let weakness = match leader {
+            _ if !node.answers => "does not answer".into(),
+            _ if node.behind_ms > 0 => format!("is {} s behind", node.behind_ms / 1000),
+            _ if !node.ready => "is not ready".into(),
+            Some(leader) if !leader.reaches.contains(&node.node_id) => "is out of the leader's reach".into(),
+            Some(leader) if leader.loses_large_packets_to.contains(&node.node_id) => {
+                "misses the leader's large packets".into()
+            }
+            _ => return None,
+        };
+        Some(format!("{} {weakness}", node.name))
     }
 
     /// Returns how many more voters can fail without the cluster losing quorum.
     pub(super) fn tolerates(&self) -> usize {
-        let healthy = self.voters().filter(|node| node.answers && node.lag.is_none_or(|lag| lag <= LAG_MAX)).count();
+        let healthy = self.voters().filter(|node| self.weakness(node).is_none()).count();
         healthy.saturating_sub(majority(self.voters().count()))
     }
 }
@@ -83,6 +102,7 @@ impl<'a> View<'a> {
 pub fn findings(view: &View<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
     found.extend(no_leader(view));
+    found.extend(no_progress(view));
     found.extend(no_redundancy(view));
     found.extend(crowded_zone(view));
     found.extend(missing_zones(view));
@@ -164,6 +184,18 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     Some(if up < needed { found.helped_by("mokv recover --help    # if those nodes are lost for good") } else { found })
 }
 
+fn no_progress(view: &View<'_>) -> Option<Finding> {
+    let leader = view.leader().filter(|leader| leader.behind_ms > 0)?;
+    let summary =
+        format!("Writes are stuck: an entry has waited {} s on the leader {}", leader.behind_ms / 1000, leader.name);
+    let others = view.voters().filter(|node| node.node_id != leader.node_id);
+    Some(
+        finding("no_progress", Severity::Critical, summary)
+            .because(others.filter_map(|node| view.weakness(node)))
+            .on([leader]),
+    )
+}
+
 /// Reports the backup's health as the leader sees it. The other nodes only repeat the leader's answer, so they count
 /// only if the leader has none.
 fn backup(view: &View<'_>) -> Option<Finding> {
@@ -230,14 +262,11 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
         let summary = "Only one node votes, so a write is acknowledged when it is on one disk. Three voters are needed to survive a failure".into();
         return Some(finding("one_voter", Severity::Warning, summary).on(view.voters()));
     }
-    if voters < 3 || view.tolerates() > 0 || view.leader().is_none() {
+    if voters < 3 || view.tolerates() > 0 || view.leader().is_none_or(|leader| leader.behind_ms > 0) {
         return None;
     }
-    let weak = || view.voters().filter(|node| !node.answers || node.lag.is_some_and(|lag| lag > LAG_MAX));
-    let reasons = weak().map(|node| match node.answers {
-        false => format!("{} does not answer", node.name),
-        true => format!("{} is {} log entries behind", node.name, node.lag.unwrap_or(0)),
-    });
+    let weak = || view.voters().filter(|node| view.weakness(node).is_some());
+    let reasons = view.voters().filter_map(|node| view.weakness(node));
     let summary = "If one more voter fails, writes stop".to_owned();
     Some(finding("no_redundancy", Severity::Warning, summary).because(reasons).on(weak()))
 }
@@ -336,8 +365,8 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     if !node.ready && view.leader().is_some() && node.uptime_ms > STARTING_MS {
         add("not_ready", Severity::Warning, format!("{name} is not serving requests: {}", node.not_ready_reason));
     }
-    if let Some(lag) = node.lag.filter(|lag| *lag > LAG_MAX) {
-        add("lag", Severity::Warning, format!("{name} is {lag} log entries behind and is catching up"));
+    if node.behind_ms > 0 && view.leader().is_some_and(|leader| leader.behind_ms == 0) {
+        add("lag", Severity::Warning, format!("{name} is {} s behind the leader's log", node.behind_ms / 1000));
     }
     if !node.warning.is_empty() {
         add("warning", Severity::Warning, format!("{name}: {}", node.warning));
@@ -369,22 +398,26 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
     if !missed.is_empty() {
         let summary = format!(
-            "{name} cannot reach {} within {} ms: check the network's latency and the firewall",
+            "{name} cannot reach {} within {} ms: check the network's latency, and the firewall for connections that {name} opens",
             names(missed.clone()),
             REACH_TIMEOUT.as_millis()
         );
         found.push(finding("unreachable", Severity::Warning, summary).on([node]).on(missed));
+    }
+    let narrow: Vec<_> =
+        view.nodes.iter().filter(|other| node.loses_large_packets_to.contains(&other.node_id)).collect();
+    if !narrow.is_empty() {
+        let summary = format!(
+            "Small messages from {name} reach {}, but a large one did not: check the MTU on that path",
+            names(narrow.clone())
+        );
+        found.push(finding("large_packets", Severity::Warning, summary).on([node]).on(narrow));
     }
     found
 }
 
 fn percent(used: u64, of: u64) -> Option<u64> {
     (used * 100).checked_div(of)
-}
-
-/// Returns the quorum size for the given number of voters.
-fn majority(voters: usize) -> usize {
-    voters / 2 + 1
 }
 
 fn median(mut values: Vec<i64>) -> i64 {
@@ -440,7 +473,10 @@ fn elections(view: &View<'_>) -> Vec<Finding> {
             let is_stop = event.kind == "stopping" && precedes(event, after);
             is_of_leader && (event.kind == "hand_over" || is_stop) && is_about(event, after)
         };
-        before.text != after.text && after.time_ms + HOUR_MS > view.now_ms && !view.events.iter().any(was_planned)
+        let was_unfit = view.events.iter().any(|event| event.kind == UNFIT && event.term == before.term);
+        before.text != after.text
+            && after.time_ms + HOUR_MS > view.now_ms
+            && (was_unfit || !view.events.iter().any(was_planned))
     });
     unplanned.rev().map(|(before, after)| election(view, before, after)).collect()
 }
@@ -461,7 +497,10 @@ fn precedes(event: &Event, election: &Event) -> bool {
 
 /// Returns the longest of the stalls that led up to `election`, if together they were long enough to cause it.
 fn stall_before<'a>(view: &View<'_>, events: &[&'a Event], election: &Event) -> Option<&'a Event> {
-    let timeouts = view.answering().filter(|node| node.votes).map(|node| node.election_timeout_ms);
+    let timeouts = view.answering().filter(|node| node.votes).map(|node| match node.patience_ms {
+        0 => node.election_timeout_ms,
+        patience => patience.min(node.election_timeout_ms),
+    });
     let is_near =
         |stall: &Event| precedes(stall, election) && election.time_ms < stall.time_ms + CLOCK_MS.unsigned_abs();
     let stalls = events.iter().filter(|event| matches!(&*event.kind, "disk_stall" | "cpu_stall") && is_near(event));
@@ -501,6 +540,10 @@ fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> Str
     }
     if let Some(start) = of_old.iter().rfind(|event| event.kind == "started" && is_about(event, election)) {
         return format!("{old} stopped answering, and was restarted at {}", time_of_day(start.time_ms));
+    }
+    let is_complaint = |event: &&&Event| event.kind == UNFIT && event.term < election.term && is_about(event, election);
+    if let Some(complaint) = events.iter().find(is_complaint) {
+        return complaint.text.clone();
     }
     match report {
         Some(_) if kept_running => {
@@ -574,9 +617,38 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_that_is_not_ready_is_still_the_leader() {
+        let leader = NodeReport { ready: false, has_leader: true, ..node(1) };
+        assert_eq!(kinds(&[leader.clone(), node(2), node(3)], &[]), ["no_redundancy", "not_ready"]);
+        let stuck = [NodeReport { behind_ms: 5000, ..leader }, NodeReport { behind_ms: 5000, ..node(2) }, node(3)];
+        let found = findings(&view(&stuck, &[])).remove(0);
+        assert_eq!((found.kind.as_str(), found.evidence), ("no_progress", vec!["node-2 is 5 s behind".into()]));
+    }
+
+    #[test]
+    fn a_voter_that_misses_large_packets_is_no_margin() {
+        let nodes = [NodeReport { loses_large_packets_to: vec![3], ..node(1) }, node(2), node(3)];
+        assert_eq!(view(&nodes, &[]).tolerates(), 0);
+    }
+
+    #[test]
+    fn the_hand_over_of_an_unfit_leader_is_reported_with_its_reason() {
+        let events = [
+            event("node-3", "hand_over", "handed leadership over to node-1", 2, 5000),
+            event("node-2", "leader", "node-1 leads", 2, 5000),
+            event("node-3", UNFIT, "its disk was slow", 1, 5010),
+            event("node-2", "leader", "node-3 leads", 1, 90_000),
+        ];
+        let found = findings(&view(&[node(1), node(2), node(3)], &events));
+        assert!(found[0].summary.ends_with(": its disk was slow"), "{found:?}");
+    }
+
+    #[test]
     fn each_node_problem_is_reported() {
         type Change = fn(&mut NodeReport);
-        let table: [(&str, Change); 15] = [
+        let table: [(&str, Change); 17] = [
+            ("lag", |node| node.behind_ms = 3000),
+            ("large_packets", |node| node.loses_large_packets_to = vec![1]),
             ("blocked_change", |node| node.blocked_changes = vec!["no voter is in the leader-zone".into()]),
             ("read_leases_differ", |node| node.read_lease_ms = 20),
             ("zone_missing", |node| node.zone = "a".into()),
@@ -627,7 +699,7 @@ mod tests {
 
     #[test]
     fn lost_redundancy_is_reported() {
-        let behind = NodeReport { lag: Some(48_000), ..node(3) };
+        let behind = NodeReport { behind_ms: 48_000, ..node(3) };
         let found = findings(&view(&[node(1), node(2), behind], &[]));
         let redundancy = found.iter().find(|finding| finding.kind == "no_redundancy").expect("a finding");
         assert_eq!(redundancy.evidence, ["node-3 is 48000 log entries behind"]);

@@ -7,12 +7,12 @@ use mokv_proto::inspect::Event;
 use mokv_proto::phrases::PROCESS_ENDED;
 use tokio::time::{Instant, sleep_until};
 
-use super::findings::ETCD_SNAPSHOT;
+use super::findings::{ETCD_SNAPSHOT, UNFIT};
 use super::recent::Sample;
 use crate::environment::runtime::WallClock;
 use crate::node::{Node, Readiness};
-use crate::raft::Leadership;
 use crate::raft::types::NodeId;
+use crate::raft::{Leadership, Replacement};
 use crate::types::units::millis;
 
 /// Interval at which the observer polls the node.
@@ -29,10 +29,12 @@ pub async fn observe(node: Node, clock: WallClock) {
     let mut observer = Observer::new(node, clock);
     observer.note("started", format!("mökv {} started", env!("CARGO_PKG_VERSION")), Duration::ZERO);
     let (mut leadership, mut readiness) = (observer.node.raft().leadership(), observer.node.readiness());
+    let mut replacement = observer.node.raft().replacement();
     let mut next = Instant::now() + TICK;
     loop {
         tokio::select! {
             biased;
+            Ok(()) = replacement.changed() => observer.see_replacement(replacement.borrow().clone()),
             changed = leadership.changed() => if changed.is_err() { return },
             changed = readiness.changed() => if changed.is_err() { return },
             () = sleep_until(next) => {
@@ -65,14 +67,18 @@ pub(crate) fn note_etcd_snapshot(node: &Node, client: &str) {
 }
 
 fn note(node: &Node, clock: WallClock, kind: &str, text: String, duration: Duration) {
-    node.journal().note(Event {
+    node.journal().note(event(node, clock, kind, text, duration));
+}
+
+fn event(node: &Node, clock: WallClock, kind: &str, text: String, duration: Duration) -> Event {
+    Event {
         time_ms: millis(clock.now()),
         node: node.options().name.clone(),
         kind: kind.to_owned(),
         text,
         term: node.raft().term(),
         duration_ms: millis(duration),
-    });
+    }
 }
 
 /// Formats a duration in seconds, such as `2.8 s`.
@@ -133,6 +139,12 @@ impl Observer {
                 self.note("no_leader", why, Duration::ZERO);
             }
             _ => {}
+        }
+    }
+
+    fn see_replacement(&self, replacement: Option<Replacement>) {
+        if let Some(Replacement { term, reason, is_unfit: true }) = replacement {
+            self.node.journal().note(Event { term, ..event(&self.node, self.clock, UNFIT, reason, Duration::ZERO) });
         }
     }
 

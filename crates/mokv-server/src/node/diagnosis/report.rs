@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_proto::inspect::{Event, Finding, NodeReport};
-use mokv_proto::internal::{Progress, ReportRequest, ReportResponse};
+use mokv_proto::internal::{PingRequest, Progress, ReportRequest, ReportResponse};
 use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
@@ -18,15 +18,22 @@ use super::recent::Sample;
 use crate::environment::process::ProcessStats;
 use crate::environment::runtime::WallClock;
 use crate::node::{Node, Readiness};
-use crate::peer::Target;
-use crate::raft::Member;
+use crate::peer::{ConnectionClass, PeerNetwork, Target};
 use crate::raft::types::NodeId;
+use crate::raft::{Lag, Member};
 use crate::store::KeyRange;
 use crate::store::access::{Asker, Needs, ROOT};
 use crate::types::units::{micros, millis};
 
 /// Timeout for fetching a member's health report, including the time the member spends probing its peers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Size of a ping that needs the largest packets, also with jumbo frames.
+const LARGE_PING_BYTES: usize = 10_000;
+
+/// Timeout for such a ping. It allows for a new connection and two retransmissions, if the round trip is below `NEAR`.
+const LARGE_PING_TIMEOUT: Duration = Duration::from_millis(800);
+const NEAR: Duration = Duration::from_millis(50);
 
 /// Maximum number of events included in a diagnosis.
 const EVENTS_MAX: usize = 1000;
@@ -80,15 +87,38 @@ impl Node {
     /// Returns this node's health report and journal events.
     pub(crate) async fn report(&self) -> ReportResponse {
         let members = self.raft().members();
-        let reached = members.iter().map(async |member| self.reaches(member).await.then_some(member.node_id));
-        let reaches = join_all(reached).await.into_iter().flatten().collect();
-        let progress = members.iter().filter(|member| member.lag.is_some()).map(|member| Progress {
+        let probe = async |member: &Member| {
+            (member.node_id, tokio::join!(self.reaches(member), self.misses_large_ping(member)))
+        };
+        let reached = join_all(members.iter().map(probe)).await.into_iter().filter(|(_, (reaches, _))| *reaches);
+        let progress = members.iter().filter(|member| member.lag.is_some() && self.raft().is_leader());
+        let progress = progress.map(|member| Progress {
             node_id: member.node_id,
             lag: member.lag,
             heard_ms: member.last_heard.map(millis),
+            behind_ms: self.raft().lag_of(member.node_id).map_or(0, behind_ms),
         });
-        let report = NodeReport { reaches, ..self.own_report() };
+        let report = NodeReport {
+            reaches: reached.clone().map(|(member, _)| member).collect(),
+            loses_large_packets_to: reached.filter(|(_, (_, misses))| *misses).map(|(member, _)| member).collect(),
+            ..self.own_report()
+        };
         ReportResponse { report: Some(report), events: self.journal().events(), progress: progress.collect() }
+    }
+
+    /// Returns whether a ping that needs large packets times out. It uses the connection for snapshots, so that it holds
+    /// up nothing else. Returns `false` if a long link or a snapshot could explain the timeout.
+    async fn misses_large_ping(&self, member: &Member) -> bool {
+        let progress = self.raft().progress();
+        let needs_snapshot = member.lag.is_some_and(|lag| progress.last_log.saturating_sub(lag) < progress.purged);
+        let is_near = self.raft().links().to(member.node_id).is_some_and(|link| link.round_trip() < NEAR);
+        if needs_snapshot || !is_near {
+            return false;
+        }
+        let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
+        let peer = self.inner.peers.peer(&self.inner.caller, &target, ConnectionClass::Snapshot);
+        let ping = PingRequest { padding: vec![0; LARGE_PING_BYTES].into(), ..PingRequest::default() };
+        timeout(LARGE_PING_TIMEOUT, peer.ping(ping)).await.is_err()
     }
 
     async fn reaches(&self, member: &Member) -> bool {
@@ -103,6 +133,7 @@ impl Node {
             ((disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize, disk.f_bavail * disk.f_frsize)
         });
         let not_ready_reason = status.readiness.reason().unwrap_or_default().to_owned();
+        let has_leader = status.has_leader();
         let backup = self.backup_state().unwrap_or_default();
         let full_prefixes = status.prefixes.into_iter().filter(|prefix| prefix.percent() >= NEARLY_FULL);
         NodeReport {
@@ -110,6 +141,9 @@ impl Node {
             blocked_changes: self.membership().blocked_changes.borrow().clone(),
             read_lease_ms: millis(self.options().raft.lease.length),
             election_timeout_ms: millis(self.options().raft.election_timeout_max),
+            patience_ms: millis(self.raft().links().patience()),
+            has_leader,
+            behind_ms: behind_ms(status.lag),
             load: self.recent().load(now),
             offenders: self.account().offenders().list(),
             backup_health: backup.health,
@@ -229,6 +263,10 @@ impl Node {
     }
 }
 
+fn behind_ms(lag: Lag) -> u64 {
+    if lag.is_excessive { millis(lag.behind) } else { 0 }
+}
+
 fn own_time(nodes: &[NodeReport], own_id: NodeId) -> u64 {
     nodes.iter().find(|node| node.node_id == own_id).map_or(0, |node| node.wall_time_ms)
 }
@@ -244,6 +282,7 @@ fn node_of(
     (node.rpc_addr, node.votes) = (member.info.rpc_addr.clone(), member.is_voter);
     if let Some(progress) = progress.get(&member.node_id) {
         (node.lag, node.heard_ms) = (progress.lag, progress.heard_ms);
+        node.behind_ms = node.behind_ms.max(progress.behind_ms);
     }
     node
 }
