@@ -80,6 +80,23 @@ tests:
           - {labels: '{alertname="MokvNoLeader"}', value: 1}
           - {labels: '{alertname="MokvNodeDown"}', value: 3}
 
+  - name: only a leader that stands still stops writes
+    interval: 15s
+    input_series:
+      - {series: 'mokv_raft_is_leader{job="mokv", cluster="c", instance="a"}', values: '1x8'}
+      - {series: 'mokv_raft_is_leader{job="mokv", cluster="c", instance="b"}', values: '0x8'}
+      - {series: 'mokv_raft_stalled_seconds{job="mokv", cluster="c", instance="a"}', values: '0x4 15+15x3'}
+      - {series: 'mokv_raft_stalled_seconds{job="mokv", cluster="c", instance="b"}', values: '0+15x8'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MokvNoProgress, exp_alerts: []}
+      - eval_time: 2m
+        alertname: MokvNoProgress
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, instance: a, job: mokv}
+            exp_annotations:
+              summary: mökv c has a leader, but commits no writes
+              runbook: docs/monitoring.md#mokvnoprogress
+
   - name: everything that can be wrong is
     interval: 15s
     input_series:

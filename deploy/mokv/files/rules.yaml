@@ -12,6 +12,12 @@ groups:
         annotations:
           summary: 'mökv {{ $labels.cluster }} has no leader and rejects writes'
           runbook: docs/monitoring.md#mokvnoleader
+      - alert: MokvNoProgress
+        expr: mokv_raft_stalled_seconds{job="mokv"} > 10 and mokv_raft_is_leader{job="mokv"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: 'mökv {{ $labels.cluster }} has a leader, but commits no writes'
+          runbook: docs/monitoring.md#mokvnoprogress
       - alert: MokvNodeDown
         expr: up{job="mokv"} == 0
         for: 2m
