@@ -177,7 +177,7 @@ impl WatchBuilder {
     }
 
     /// Sets how long to wait for an event or progress notification before switching to another node. Defaults to 10
-    /// seconds.
+    /// seconds. A node that stops answering altogether is left within 2 seconds.
     pub fn silence(mut self, silence: Duration) -> Self {
         self.silence = silence;
         self
@@ -313,7 +313,12 @@ impl Watch {
             self.stream = None;
             return Ok(());
         }
-        let error = match timeout(self.silence, opened.stream.message()).await {
+        let answer = tokio::select! {
+            biased;
+            answer = timeout(self.silence, opened.stream.message()) => answer,
+            () = opened.source.frozen() => Ok(Err(Status::unavailable("the node has stopped answering"))),
+        };
+        let error = match answer {
             Ok(Ok(Some(answer))) => {
                 (self.failing_since, self.failures) = (None, 0);
                 self.ready.extend(self.cursor.answered(answer));

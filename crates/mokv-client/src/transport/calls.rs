@@ -40,14 +40,25 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// If a node sends nothing for this long while a request is pending, the client probes it to check that it is alive.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// The patience for a call that can be repeated on another node. A frozen node is left within 1.8 s.
+const BRISK: Patience = Patience { silence: Duration::from_millis(400), probe: PROBE_TIMEOUT };
+/// The patience for any other call. Giving up on a node that is only slow would make such a call fail.
+const PATIENT: Patience = Patience { silence: Duration::from_secs(2), probe: Duration::from_secs(2) };
 /// Number of consecutive timeouts after which a connection is dropped. A single timeout may only mean that the caller's
 /// deadline was too short.
 const UNANSWERED_MAX: u32 = 3;
 /// Maximum number of tries to queue an operation for one node. Another try is needed whenever the stream to the node
 /// closes before the operation is sent.
 const REOPENINGS_MAX: u32 = 3;
+
+/// How long the client waits for a sign of life from a node while a request is pending.
+#[derive(Debug, Clone, Copy)]
+struct Patience {
+    /// If the node sends nothing for this long, the client probes it.
+    silence: Duration,
+    /// Timeout for that probe.
+    probe: Duration,
+}
 
 /// A client's connections and routing state for the cluster's nodes. There is one instance per tokio runtime.
 pub(crate) struct Nodes {
@@ -95,6 +106,8 @@ struct Connection {
     streams: ClusterChannel,
     pipeline: Pipeline,
     heard: Heard,
+    /// When the last probe went unanswered. Locked during a probe, so that all pending calls share it.
+    probing: tokio::sync::Mutex<Option<Instant>>,
     /// Number of requests that have timed out since the last successful response.
     unanswered: AtomicU32,
 }
@@ -274,7 +287,7 @@ impl Nodes {
         F: Future<Output = Result<T, Status>>,
     {
         let send = |attempt: Attempt| {
-            let source = Source { nodes: self.clone(), node: attempt.node };
+            let source = Source { nodes: self.clone(), node: attempt.node, connection: attempt.connection.clone() };
             let sent = in_time(attempt.until, send(attempt));
             async move { Ok(Opened { source, stream: sent.await? }) }
         };
@@ -333,7 +346,7 @@ impl Nodes {
                 Ok(()) => tokio::select! {
                     biased;
                     sent = send(Attempt { node, connection: connection.clone(), began, until }) => sent,
-                    silent = fallen_silent(&connection) => {
+                    silent = fallen_silent(&connection, if is_alone || !retry.can_repeat() { PATIENT } else { BRISK }) => {
                         self.forget(node, &connection);
                         Err(silent)
                     }
@@ -407,6 +420,7 @@ impl Nodes {
             streams: channel(),
             pipeline: Pipeline::default(),
             heard: Heard::never(),
+            probing: tokio::sync::Mutex::default(),
             unanswered: AtomicU32::new(0),
         });
         state.connections.insert(node, connection.clone());
@@ -507,15 +521,23 @@ impl Nodes {
 }
 
 /// Monitors a connection and completes when the node stops responding, even to probes.
-async fn fallen_silent(connection: &Connection) -> Failure {
+async fn fallen_silent(connection: &Connection, patience: Patience) -> Failure {
+    let silent = || Failure::ConnectionLost("the node accepted the connection but does not answer requests".into());
     loop {
         let since = Instant::now();
-        sleep(SILENCE_MAX).await;
+        sleep(patience.silence).await;
         if connection.heard.is_since(since) {
             continue;
         }
+        let mut unanswered = connection.probing.lock().await;
+        if connection.heard.is_since(since) {
+            continue;
+        }
+        if unanswered.is_some_and(|at| at > since) && since.elapsed() >= patience.probe {
+            return silent();
+        }
         let asked = async { kv(&connection.operations).get_servers(()).await };
-        match timeout(SILENCE_MAX, asked).await {
+        match timeout(patience.probe, asked).await {
             Ok(Ok(_)) => connection.heard.now(),
             Ok(Err(status)) => match Failure::from_status(&status) {
                 // Ignore transport errors here, because the pending request will report them itself.
@@ -527,7 +549,8 @@ async fn fallen_silent(connection: &Connection) -> Failure {
             },
             Err(_) if connection.heard.is_since(since) => {}
             Err(_) => {
-                return Failure::ConnectionLost("the node accepted the connection but does not answer requests".into());
+                *unanswered = Some(Instant::now());
+                return silent();
             }
         }
     }
@@ -576,6 +599,7 @@ pub(crate) struct Opened<T> {
 pub(crate) struct Source {
     nodes: Arc<Nodes>,
     node: NodeRef,
+    connection: Arc<Connection>,
 }
 
 impl PartialEq for Source {
@@ -588,6 +612,16 @@ impl Source {
     /// Returns `true` if the stream was opened in the runtime that owns `nodes`.
     pub(crate) fn is_among(&self, nodes: &Arc<Nodes>) -> bool {
         Arc::ptr_eq(&self.nodes, nodes)
+    }
+
+    /// Completes if the node stops responding, even to probes, and there is another node to use.
+    pub(crate) async fn frozen(&self) {
+        loop {
+            fallen_silent(&self.connection, BRISK).await;
+            if !self.nodes.lock().routes.is_alone() {
+                return;
+            }
+        }
     }
 
     /// Marks the node as failed and drops its connection. Requests go to other nodes until it responds again.

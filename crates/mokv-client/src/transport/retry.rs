@@ -127,6 +127,11 @@ impl Retry {
         &self.tried
     }
 
+    /// Returns whether an attempt that gets no response can be repeated.
+    pub(crate) fn can_repeat(&self) -> bool {
+        self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach
+    }
+
     /// Returns the deadline for the next attempt. If there is only one node, the attempt gets all of the remaining
     /// time.
     pub(crate) fn until(&self, now: Instant, is_alone: bool) -> Instant {

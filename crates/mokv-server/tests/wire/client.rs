@@ -37,6 +37,24 @@ fn client_fails_over_to_healthy_endpoints() {
 }
 
 #[test]
+fn watches_and_writes_leave_a_frozen_node_within_two_seconds() {
+    Setup::default().run(|world| async move {
+        let client = world.client();
+        let mut watch = client.watch("key").await.expect("watch");
+        for frozen in 0..3 {
+            client.set("other", "value").await.expect("set");
+            turmoil::hold(CLIENTS, name(frozen));
+            let began = Instant::now();
+            let changed = async { while !matches!(watch.next().await.expect("an item"), WatchItem::Changes(_)) {} };
+            let (written, ()) = tokio::join!(client.set("key", "value"), changed);
+            written.expect("set");
+            assert!(began.elapsed() < Duration::from_secs(2), "node {frozen}: {:?}", began.elapsed());
+            turmoil::release(CLIENTS, name(frozen));
+        }
+    });
+}
+
+#[test]
 fn client_with_short_timeout_fails_over() {
     Setup::default().run(|world| async move {
         let client = world.client().with_timeout(Duration::from_millis(800));
