@@ -45,6 +45,9 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::StaleWatchStaysOpen
+                            | Self::AnnounceAlways
+                            | Self::FullFlagIgnored
                             | Self::UnfitLeaderStays
                             | Self::UnfitLeaderReturns
                             | Self::LagIgnored
@@ -126,11 +129,17 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// A node that has fallen behind leaves its watches open.
+        StaleWatchStaysOpen,
+        /// The leader announces a sync that followers with full disks cannot match.
+        AnnounceAlways,
+        /// The leader ignores that a follower's acknowledgement reports a full disk.
+        FullFlagIgnored,
         /// A leader with a slow disk or bad links does not hand over.
         UnfitLeaderStays,
         /// The leadership returns to a leader that was just replaced as unfit.
         UnfitLeaderReturns,
-        /// A node that falls behind stays ready and keeps its watches open.
+        /// A node that falls behind stays ready.
         LagIgnored,
         /// A forwarded write waits for a silent leader that has been replaced.
         ForwardedWriteWaits,

@@ -3,11 +3,15 @@
 //! Among three voters, the leader and one follower are a majority. So the leader tells the follower when it has synced
 //! the write's entry. Once the follower has synced it too, the follower commits and applies the entry without waiting
 //! for the leader, and takes the result from its own store.
+//!
+//! Reads wait for every announced entry, so it must be able to commit even if all disks fill up. The leader therefore
+//! announces only what a voter that last had room could take from its allowance for a full disk.
 
 use mokv_proto::internal::{LeaderMark, LogId};
 
 use super::Raft;
 use super::types::log_id_to_proto;
+use crate::environment::mutants::mutant;
 use crate::store::Position;
 use crate::store::command::{Batch, Outcome};
 use crate::store::features::CONFIRMATION_ROUNDS;
@@ -21,8 +25,14 @@ impl Raft {
     /// Returns a future for the ID of the entry that holds `batch`. It completes once this leader has synced the entry
     /// and raised its mark, or with `None` if followers must not be told. Call this before proposing the batch.
     pub fn announcement(&self, batch: &Batch) -> impl Future<Output = Option<LogId>> + use<> {
-        let (synced, term_state) = (self.log.when_synced(batch), self.term_state.clone());
-        async move { Some(log_id_to_proto(&synced.await.ok()?)).filter(|entry| term_state.announce(*entry)) }
+        let (synced, term_state, log) = (self.log.when_synced(batch), self.term_state.clone(), self.log.clone());
+        async move {
+            let entry = log_id_to_proto(&synced.await.ok()?);
+            // Leave half of the allowance for the entries of a new leader.
+            let fits = |index| log.bytes_since(index) <= log.allowance_bytes() / 2;
+            let can_commit = term_state.acknowledged_with_room().is_some_and(fits) || mutant!(AnnounceAlways);
+            (can_commit && term_state.announce(entry)).then_some(entry)
+        }
     }
 
     /// Commits the entries that both the leader and this follower have synced, now or once this follower has them.

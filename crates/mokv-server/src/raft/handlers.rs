@@ -38,7 +38,8 @@ impl Raft {
                     raft.learn_commit(&committed);
                 }
             }
-            Some((answer.map(network::append_result_to_proto).map_err(stopped), (answers, raft)))
+            let answer = answer.map(|result| network::append_result_to_proto(result, !raft.log.has_room()));
+            Some((answer.map_err(stopped), (answers, raft)))
         });
         answers.boxed()
     }

@@ -433,6 +433,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 let result = match next_answer(&mut answers, &unanswered, limit).await {
                     Ok(Some(answer)) => {
                         unanswered.answered();
+                        if let Ok(internal::AppendResponse { result: Some(Answer::Matched(matched)) }) = &answer {
+                            this.term_state.note_room(this.target, matched);
+                        }
                         append_result(answer)
                     }
                     // The stream ended with no requests pending, which means that openraft closed it normally.
@@ -622,9 +625,9 @@ fn append_result(answer: Result<internal::AppendResponse, Status>) -> RpcResult<
 
 /// Converts openraft's append result to a protobuf response. Drops the hint of a conflict, because the leader can find
 /// the last common entry without it.
-pub(super) fn append_result_to_proto(result: AppendResult<TypeConfig>) -> internal::AppendResponse {
+pub(super) fn append_result_to_proto(result: AppendResult<TypeConfig>, disk_full: bool) -> internal::AppendResponse {
     let answer = match result {
-        Ok(matched) => Answer::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto) }),
+        Ok(matched) => Answer::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto), disk_full }),
         Err(AppendError::Conflict { log_id, hint: _ }) => Answer::Conflict(log_id_to_proto(&log_id)),
         Err(AppendError::HigherVote(vote)) => Answer::HigherVote(vote_to_proto(&vote)),
     };

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mokv_proto::internal::{ConfirmRequest, ConfirmResponse, LeaderMark, LogId};
+use mokv_proto::internal::{ConfirmRequest, ConfirmResponse, LeaderMark, LogId, Matched};
 
 use crate::environment::lease_clock::LeaseClock;
 use crate::environment::mutants::mutant;
@@ -77,6 +77,8 @@ struct Leading {
     /// Index of the latest membership entry.
     changed_at: u64,
     acknowledged: BTreeMap<NodeId, u64>,
+    /// The members whose last acknowledgement said that their disk is not full, each with the index that it named.
+    with_room: BTreeMap<NodeId, u64>,
     mark: Option<u64>,
     /// Index of the last entry whose sync the leader has announced.
     announced: u64,
@@ -199,6 +201,21 @@ impl TermState {
         let has_majority = |index: &u64| indexes().filter(|other| other >= index).count() >= voters.len() / 2;
         let reach = if voters.is_empty() { Some(entry.index) } else { indexes().filter(has_majority).max() };
         *mark = reach.max(*mark);
+    }
+
+    /// Records whether `member` had disk space when it sent the acknowledgement `matched`.
+    pub(super) fn note_room(&self, member: NodeId, matched: &Matched) {
+        let with_room = &mut self.lock().leading.with_room;
+        match matched.log_id.filter(|_| !matched.disk_full || mutant!(FullFlagIgnored)) {
+            Some(entry) => with_room.insert(member, entry.index),
+            None => with_room.remove(&member),
+        };
+    }
+
+    /// Returns the highest index that a voter has acknowledged whose disk is not known to be full.
+    pub(super) fn acknowledged_with_room(&self) -> Option<u64> {
+        let Leading { voters, with_room, .. } = &self.lock().leading;
+        voters.iter().filter_map(|voter| with_room.get(voter).copied()).max()
     }
 
     /// Returns the leader's mark, or `None` if this node has not raised it in this term.
@@ -420,6 +437,24 @@ mod tests {
             assert!(state.confirm(&ConfirmRequest { term, number: 0, promise_us: 1_000_000_000 }, true).promised);
         }
         assert!(state.hold().is_some(), "the hold has ended");
+    }
+
+    /// The simulator cannot show this bug, because the leader's poll of the disks is nearly as quick.
+    #[test]
+    fn a_full_follower_vouches_for_no_announcement() {
+        let state = leader(3);
+        for (member, index, disk_full) in [(2, 5, false), (3, 7, false), (4, 9, false), (3, 8, true)] {
+            state.note_room(member, &Matched { log_id: Some(at(2, index)), disk_full });
+        }
+        assert_eq!(state.acknowledged_with_room(), Some(5), "voter 3 is full, and 4 is a learner");
+    }
+
+    #[cfg(mokv_mutants)]
+    #[test]
+    #[should_panic(expected = "voter 3 is full")]
+    fn planted_full_flag_ignored() {
+        crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::FullFlagIgnored));
+        a_full_follower_vouches_for_no_announcement();
     }
 
     #[cfg(mokv_mutants)]

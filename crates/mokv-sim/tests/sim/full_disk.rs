@@ -10,6 +10,7 @@ use mokv_sim::run::{self, World};
 use tokio::time::{Instant, sleep};
 
 use crate::lives::{TTL, grant, keep_alive};
+use crate::scenario::planted;
 
 const SEEDS: u64 = 3;
 
@@ -36,8 +37,16 @@ where
     F: Fn(World) -> R,
     R: Future<Output = ()>,
 {
+    with_plans(|seed| Plan::quiet(seed, 3), scenario);
+}
+
+fn with_plans<F, R>(plan: impl Fn(u64) -> Plan, scenario: F)
+where
+    F: Fn(World) -> R,
+    R: Future<Output = ()>,
+{
     for seed in 0..SEEDS {
-        let report = run::direct(&Plan::quiet(seed, 3), false, |world| async {
+        let report = run::direct(&plan(seed), false, |world| async {
             world.cluster.form().await;
             scenario(world).await;
         });
@@ -73,13 +82,6 @@ fn is_behind(world: &World, host: usize) -> bool {
     statuses.iter().any(|(of, status)| *of == host && status.disk_full && Some(status.applied_index) < applied_max)
 }
 
-/// Returns `true` if the leader has a write in its log that cannot commit, because a majority of the disks is full.
-fn has_stuck_write(world: &World) -> bool {
-    let statuses: Vec<_> = world.cluster.all_running().into_iter().map(|(_, running)| running.node.status()).collect();
-    statuses.iter().filter(|status| status.disk_full).count() >= 2
-        && statuses.iter().any(|status| status.is_leader() && status.last_log_index > status.committed_index)
-}
-
 /// Verifies that the node on `host` serves reads and that writes have the expected outcome.
 async fn probe(world: &World, host: usize, writes: Writes, full: &[usize]) {
     let number = 100 + host as u64;
@@ -92,8 +94,6 @@ async fn probe(world: &World, host: usize, writes: Writes, full: &[usize]) {
             Outcome::Ok { .. } => break,
             // A lagging node with a full disk can't catch up, so it is allowed to reject the read.
             Outcome::Failed { reason } if reason.contains("UNAVAILABLE") && is_behind(world, host) => break,
-            // A known limit: a linearizable read waits for such a write. See `docs/troubleshooting.md`.
-            Outcome::Failed { .. } if has_stuck_write(world) => break,
             found if Instant::now() > deadline => {
                 return world.trace.violate(format_args!("no read through {host} with {full:?} full: {found:?}"));
             }
@@ -180,6 +180,29 @@ fn disks_that_fill_together() {
         relieve(&world).await;
         load.stop().await;
     });
+}
+
+/// The leader has space, so it goes on writing until it hears that both followers are full.
+#[test]
+fn reads_go_on_when_both_followers_fill_up() {
+    let large_writes = |seed| {
+        let mut plan = Plan::quiet(seed, 3);
+        plan.load.padding_max = 3000;
+        plan
+    };
+    with_plans(large_writes, |world| async move {
+        let load = world.load();
+        let full: Vec<usize> = (0..3).filter(|host| Some(*host) != world.cluster.leader()).collect();
+        until_found_full(&world, &full).await;
+        sleep(PATIENCE).await;
+        probe_all(&world, Writes::AreRefused, &full).await;
+        relieve(&world).await;
+        load.stop().await;
+    });
+}
+
+planted! {
+    planted_announce_always: AnnounceAlways by reads_go_on_when_both_followers_fill_up, "no read through";
 }
 
 /// Waits until two of the three nodes report a full disk. Writes stop at that point, so the third node may never

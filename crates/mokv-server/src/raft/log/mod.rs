@@ -58,7 +58,7 @@ pub use tail::ENTRY_OVERHEAD_BYTES;
 use awaited::AwaitedBatches;
 use reader::ReadRequest;
 use tail::Tail;
-use writer::{FlushDone, Request, Shared, UNDER_WAY_SHARE, Writer};
+use writer::{ALLOWANCE_SHARE, FlushDone, Request, Shared, UNDER_WAY_SHARE, Writer};
 
 /// Capacity of the writer's request queue. Senders wait when it is full, but openraft rarely has this many requests in
 /// flight.
@@ -111,6 +111,7 @@ pub struct Log {
     reader: LogReader,
     requests: mpsc::Sender<Request>,
     reserve_bytes: u64,
+    allowance_bytes: u64,
     awaited: AwaitedBatches,
     /// Learns of each vote and membership entry before it takes effect. Only openraft's handle has it.
     term_state: Option<TermState>,
@@ -166,6 +167,7 @@ impl Log {
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let (reads, asked) = mpsc::channel(READS_MAX);
         let reserve_bytes = UNDER_WAY_SHARE.of(options.segment_bytes);
+        let allowance_bytes = ALLOWANCE_SHARE.of(options.segment_bytes);
         // Keep each replication message small enough to fit in a follower's reserved disk space. This assumes that all
         // members use the same segment size.
         let batch_bytes_max = BATCH_BYTES_MAX.min(reserve_bytes / 2);
@@ -177,6 +179,7 @@ impl Log {
             reader,
             requests,
             reserve_bytes,
+            allowance_bytes,
             awaited: AwaitedBatches::default(),
             term_state: None,
             election_round: None,
@@ -236,6 +239,11 @@ impl Log {
     /// allowance is refilled when disk space becomes available.
     pub fn take_allowance(&self, bytes: u64) -> bool {
         self.reader.shared.take_allowance(bytes)
+    }
+
+    /// Returns the size of the emergency space before any of it is claimed. See [`Log::take_allowance`].
+    pub(super) fn allowance_bytes(&self) -> u64 {
+        self.allowance_bytes
     }
 
     /// Returns the ID of the last entry, even if it is not yet synced. If the log is empty, returns the last purged ID.
