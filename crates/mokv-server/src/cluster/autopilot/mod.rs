@@ -122,6 +122,10 @@ impl Reconciler {
         }
         let cluster_id = self.membership.data_dir.identity().cluster_id.unwrap_or_default();
         let deferred = self.deferred.iter().filter(|(_, deferred)| deferred.until > now).map(|(id, _)| *id).collect();
+        let voters = members.voters().map(|voter| voter.node_id);
+        let unfit = voters
+            .filter(|voter| policy.leader_zone.is_some() && !self.membership.raft.is_fit_to_lead(*voter))
+            .collect();
         let term = self.membership.raft.term();
         self.leading.take_if(|(led, _)| *led != term);
         let view = View {
@@ -133,6 +137,7 @@ impl Reconciler {
             peers: peers.as_deref(),
             last_seen: &self.last_seen,
             deferred: &deferred,
+            unfit: &unfit,
         };
         let Plan { mut change, mut waiting } = plan(&view, &policy, now);
         if let Some(Change::Voters { promote, demote, remove }) = &change
@@ -189,7 +194,7 @@ impl Reconciler {
         let known = self.deferred.get(&node_id).map(|deferred| deferred.backoff);
         let mut backoff = known.unwrap_or(Backoff::new(RETRY_MIN, RETRY_MAX));
         if known.is_none() {
-            tracing::warn!(node_id, why, "a planned change that involves this node has failed; retrying with backoff");
+            tracing::warn!(node_id, why, "cannot reach or add a node found by gossip; retrying with backoff");
         }
         self.deferred.insert(node_id, Deferred { until: Instant::now() + backoff.pause(), backoff });
     }
@@ -237,9 +242,6 @@ impl Reconciler {
     async fn move_leader(&self, members: &Members, node_id: NodeId) -> Result<(), Failure> {
         let raft = &self.membership.raft;
         let heir = members.get(node_id).ok_or_else(|| Failure::Overtaken("the voter is no longer a member".into()))?;
-        if !raft.is_fit_to_lead(node_id) {
-            return Err(Failure::Node(node_id, "it is not fit to lead yet".into()));
-        }
         let node = self.identify(node_id, &heir.info).await?;
         if node.stopping || node.leaving || node.disk_full || !raft.is_answering(node_id).await {
             return Err(Failure::Node(node_id, "it cannot lead now".into()));

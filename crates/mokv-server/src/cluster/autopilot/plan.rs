@@ -53,6 +53,8 @@ pub struct View<'a> {
     pub last_seen: &'a LastSeen,
     /// Nodes to skip for now, because a recent attempt to add or update them failed.
     pub deferred: &'a BTreeSet<NodeId>,
+    /// Voters that would be worse leaders than this node, or were recently replaced as unfit.
+    pub unfit: &'a BTreeSet<NodeId>,
 }
 
 /// A membership change planned by autopilot.
@@ -473,7 +475,8 @@ impl<'a> Cluster<'a> {
         }
         let is_stable = |of: &&Standing<'_>| matches!(of.presence, Presence::Alive { since } if is_settled(since));
         let is_fit = |of: &&Standing<'_>| of.is_healthy && of.member.has_caught_up() && !of.declines_to_lead;
-        let heir = there().filter(is_stable).filter(is_fit).find(|of| !self.view.deferred.contains(&of.id()))?;
+        let is_excluded = |id| self.view.deferred.contains(&id) || self.view.unfit.contains(&id);
+        let heir = there().filter(is_stable).filter(is_fit).find(|of| !is_excluded(of.id()))?;
         Some(Change::MoveLeader(heir.id()))
     }
 

@@ -28,7 +28,8 @@ impl Flaw {
     fn must_last(self, patience: Duration) -> Duration {
         match self {
             Self::CutLinks => patience * 3 / 2,
-            Self::PoorLinks | Self::SlowDisk => patience * 5,
+            Self::PoorLinks => patience * 3,
+            Self::SlowDisk => patience * 5,
         }
     }
 

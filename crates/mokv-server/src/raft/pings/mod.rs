@@ -34,7 +34,7 @@ const PINGS_PER_PATIENCE: u32 = 4;
 const PEER_PING_HEARTBEATS: u32 = 2;
 
 /// Time for which an unfit leader is not chosen again. It doubles with each relapse, up to the maximum.
-const BAR_MIN: Duration = Duration::from_secs(20);
+const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
 /// A disk counts as slow only beside one that is this many times as fast.

@@ -153,6 +153,7 @@ impl World {
             peers: has_gossip.then_some(&self.peers),
             last_seen: self.last_seen.entry(self.leader).or_default(),
             deferred: &self.deferred,
+            unfit: &BTreeSet::new(),
         };
         plan(&view, &self.policy, self.now)
     }
