@@ -108,17 +108,22 @@ impl Detours {
 
 impl Network {
     /// Creates a network that sends RPCs on behalf of the node `caller`.
-    pub(super) fn new(
+    pub fn new(
         caller: Caller,
         peers: Arc<dyn PeerNetwork>,
         snapshots: Snapshots,
         options: NetworkOptions,
         counters: Arc<ConsensusMetrics>,
         term_state: TermState,
-        election_round: ElectionRound,
     ) -> Self {
+        let election_round = ElectionRound::new(Duration::ZERO);
         let (detours, quiet) = (Detours::default(), Quiet::default());
         Self { caller, peers, snapshots, options, detours, quiet, counters, term_state, election_round }
+    }
+
+    /// Makes the network send no pre-vote while `election_round` is open.
+    pub(super) fn respecting(self, election_round: ElectionRound) -> Self {
+        Self { election_round, ..self }
     }
 
     /// Holds back or releases every request that would keep a follower from voting for another node.
