@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
@@ -14,6 +14,9 @@ use crate::raft::{Quality, Raft, Replacement, disk_delay, is_much_slower, majori
 
 /// Timeout for a transfer. If it fails, the leader stays silent, and the followers elect another.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Pause before a leader that found no successor looks again.
+const TRY_AGAIN: Duration = Duration::from_secs(10);
 
 /// A reason to hand over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +108,7 @@ pub(super) async fn hand_over_if_unfit(raft: Raft, node_id: NodeId) {
         raft.note_replacement(Replacement { term, reason, is_unfit: true });
         raft.links().bar(node_id);
         raft.hand_over(|to| better.contains(&to.node_id), HAND_OVER_TIMEOUT).await;
-        raft.until_deposed(term).await;
+        drop(timeout(TRY_AGAIN, raft.until_deposed(term)).await);
     }
 }
 
