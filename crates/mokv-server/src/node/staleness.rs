@@ -9,6 +9,7 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::node::{Node, Readiness};
 
@@ -28,7 +29,7 @@ impl Staleness {
     fn of(readiness: &Readiness) -> Option<Self> {
         match readiness {
             Readiness::NoLeader(_) => Some(Self::NoLeader),
-            Readiness::Behind(_) => Some(Self::Behind),
+            Readiness::Behind(_) => Some(Self::Behind).filter(|_| !mutant!(StaleWatchStaysOpen)),
             Readiness::Ready | Readiness::NotReady(_) => None,
         }
     }

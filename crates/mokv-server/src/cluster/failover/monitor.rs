@@ -118,7 +118,7 @@ impl Monitor {
             tracing::info!(term = vote.term, "{reason}; asking the other voters whether to replace it");
             self.alarm = Some((vote.node_id, now));
         }
-        let cut_off = self.cut_off(&links, suspect.as_ref(), now).filter(|_| !mutant!(CutOffNodeWaits));
+        let cut_off = self.cut_off(leadership, &links, suspect.as_ref(), now).filter(|_| !mutant!(CutOffNodeWaits));
         self.suspect.send_if_modified(|known| std::mem::replace(known, suspect) != *known);
         self.cut_off.send_if_modified(|known| std::mem::replace(known, cut_off) != *known);
         due.map(|(due, _)| due)
@@ -178,7 +178,13 @@ impl Monitor {
     }
 
     /// Tells the other voters whether this node has a working leader, and decides whether it is cut off.
-    fn cut_off(&mut self, links: &BTreeMap<NodeId, Link>, suspect: Option<&Suspect>, now: Instant) -> Option<CutOff> {
+    fn cut_off(
+        &mut self,
+        leadership: &Leadership,
+        links: &BTreeMap<NodeId, Link>,
+        suspect: Option<&Suspect>,
+        now: Instant,
+    ) -> Option<CutOff> {
         let raft = &self.parts.raft;
         let patience = links.values().map(Link::patience).max()?;
         let trouble = match suspect {
@@ -188,12 +194,16 @@ impl Monitor {
             None if !raft.has_working_leader(patience + raft.heartbeat_interval()) => Some("no leader reaches it"),
             None => None,
         };
-        raft.links().announce(trouble.is_none(), *self.stopping.borrow());
+        raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         self.unserved_since = trouble.and(self.unserved_since.or(Some(now)));
         // Count only a report that is so recent that the voter would have noticed a common fault too.
         let noticed = self.unserved_since?.max(self.running_since) + patience;
+        // A voter that follows this node does not show that the cluster goes on without it.
+        let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };
         let is_served = |link: &Link| {
-            link.health.is_some_and(|health| health.is_served) && link.answered >= Some(noticed) && !link.is_silent(now)
+            link.health.is_some_and(|health| health.served_in_term >= least_term)
+                && link.answered >= Some(noticed)
+                && !link.is_silent(now)
         };
         match links.values().any(is_served) {
             true => trouble.map(|trouble| CutOff::LeftOut(trouble.to_owned())),

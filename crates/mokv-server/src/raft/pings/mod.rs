@@ -64,7 +64,7 @@ struct State {
     links: BTreeMap<NodeId, Link>,
     /// The nodes that were unfit to lead, each with the end of its bar. This node may be among them.
     bars: BTreeMap<NodeId, (Instant, Backoff)>,
-    is_served: bool,
+    served_in_term: u64,
     is_stopping: bool,
 }
 
@@ -111,9 +111,9 @@ impl Links {
     }
 
     /// Sets what this node tells the others about itself. See [`Health`].
-    pub fn announce(&self, is_served: bool, is_stopping: bool) {
+    pub fn announce(&self, served_in_term: u64, is_stopping: bool) {
         let mut state = self.lock();
-        (state.is_served, state.is_stopping) = (is_served, is_stopping);
+        (state.served_in_term, state.is_stopping) = (served_in_term, is_stopping);
     }
 
     /// Keeps the leadership from being moved to `node` for a while, because the node was unfit to lead.
@@ -212,13 +212,13 @@ impl Raft {
 
     /// Returns what this node tells the other voters about itself.
     pub fn health(&self) -> Health {
-        let State { is_served, is_stopping, .. } = *self.links.lock();
+        let State { served_in_term, is_stopping, .. } = *self.links.lock();
         Health {
             sync_us: micros(self.log.metrics().last_sync()),
             writing_us: micros(self.log.writing_for()),
             doubtful_links: self.links.count_from(Quality::Doubtful),
             applied: self.applied.borrow().applied.map(|Position { term, index }| LogId { term, index }),
-            is_served,
+            served_in_term,
             declines_lead: is_stopping || !self.log.has_room() || self.links.is_barred(self.node_id),
         }
     }
