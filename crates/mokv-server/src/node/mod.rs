@@ -92,7 +92,7 @@ pub enum Readiness {
     NotReady(String),
     /// The node is not ready because there is no leader or the leader is unreachable.
     NoLeader(String),
-    /// The node is not ready because it does not keep up with the log.
+    /// The node is not ready because it misses changes that the cluster has committed.
     Behind(String),
 }
 

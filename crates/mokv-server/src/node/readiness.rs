@@ -124,7 +124,10 @@ impl ReadinessCheck {
             false if self.parts.log.has_room() => "the node is missing recent writes",
             false => "the disk is full, so the node is missing recent writes",
         };
-        Err(Readiness::Behind(self.with_disk(why.into())))
+        // If nothing more is committed, this node's watches are current, and no other node has anything newer.
+        let misses_commits = raft.progress().committed > progress.borrow().applied.map_or(0, |at| at.index);
+        let why = self.with_disk(why.into());
+        Err(if misses_commits { Readiness::Behind(why) } else { Readiness::NotReady(why) })
     }
 
     fn stalled_disk(&self) -> Option<String> {
