@@ -16,20 +16,22 @@ const CALM_AFTER: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Complaint {
     /// The leader is paused, gone or cut off, or does not accept this node's connections.
-    NoAnswer,
+    Silent,
     /// The leader answers, but its own connections to this node fail.
-    NoHeartbeat,
+    HeartbeatsMissing,
     /// Heartbeats arrive, but the log does not advance.
-    NoEntries,
+    EntriesMissing,
 }
 
 impl Complaint {
     /// Describes what `follower` has observed of `leader`.
     pub(super) fn describe(self, leader: &str, follower: &str) -> String {
         match self {
-            Self::NoAnswer => format!("the leader {leader} did not answer {follower}"),
-            Self::NoHeartbeat => format!("the leader {leader} answered {follower}, but its heartbeats did not arrive"),
-            Self::NoEntries => {
+            Self::Silent => format!("the leader {leader} did not answer {follower}"),
+            Self::HeartbeatsMissing => {
+                format!("the leader {leader} answered {follower}, but its heartbeats did not arrive")
+            }
+            Self::EntriesMissing => {
                 format!("the heartbeats of the leader {leader} reached {follower}, but its entries did not")
             }
         }
@@ -93,11 +95,11 @@ impl Suspicion {
         let patience = signs.patience.saturating_mul(self.factor(now)).min(self.patience_max);
         let receptive_since = self.receptive_since.max(self.attentive_since);
         let no_answer = signs.silent_since.filter(|_| !mutant!(UnansweredPingIgnored));
-        let no_answer = no_answer.map(|since| (since.max(self.attentive_since) + patience, Complaint::NoAnswer));
-        let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::NoHeartbeat));
+        let no_answer = no_answer.map(|since| (since.max(self.attentive_since) + patience, Complaint::Silent));
+        let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::HeartbeatsMissing));
         let no_entries = signs.unacknowledged.filter(|_| !mutant!(MissingEntriesIgnored)).map(|(since, bytes)| {
             let transfer = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN).min(self.patience_max);
-            (since.max(receptive_since) + patience + transfer, Complaint::NoEntries)
+            (since.max(receptive_since) + patience + transfer, Complaint::EntriesMissing)
         });
         // Only an answer after the deadline shows that the entries are still missing.
         let no_entries = no_entries.filter(|(due, _)| signs.answered >= Some(*due));
@@ -133,13 +135,13 @@ mod tests {
         for millis in [400, 800, 1600, 1800] {
             assert_eq!(
                 suspicion.first_due(&signs, start),
-                Some((start + Duration::from_millis(millis), Complaint::NoAnswer))
+                Some((start + Duration::from_millis(millis), Complaint::Silent))
             );
             suspicion.note_false_alarm(start);
         }
         let calm = start + CALM_AFTER;
         suspicion.start_over(calm);
-        assert_eq!(suspicion.first_due(&signs, calm), Some((calm + PATIENCE, Complaint::NoAnswer)));
+        assert_eq!(suspicion.first_due(&signs, calm), Some((calm + PATIENCE, Complaint::Silent)));
     }
 
     #[test]
@@ -150,7 +152,7 @@ mod tests {
         let signs =
             |bytes| Signs { silent_since: None, answered: Some(later), unacknowledged: Some((start, bytes)), ..signs };
         let is_due = |suspicion: &Suspicion, bytes| {
-            suspicion.first_due(&signs(bytes), later) == Some((later, Complaint::NoEntries))
+            suspicion.first_due(&signs(bytes), later) == Some((later, Complaint::EntriesMissing))
         };
         assert!(is_due(&suspicion, 4000) && !is_due(&suspicion, 1 << 20));
         suspicion.note_own_disk(later - PATIENCE / 2);
