@@ -10,9 +10,11 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Excuse};
+use crate::gray::{self, Gray};
 use crate::plan::Fault;
 use crate::seed;
 
@@ -32,6 +34,8 @@ pub struct Nemesis {
     /// The host whose data is currently lost or corrupted. No other host may be damaged until this one has been
     /// replaced.
     damaged: Option<Damaged>,
+    /// The task that keeps up the latest gray fault.
+    gray: Option<AbortHandle>,
 }
 
 #[derive(Clone, Copy)]
@@ -44,7 +48,7 @@ impl Nemesis {
     /// Creates a fault injector that is seeded from the cluster's plan.
     pub fn new(cluster: &Cluster) -> Self {
         let rng = seed::generator(cluster.plan().seed, "nemesis");
-        Self { cluster: cluster.clone(), rng, damaged: None }
+        Self { cluster: cluster.clone(), rng, damaged: None, gray: None }
     }
 
     /// Injects faults at random intervals until `stop` becomes `true`.
@@ -75,13 +79,12 @@ impl Nemesis {
 
     /// Clears all faults, restarts stopped nodes and replaces any damaged node.
     pub async fn relent(&mut self) {
+        self.end_gray();
         let cluster = self.cluster.clone();
-        cluster.net().heal();
         cluster.net().set_weather(crate::net::Weather::default());
         for host in 0..cluster.len() {
             cluster.disk_control(host).restore();
             cluster.disk(host).set_capacity(None);
-            cluster.resume(host);
             if self.damaged() != Some(host) {
                 cluster.start(host);
             }
@@ -147,6 +150,7 @@ impl Nemesis {
             Fault::BitFlip => self.flip_bit(host),
             Fault::LostDisk | Fault::Reconfigure => self.lose_disk(host).await,
             Fault::OldDisk => self.restore_old_disk(host).await,
+            Fault::Gray => self.gray(host),
             Fault::Transfer => drop(cluster.transfer().await),
         }
     }
@@ -233,6 +237,23 @@ impl Nemesis {
         });
     }
 
+    fn gray(&mut self, host: usize) {
+        let victim = self.cluster.leader().filter(|_| self.rng.random_bool(0.7)).unwrap_or(host);
+        let fault = *Gray::ALL.choose(&mut self.rng).expect("not empty");
+        let (cluster, lasting) = (self.cluster.clone(), LASTING_MAX.mul_f64(self.rng.random()));
+        let task = crate::net::harness(async move {
+            drop(timeout(lasting, fault.last(&cluster, victim)).await);
+            gray::heal(&cluster);
+        });
+        self.gray.replace(task).into_iter().for_each(|earlier| earlier.abort());
+    }
+
+    /// Ends the gray fault, and with it all faults of the network, pauses, and slow or hung disks.
+    fn end_gray(&mut self) {
+        self.gray.take().into_iter().for_each(|task| task.abort());
+        gray::heal(&self.cluster);
+    }
+
     /// Temporarily leaves a host's disk with little or no free space.
     fn fill(&mut self, host: usize) {
         let disk = self.cluster.disk(host);
@@ -307,10 +328,9 @@ impl Nemesis {
 
     /// Heals the network, starts or resumes all nodes, and waits until they are ready. Returns `false` on timeout.
     async fn is_quiet(&mut self) -> bool {
+        self.end_gray();
         let cluster = self.cluster.clone();
-        cluster.net().heal();
         for host in 0..cluster.len() {
-            cluster.resume(host);
             cluster.start(host);
         }
         let are_all_ready = || (0..cluster.len()).all(|host| cluster.is_ready(host));

@@ -21,6 +21,7 @@ use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
 use crate::disk;
+use crate::gray::Gray;
 use crate::net::{Weather, gossip_addr};
 use crate::seed;
 
@@ -79,11 +80,13 @@ pub enum Fault {
     Transfer,
     /// A voter is removed from the cluster and rejoins with an empty disk.
     Reconfigure,
+    /// A machine or a link, usually the leader's, is half broken for a while. See [`Gray`].
+    Gray,
 }
 
 impl Fault {
     /// All fault types.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Kill,
         Self::PowerLoss,
         Self::Blackout,
@@ -105,6 +108,7 @@ impl Fault {
         Self::OldDisk,
         Self::Transfer,
         Self::Reconfigure,
+        Self::Gray,
     ];
 }
 
@@ -183,6 +187,8 @@ pub struct Plan {
     pub max_keys: u64,
     /// Maximum total size of the keys, values and kept versions under that prefix, or 0 for no limit.
     pub max_bytes: u64,
+    /// A fault that lasts through a second phase, in which the run checks that the cluster keeps serving.
+    pub lasting_fault: Option<Gray>,
     /// The client workload.
     pub load: Load,
 }
@@ -266,6 +272,7 @@ impl Plan {
             keep_versions: 0,
             max_keys: 0,
             max_bytes: 0,
+            lasting_fault: None,
         };
         if plan.memory_quota.is_some() || plan.faults.contains(&Fault::FullDisk) {
             // Use sessions and kill nodes frequently, so that clients retry their writes. This tests a tricky case: the
@@ -294,6 +301,13 @@ impl Plan {
         }
         if rng.random_bool(0.1) {
             plan.max_bytes = rng.random_range(100..10_000);
+        }
+        if rng.random_bool(0.25) {
+            plan.faults.push(Fault::Gray);
+        }
+        // A full store refuses the writes that the second phase expects to succeed.
+        if rng.random_bool(0.1) && nodes > 2 && plan.memory_quota.is_none() {
+            plan.lasting_fault = Some(one_of(rng, &Gray::ALL));
         }
         plan
     }
@@ -340,6 +354,7 @@ impl Plan {
             keep_versions: 0,
             max_keys: 0,
             max_bytes: 0,
+            lasting_fault: None,
             load: Load {
                 clients: 5,
                 per_session: 1,

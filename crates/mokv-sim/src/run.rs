@@ -2,7 +2,8 @@
 //!
 //! In the *safety phase*, clients use the cluster while faults are injected. In the *liveness phase*, the faults stop
 //! and the cluster must recover within a time limit. It must have one leader and no pending membership change, and all
-//! nodes must serve requests and have the same state. Finally, the recorded history is checked for consistency.
+//! nodes must serve requests and have the same state. Some runs then check that the cluster keeps
+//! serving while one gray fault lasts. Finally, the recorded history is checked for consistency.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,6 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{self, Client};
 use crate::cluster::{self, Cluster};
+use crate::gray::{self, Gray};
+use crate::liveness::{self, Bounds};
 use crate::nemesis::Nemesis;
 use crate::net::Net;
 use crate::observer::Observer;
@@ -26,6 +29,9 @@ use crate::trace::Trace;
 
 /// Maximum time for the cluster to recover after all faults have been cleared.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum outage while a gray fault lasts. It allows for the longest timeouts and the slowest disks of any plan.
+const OUTAGE_MAX: Duration = Duration::from_secs(9);
 
 /// Timeout for the calls that verify that a node is serving requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,6 +94,9 @@ pub fn run_plan(plan: &Plan, is_printed: bool) -> Report {
         }
         if world.trace.violation().is_none() {
             safety(&world).await;
+        }
+        if let Some(fault) = world.cluster.plan().lasting_fault {
+            endure(&world, fault).await;
         }
     })
 }
@@ -154,6 +163,28 @@ async fn safety(world: &World) {
     tokio::join!(forming, faults, prefix::set_rule(&world.cluster, &stopped), prefix::check(&world.cluster, &stopped));
     // Wait for all clients to finish their last call.
     while clients.changed().await.is_ok() {}
+}
+
+/// Lets the cluster recover, brings about `fault`, and checks that the cluster keeps serving while it lasts.
+async fn endure(world: &World, fault: Gray) {
+    let cluster = &world.cluster;
+    if world.trace.violation().is_none() {
+        world.settle().await;
+    }
+    let all_vote = cluster.observer().voters().iter().all(|voters| voters.len() == cluster.len());
+    let Some(leader) = cluster.leader().filter(|_| all_vote && world.trace.violation().is_none()) else { return };
+    let victim = (leader + usize::from(cluster.plan().seed.is_multiple_of(4))) % cluster.len();
+    let (healthy, bounds) = (fault.healthy(cluster, victim), Bounds { outage: OUTAGE_MAX, untold: OUTAGE_MAX });
+    let kept = tokio::select! {
+        biased;
+        never = fault.last(cluster, victim) => never,
+        kept = liveness::check(world, &healthy, bounds, OUTAGE_MAX + Duration::from_secs(1)) => kept,
+    };
+    gray::heal(cluster);
+    world.trace.count("check.lasting fault");
+    if let Err(why) = kept {
+        world.trace.violate(format_args!("while the fault {fault:?} lasted on host {victim}: {why}"));
+    }
 }
 
 impl World {

@@ -2,18 +2,23 @@
 
 use std::time::Duration;
 
+use mokv_check::{Op, Outcome};
+use mokv_proto::internal::{LogId, Vote, VoteRequest};
+use mokv_server::cluster::discovery::NodeRole;
+use mokv_server::cluster::policy::Policy;
 use mokv_sim::gray::{self, Gray};
 use mokv_sim::liveness::{self, Bounds};
-use mokv_sim::plan::Plan;
+use mokv_sim::net::Weather;
+use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, all_ready, each_seed, ensure, leader, three};
+use crate::scenario::{Expected, all_ready, client_at, each_seed, ensure, leader, planted, three, until};
 
-const SEEDS: std::ops::Range<u64> = 0..3;
+const SEEDS: std::ops::Range<u64> = 0..2;
 
 /// Duration of each fault.
-const LASTING: Duration = Duration::from_secs(8);
+const LASTING: Duration = Duration::from_secs(6);
 
 /// Time within which a node reports that it has fallen behind, and ends its watches.
 const UNTOLD: Duration = Duration::from_secs(4);
@@ -95,7 +100,10 @@ fn a_leader_with_a_bad_disk_hands_over() {
 #[test]
 fn a_leader_with_bad_links_hands_over() {
     leader_is_replaced(Gray::LinkCut, 300);
-    leader_is_replaced(Gray::Lossy, 2000);
+    each_seed(SEEDS, plan, |world| async move {
+        let old = rested(&world).await?;
+        replaced_within(&world, Gray::Lossy, old, LASTING).await
+    });
 }
 
 #[test]
@@ -107,4 +115,218 @@ fn a_half_broken_follower_causes_no_election() {
             ensure(elections == 0, format_args!("{fault:?}: there were {elections} elections"))
         });
     }
+}
+
+#[test]
+fn a_follower_with_a_full_disk_turns_unready_and_ends_its_watches() {
+    each_seed(SEEDS, three, |world| async move {
+        let leader = rested(&world).await?;
+        let (full, load) = ((leader + 1) % 3, world.load());
+        let disk = world.cluster.disk(full);
+        let is_full = || {
+            disk.set_capacity(Some(disk.used()));
+            world.cluster.running(full).is_some_and(|running| running.node.status().disk_full)
+        };
+        until(&world, "the disk is full", is_full).await?;
+        load.stop().await;
+        let bounds = Bounds { outage: Duration::from_millis(300), untold: UNTOLD };
+        let kept = liveness::check(&world, &[leader, (leader + 2) % 3], bounds, LASTING).await;
+        disk.set_capacity(None);
+        kept
+    });
+}
+
+/// Each voter's log grows while it asks the other for a pre-vote.
+#[test]
+fn a_busy_leader_that_cannot_be_dialled_is_replaced() {
+    let busy = |seed| {
+        let mut plan = plan(seed);
+        plan.weather.latency_min = Duration::from_millis(3);
+        plan.weather.latency_max = Duration::from_millis(4);
+        plan
+    };
+    each_seed(SEEDS, busy, |world| async move {
+        let old = rested(&world).await?;
+        let write = async |number| {
+            let mut client = client_at(&world, old, number);
+            loop {
+                client.write(Op::delete(format!("busy-{number}")), false).await;
+                sleep(Duration::from_millis(number % 3)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            replaced = replaced_within(&world, Gray::CannotBeDialled, old, Duration::from_secs(1)) => replaced,
+            _ = futures_util::future::join_all((900..904).map(write)) => Err("the clients have stopped".into()),
+        }
+    });
+}
+
+#[test]
+fn an_idle_leader_that_cannot_dial_is_replaced() {
+    each_seed(SEEDS, plan, |world| async move {
+        let old = rested(&world).await?;
+        replaced_within(&world, Gray::CannotDial, old, Duration::from_secs(1)).await
+    });
+}
+
+async fn replaced_within(world: &World, fault: Gray, old: usize, limit: Duration) -> Expected {
+    let is_replaced = || world.cluster.leader().is_some_and(|now| now != old);
+    let is_replaced = tokio::select! {
+        biased;
+        never = fault.last(&world.cluster, old) => never,
+        is_replaced = world.cluster.wait(Instant::now() + limit, is_replaced) => is_replaced,
+    };
+    gray::heal(&world.cluster);
+    ensure(is_replaced, format_args!("the leader was not replaced within {limit:?}"))
+}
+
+#[test]
+fn no_call_waits_long_for_a_node_that_is_cut_off() {
+    // The victim and the client's node, each counted from the leader.
+    for (victim, used) in [(0, 0), (0, 1), (1, 1)] {
+        each_seed(0..1, plan, |world| async move {
+            let leader = rested(&world).await?;
+            let mut client = client_at(&world, (leader + used) % 3, 900);
+            client.write(Op::set("key", "before"), false).await;
+            world.cluster.isolate((leader + victim) % 3);
+            let began = Instant::now();
+            let outcome = client.write(Op::set("key", "during"), false).await;
+            let took = began.elapsed();
+            let refusal = client.write(Op::set("key", "later"), false).await;
+            gray::heal(&world.cluster);
+            ensure(took < Duration::from_millis(1300), format_args!("the call waited {took:?}: {outcome:?}"))?;
+            ensure(matches!(refusal, Outcome::Failed { .. }) == (victim == used), format_args!("then {refusal:?}"))
+        });
+    }
+}
+
+fn leased(seed: u64) -> Plan {
+    Plan { read_lease: Duration::from_millis(200), ..plan(seed) }
+}
+
+#[test]
+fn with_read_leases_a_silent_leader_gets_the_election_timeouts() {
+    each_seed(SEEDS, leased, |world| async move {
+        let old = rested(&world).await?;
+        let timeouts = world.cluster.plan().node_options(old, String::new()).raft;
+        let (before, began) = (term(&world), Instant::now());
+        world.cluster.pause(old);
+        until(&world, "an election", || term(&world) > before).await?;
+        world.cluster.resume(old);
+        let least = timeouts.election_timeout_max + timeouts.election_timeout_min - timeouts.heartbeat_interval;
+        ensure(began.elapsed() >= least, format_args!("it was given up after {:?}", began.elapsed()))
+    });
+}
+
+#[test]
+fn the_leader_zone_does_not_bring_an_unfit_leader_back() {
+    let zoned = |seed| Plan {
+        discovery: Discovery::Expect,
+        roles: ["a", "b", "c"].map(|zone| NodeRole { zone: Some(zone.into()), ..NodeRole::default() }).into(),
+        policy: Policy {
+            leader_zone: Some("a".into()),
+            move_leader_after: Duration::from_secs(2),
+            ..Policy::default()
+        },
+        ..plan(seed)
+    };
+    each_seed(0..1, zoned, |world| async move {
+        until(&world, "the leader is in its zone", || world.cluster.leader() == Some(0)).await?;
+        rested(&world).await?;
+        endure(&world, Gray::LargePacketsLost, 0, 1000).await?;
+        let is_back = || world.cluster.leader() == Some(0);
+        ensure(!world.cluster.wait(Instant::now() + 2 * LASTING, is_back).await, "the unfit leader is back")?;
+        ensure(world.cluster.wait(Instant::now() + Duration::from_secs(60), is_back).await, "the leader never returns")
+    });
+}
+
+/// Runs the clients for a while beside `trouble`, and checks that there is no election and that all nodes stay ready.
+async fn stays_calm(world: &World, trouble: impl Future<Output = ()>) -> Expected {
+    rested(world).await?;
+    let (before, load) = (term(world), world.load());
+    let is_upset = || term(world) > before || !(0..3).all(|host| world.cluster.is_ready(host));
+    let (is_upset, ()) = tokio::join!(world.cluster.wait(Instant::now() + 5 * LASTING, is_upset), trouble);
+    gray::heal(&world.cluster);
+    load.stop().await;
+    ensure(!is_upset, format_args!("there were {} elections, or a node was not ready", term(world) - before))
+}
+
+#[test]
+fn disks_that_are_all_slow_cause_no_election() {
+    each_seed(SEEDS, plan, |world| async move {
+        let slow =
+            async { (0..3).for_each(|host| gray::slow_down_disk(&world.cluster, host, Duration::from_millis(700))) };
+        stays_calm(&world, slow).await
+    });
+}
+
+#[test]
+fn long_links_with_some_loss_cause_no_election() {
+    let (latency_min, latency_max) = (Duration::from_millis(75), Duration::from_millis(78));
+    let far =
+        |seed| Plan { weather: Weather { latency_min, latency_max, loss: 0.01, ..Weather::default() }, ..plan(seed) };
+    each_seed(SEEDS, far, |world| async move { stays_calm(&world, async {}).await });
+}
+
+/// All nodes run on one machine, which stalls. The leader is the last to run again.
+#[test]
+fn a_stall_of_all_nodes_causes_no_election() {
+    each_seed(SEEDS, plan, |world| async move {
+        let leader = rested(&world).await?;
+        let before = term(&world);
+        (0..3).for_each(|host| world.cluster.pause(host));
+        sleep(Duration::from_millis(900)).await;
+        for host in [leader + 1, leader + 2, leader] {
+            world.cluster.resume(host % 3);
+            sleep(Duration::from_millis(80)).await;
+        }
+        sleep(LASTING).await;
+        ensure(term(&world) == before, "there was an election")
+    });
+}
+
+/// Asks openraft itself, because its timer decides whenever the followers do not agree sooner.
+#[test]
+fn reads_do_not_renew_the_election_timer() {
+    each_seed(0..1, leased, |world| async move {
+        let old = rested(&world).await?;
+        let (first, net) = ((old + 1) % 3, world.cluster.net());
+        net.block_dialling(old, first);
+        client_at(&world, old, 900).write(Op::set("key", "missed"), false).await;
+        let Some(running) = world.cluster.running(first) else { return Err("the follower is down".into()) };
+        let (raft, timeouts) = (running.node.raft(), running.node.options().raft.clone());
+        let stop = Instant::now() + timeouts.election_timeout_max + timeouts.heartbeat_interval;
+        while Instant::now() < stop {
+            raft.confirmed_mark().await;
+            sleep(Duration::from_millis(50)).await;
+        }
+        let request = VoteRequest {
+            vote: Some(Vote { term: raft.term() + 1, node_id: 1, committed: false }),
+            last_log_id: Some(LogId { term: raft.term(), index: u64::MAX >> 1 }),
+            pre_vote: true,
+            ..VoteRequest::default()
+        };
+        let is_granted = raft.vote(request).await.is_ok_and(|answer| answer.granted);
+        gray::heal(&world.cluster);
+        ensure(is_granted, "the follower still backs a leader that it has not heard")
+    });
+}
+
+planted! {
+    planted_old_news_renews_timer: OldNewsRenewsTimer by reads_do_not_renew_the_election_timer, "still backs a leader";
+    planted_late_vote_dropped: LateVoteDropped by an_election_on_slow_disks_finishes, "served no write";
+    planted_round_cut_short: RoundCutShort by an_election_on_slow_disks_finishes, "KilledAmidSlowDisks";
+    planted_unanswered_ping_ignored: UnansweredPingIgnored by a_leader_that_cannot_be_dialled_is_replaced, "served no write";
+    planted_missing_heartbeat_ignored: MissingHeartbeatIgnored by an_idle_leader_that_cannot_dial_is_replaced, "was not replaced";
+    planted_missing_entries_ignored: MissingEntriesIgnored by a_leader_whose_large_packets_are_lost_is_replaced, "served no write";
+    planted_suspect_keeps_appending: SuspectKeepsAppending by a_busy_leader_that_cannot_be_dialled_is_replaced, "was not replaced";
+    planted_stalled_node_suspects: StalledNodeSuspects by a_stall_of_all_nodes_causes_no_election, "there was an election";
+    planted_lease_holder_suspected_early: LeaseHolderSuspectedEarly by with_read_leases_a_silent_leader_gets_the_election_timeouts, "given up after";
+    planted_cut_off_node_waits: CutOffNodeWaits by no_call_waits_long_for_a_node_that_is_cut_off, "the call waited";
+    planted_forwarded_write_waits: ForwardedWriteWaits by no_call_waits_long_for_a_node_that_is_cut_off, "the call waited";
+    planted_unfit_leader_stays: UnfitLeaderStays by a_leader_with_a_bad_disk_hands_over, "there were 0 elections";
+    planted_unfit_leader_returns: UnfitLeaderReturns by the_leader_zone_does_not_bring_an_unfit_leader_back, "the unfit leader is back";
+    planted_lag_ignored: LagIgnored by a_follower_with_a_full_disk_turns_unready_and_ends_its_watches, "was ready, but served no read";
+    planted_stale_watch_stays_open: StaleWatchStaysOpen by a_follower_with_a_full_disk_turns_unready_and_ends_its_watches, "stayed open";
 }

@@ -18,7 +18,7 @@ const SEEDS: u64 = 100;
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
 /// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
-const EXPECTED: [&str; 41] = [
+const EXPECTED: [&str; 42] = [
     "rpc.Get",
     "rpc.Set",
     "rpc.Delete",
@@ -58,6 +58,7 @@ const EXPECTED: [&str; 41] = [
     "ended by itself",
     "leaders",
     "check.durable on a majority",
+    "check.lasting fault",
     "check.several pages",
     "check.versions kept",
 ];
