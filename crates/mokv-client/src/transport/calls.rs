@@ -40,9 +40,9 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The patience for a call that can be repeated on another node. A frozen node is left within 1.8 s.
+/// The patience for watches and for the first attempt of most calls. A frozen node is left within 1.8 s.
 const BRISK: Patience = Patience { silence: Duration::from_millis(400), probe: PROBE_TIMEOUT };
-/// The patience for any other call. Giving up on a node that is only slow would make such a call fail.
+/// The patience for any other attempt. Giving up on a node that is only slow could make the call fail.
 const PATIENT: Patience = Patience { silence: Duration::from_secs(2), probe: Duration::from_secs(2) };
 /// Number of consecutive timeouts after which a connection is dropped. A single timeout may only mean that the caller's
 /// deadline was too short.
@@ -346,7 +346,7 @@ impl Nodes {
                 Ok(()) => tokio::select! {
                     biased;
                     sent = send(Attempt { node, connection: connection.clone(), began, until }) => sent,
-                    silent = fallen_silent(&connection, if is_alone || !retry.can_repeat() { PATIENT } else { BRISK }) => {
+                    silent = fallen_silent(&connection, if is_alone || !retry.is_brisk() { PATIENT } else { BRISK }) => {
                         self.forget(node, &connection);
                         Err(silent)
                     }

@@ -127,9 +127,10 @@ impl Retry {
         &self.tried
     }
 
-    /// Returns whether an attempt that gets no response can be repeated.
-    pub(crate) fn can_repeat(&self) -> bool {
-        self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach
+    /// Returns whether to give up on a silent node early. That needs a call that can be repeated, and applies only to its
+    /// first attempt, because all nodes may be slow.
+    pub(crate) fn is_brisk(&self) -> bool {
+        self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach && self.reasons.is_empty()
     }
 
     /// Returns the deadline for the next attempt. If there is only one node, the attempt gets all of the remaining
