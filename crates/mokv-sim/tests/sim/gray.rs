@@ -269,6 +269,19 @@ fn long_links_with_some_loss_cause_no_election() {
     each_seed(SEEDS, far, |world| async move { stays_calm(&world, async {}).await });
 }
 
+#[test]
+fn heavy_loss_on_all_links_causes_few_elections() {
+    each_seed(SEEDS, plan, |world| async move {
+        rested(&world).await?;
+        world.cluster.net().set_weather(Weather { loss: 0.2, ..Weather::default() });
+        sleep(LASTING).await;
+        let before = term(&world);
+        sleep(20 * LASTING).await;
+        world.cluster.net().set_weather(Weather::default());
+        ensure(term(&world) <= before + 1, format_args!("there were {} elections", term(&world) - before))
+    });
+}
+
 /// All nodes run on one machine, which stalls. The leader is the last to run again.
 #[test]
 fn a_stall_of_all_nodes_causes_no_election() {

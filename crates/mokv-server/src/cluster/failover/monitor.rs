@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use super::suspicion::{Complaint, Signs, Suspicion};
 use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
-use crate::raft::{Leadership, Link, Parts, Role, majority};
+use crate::raft::{Leadership, Link, Parts, Quality, Role, majority};
 use crate::store::features::NO_LEASES;
 
 /// A node that reaches no majority for this multiple of its patience sends its clients away.
@@ -110,6 +110,11 @@ impl Monitor {
             self.suspicion.note_own_disk(now);
         }
         self.follow(leadership, now);
+        // If the other links are poor too, the next leader would do no better.
+        let others = || links.iter().filter(|(voter, _)| self.followed.is_some_and(|vote| vote.node_id != **voter));
+        if 2 * others().filter(|(_, link)| link.quality(now) == Quality::Poor).count() > others().count() {
+            self.suspicion.note_poor_network(now);
+        }
         self.judge_alarm(&links, now);
         let due = self.followed.and_then(|vote| self.first_due(links.get(&vote.node_id)?, now));
         let complaint = due.filter(|(due, _)| *due <= now).map(|(_, complaint)| complaint);

@@ -62,7 +62,7 @@ pub(super) struct Suspicion {
     attentive_since: Instant,
     /// Since when this node's disk has been able to take entries promptly.
     receptive_since: Instant,
-    /// Multiple of the usual patience, and the last false alarm that raised it.
+    /// Multiple of the usual patience, and when it was last raised.
     raised: Option<(u32, Instant)>,
 }
 
@@ -84,6 +84,11 @@ impl Suspicion {
     /// Doubles the patience for a while, because a suspected leader has answered after all.
     pub(super) fn note_false_alarm(&mut self, now: Instant) {
         self.raised = Some((self.factor(now).saturating_mul(2), now));
+    }
+
+    /// Raises the patience to its maximum for a while, because packets get lost on most links.
+    pub(super) fn note_poor_network(&mut self, now: Instant) {
+        self.raised = Some((u32::MAX, now));
     }
 
     fn factor(&self, now: Instant) -> u32 {
