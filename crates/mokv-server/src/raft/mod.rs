@@ -184,6 +184,7 @@ impl Raft {
         let term = vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
         let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
         let round_links = Arc::new(RoundLinks::new(tasks.clone(), caller.clone(), peers.clone()));
+        let links = Links::new(options, caller.starts.clone());
         let state_machine =
             StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let awaited = state_machine.awaited();
@@ -218,7 +219,7 @@ impl Raft {
             awaited,
             term_state,
             election_round,
-            links: Links::new(options),
+            links,
             lags: Lags::default(),
             replacement: watch::Sender::default(),
             round_links,

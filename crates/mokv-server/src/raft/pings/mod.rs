@@ -22,6 +22,7 @@ use super::types::{MemberInfo, NodeId};
 use super::{Leader, Raft, RaftOptions, majority};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
+use crate::identity::incarnation::{Start, Starts};
 use crate::peer::is_refused;
 use crate::store::Position;
 use crate::types::backoff::Backoff;
@@ -55,6 +56,7 @@ pub fn is_much_slower(delay: Duration, other: Duration, patience: Duration) -> b
 pub struct Links {
     timing: Timing,
     leader_interval: Duration,
+    starts: Starts,
     state: Arc<Mutex<State>>,
 }
 
@@ -62,18 +64,26 @@ pub struct Links {
 struct State {
     /// Empty unless this node votes.
     links: BTreeMap<NodeId, Link>,
-    /// The nodes that were unfit to lead, each with the end of its bar. This node may be among them.
-    bars: BTreeMap<NodeId, (Instant, Backoff)>,
+    /// The nodes that were unfit to lead. This node may be among them.
+    bars: BTreeMap<NodeId, Bar>,
     served_in_term: u64,
     is_stopping: bool,
 }
 
+/// Keeps the leadership away from a node that was unfit to lead.
+struct Bar {
+    end: Instant,
+    /// The process that was unfit. A restart lifts the bar, but a relapse still doubles it.
+    start: Option<Start>,
+    backoff: Backoff,
+}
+
 impl Links {
-    pub(super) fn new(options: &RaftOptions) -> Self {
+    pub(super) fn new(options: &RaftOptions, starts: Starts) -> Self {
         let patience = options.patience();
         let timing = Timing { patience, interval: PEER_PING_HEARTBEATS * options.heartbeat_interval };
         let leader_interval = options.heartbeat_interval.min(patience / PINGS_PER_PATIENCE);
-        Self { timing, leader_interval, state: Arc::default() }
+        Self { timing, leader_interval, starts, state: Arc::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -118,14 +128,15 @@ impl Links {
 
     /// Keeps the leadership from being moved to `node` for a while, because the node was unfit to lead.
     pub fn bar(&self, node: NodeId) {
-        let (now, mut state) = (Instant::now(), self.lock());
-        state.bars.retain(|_, (end, _)| now < *end + BAR_MAX);
-        let (end, backoff) = state.bars.entry(node).or_insert((now, Backoff::new(BAR_MIN, BAR_MAX)));
-        *end = now + backoff.pause();
+        let (now, start, mut state) = (Instant::now(), self.starts.known(node), self.lock());
+        let earlier = state.bars.remove(&node).filter(|bar| now < bar.end + BAR_MAX);
+        let mut backoff = earlier.map_or(Backoff::new(BAR_MIN, BAR_MAX), |bar| bar.backoff);
+        state.bars.insert(node, Bar { end: now + backoff.pause(), start, backoff });
     }
 
     fn is_barred(&self, node: NodeId) -> bool {
-        self.lock().bars.get(&node).is_some_and(|(end, _)| Instant::now() < *end)
+        let start = self.starts.known(node);
+        self.lock().bars.get(&node).is_some_and(|bar| Instant::now() < bar.end && bar.start == start)
     }
 }
 
@@ -247,12 +258,12 @@ impl Raft {
         syncs[majority(syncs.len()) - 1]
     }
 
-    /// Returns whether this node follows a leader, or leads with a quorum that has answered within `limit`.
+    /// Returns whether this node hears from its leader, or leads with a quorum that has answered within `limit`.
     pub(crate) fn has_working_leader(&self, limit: Duration) -> bool {
         match self.leader() {
             Leader::Unknown => false,
             Leader::ThisNode => self.has_quorum_within(limit),
-            Leader::Other(..) => true,
+            Leader::Other(..) => self.contact.is_there(),
         }
     }
 }
