@@ -169,7 +169,7 @@ async fn safety(world: &World) {
 async fn endure(world: &World, fault: Gray) {
     let cluster = &world.cluster;
     if world.trace.violation().is_none() {
-        world.settle().await;
+        world.recover().await;
     }
     let all_vote = cluster.observer().voters().iter().all(|voters| voters.len() == cluster.len());
     let Some(leader) = cluster.leader().filter(|_| all_vote && world.trace.violation().is_none()) else { return };
@@ -253,6 +253,18 @@ impl World {
     }
 
     async fn settle(&self) {
+        self.recover().await;
+        if self.trace.violation().is_some() {
+            return;
+        }
+        for (host, _) in self.cluster.all_running() {
+            self.use_node(host).await;
+        }
+        self.compare_states().await;
+    }
+
+    /// Waits until the cluster is well again, and reports a violation if that takes too long.
+    async fn recover(&self) {
         let deadline = Instant::now() + RECOVERY_MAX;
         let mut missing = String::new();
         while Instant::now() < deadline {
@@ -268,12 +280,8 @@ impl World {
             sleep(POLL).await;
         }
         if !missing.is_empty() {
-            return self.trace.violate(format_args!("the cluster did not recover within {RECOVERY_MAX:?}: {missing}"));
+            self.trace.violate(format_args!("the cluster did not recover within {RECOVERY_MAX:?}: {missing}"));
         }
-        for (host, _) in self.cluster.all_running() {
-            self.use_node(host).await;
-        }
-        self.compare_states().await;
     }
 
     /// Checks that all nodes are ready, there is exactly one leader, and no membership change is in progress.

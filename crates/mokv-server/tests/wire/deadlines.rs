@@ -63,12 +63,12 @@ fn rpc_to_unresponsive_member_times_out() {
         turmoil::hold(CLIENTS, name(0));
         for option in options {
             let began = Instant::now();
-            let error = connected.vote(question(), option.clone()).await.expect_err("held");
+            let error = connected.pre_vote(question(), option.clone()).await.expect_err("held");
             assert!(matches!(error, RPCError::Timeout(_)), "{error}");
             assert_took(began, option.soft_ttl());
             // A client that is not yet connected may fail earlier, when its connection attempt times out.
             let began = Instant::now();
-            unconnected.vote(question(), option.clone()).await.expect_err("held");
+            unconnected.pre_vote(question(), option.clone()).await.expect_err("held");
             assert!(began.elapsed() <= option.soft_ttl() + STEPS, "took {:?}", began.elapsed());
         }
         turmoil::release(CLIENTS, name(0));
@@ -148,7 +148,8 @@ fn a_stream_of_appends_fails_when_its_oldest_request_is_too_old() {
 
 #[test]
 fn server_responds_before_client_deadline() {
-    Setup::default().run(|world| async move {
+    // With the long wait, the nodes do not notice within this test that they are cut off.
+    Setup { options: |options| options.raft.suspect_after = None, ..Setup::default() }.run(|world| async move {
         let leader = world.leader().await;
         let follower = (leader + 1) % 3;
         let clients = [leader, follower].map(|index| world.client_of([index]).with_timeout(Duration::from_secs(1)));

@@ -27,8 +27,9 @@ fn received(world: &World, index: usize) -> usize {
     let disk = world.disk(index);
     let unfinished = |path: &Path| path.extension().is_some_and(|extension| extension == "tmp");
     let in_snapshots = |path: &Path| path.parent().is_some_and(|dir| dir.ends_with("snapshots"));
-    let mut sizes = disk.paths().into_iter().filter(|path| unfinished(path) && in_snapshots(path));
-    sizes.next().map_or(0, |path| disk.content(&path).len())
+    // The file of an interrupted transfer stays until its connection times out, so take the largest.
+    let files = disk.paths().into_iter().filter(|path| unfinished(path) && in_snapshots(path));
+    files.map(|path| disk.content(&path).len()).max().unwrap_or(0)
 }
 
 async fn fill(world: &World, through: usize) {

@@ -297,7 +297,7 @@ fn s22_partially_restored_data_directory_is_rejected() {
 }
 
 #[test]
-fn s24_slow_syncs_cause_no_election_and_writes_go_on() {
+fn s24_slow_syncs_only_move_a_slow_leader_and_writes_go_on() {
     // Use large segments. The log's reserve is a fraction of a segment and limits how much a follower accepts per sync,
     // so small segments would stall a slow follower's clients.
     let plan = |seed| Plan { segment_bytes: 1 << 20, ..three(seed) };
@@ -320,8 +320,10 @@ fn s24_slow_syncs_cause_no_election_and_writes_go_on() {
         let revision = cluster.observer().revision();
         sleep(LONG).await;
         let writes = cluster.observer().revision() - revision;
-        ensure(term() == before, format_args!("the term went from {before:?} to {:?}", term()))?;
-        ensure(cluster.leader() == Some(leading), "the leader should not change")?;
+        let hands_over = slow == [leading];
+        let expected = before.map(|term| term + u64::from(hands_over));
+        ensure(term() == expected, format_args!("the term went from {before:?} to {:?}", term()))?;
+        ensure((cluster.leader() != Some(leading)) == hands_over, "only a leader that alone is slow should change")?;
         // With one slow disk, the other two nodes form a quorum and writes stay fast. With all disks slow, a write may
         // wait for two syncs: the one in progress and its own.
         let expected = if slow.len() == 1 { 20 * LONG.as_secs() } else { LONG.as_secs() / (2 * SLOW_SYNC.as_secs()) };

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use mokv_proto::phrases::PROCESS_ENDED;
 use mokv_server::node::diagnosis::observer::observe;
-use mokv_server::raft::RaftOptions;
 use mokv_server::store::features::NO_LEASES;
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -94,9 +93,9 @@ fn s36_restarted_leader_is_replaced_immediately() {
 
 #[test]
 fn s36_unresponsive_leader_is_replaced_only_after_a_timeout() {
-    let patience = RaftOptions::default().election_timeout_max;
     each_seed(SEEDS, three, |world| async move {
         let old = settled(&world).await?;
+        let patience = world.cluster.plan().node_options(old, String::new()).raft.patience();
         match world.cluster.plan().seed % 2 {
             0 => world.cluster.pause(old),
             _ => world.cluster.isolate(old),
@@ -104,8 +103,6 @@ fn s36_unresponsive_leader_is_replaced_only_after_a_timeout() {
         let took = replaced(&world, old).await?;
         world.cluster.resume(old);
         world.cluster.net().heal();
-        // Require only half of the election timeout, to allow for clock drift and for the time since the last
-        // heartbeat.
-        ensure(took > patience / 2, format_args!("it was given up after {took:?}"))
+        ensure(took >= patience, format_args!("it was given up after {took:?}"))
     });
 }

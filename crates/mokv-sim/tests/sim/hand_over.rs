@@ -36,7 +36,7 @@ fn a_hand_over_survives_lost_messages() {
             cluster.form().await;
             let load = world.load();
             sleep(Duration::from_secs(2)).await;
-            let Some(leader) = cluster.leader() else { return world.trace.violate("there is no leader") };
+            let Ok(leader) = leader(&world).await else { return world.trace.violate("there is no leader") };
             let begin = Instant::now();
             let taken = async {
                 let deadline = begin + Duration::from_secs(30);

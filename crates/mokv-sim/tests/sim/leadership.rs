@@ -235,8 +235,8 @@ fn a_leader_goes_on_as_soon_as_its_majority_is_back() {
     });
 }
 
-/// Splits the cluster into two sides that can both reach one middle node, and verifies that the leader and term don't
-/// change. The leader is either the middle node or on one side.
+/// Splits the cluster into two sides that can both reach one middle node, and verifies that the middle node ends up
+/// leading, with no needless election. At first, the leader is either the middle node or on one side.
 async fn is_calm_on_a_bridge(world: &World, is_leader_middle: bool) -> Expected {
     let begin = leader(world).await?;
     let rest = others(world, begin);
@@ -255,8 +255,9 @@ async fn is_calm_on_a_bridge(world: &World, is_leader_middle: bool) -> Expected 
     let revision = world.cluster.observer().revision();
     sleep(BRIDGE).await;
     let now: Vec<u64> = (0..world.cluster.len()).map(|host| term(world, host)).collect();
-    ensure(now.iter().all(|term| *term == before), format_args!("terms {now:?} instead of {before}"))?;
-    ensure(is_leading(world, begin), "the leader has changed")?;
+    let expected = before + u64::from(!is_leader_middle);
+    ensure(now.iter().all(|term| *term == expected), format_args!("terms {now:?} instead of {expected}"))?;
+    ensure(is_leading(world, middle), "the node in the middle does not lead")?;
     let written = world.cluster.observer().revision() - revision;
     ensure(
         written > 50,
@@ -268,7 +269,7 @@ async fn is_calm_on_a_bridge(world: &World, is_leader_middle: bool) -> Expected 
 }
 
 #[test]
-fn s04_partial_partition_causes_no_election() {
+fn s04_partial_partition_only_moves_the_leader_to_the_middle() {
     for nodes in [3, 5] {
         let plan = |seed| {
             let mut plan = Plan::quiet(seed, nodes);

@@ -363,7 +363,8 @@ fn restarted_voter_can_vote_immediately() {
     let elected_soon = Arc::new(AtomicU64::new(0));
     each_seed(
         0..10,
-        |seed| Plan { heartbeat, ..three(seed) },
+        // With read leases, the leader does not hand over during the first cut.
+        |seed| Plan { heartbeat, read_lease: Duration::from_millis(20), ..three(seed) },
         |world| {
             let elected_soon = elected_soon.clone();
             async move {

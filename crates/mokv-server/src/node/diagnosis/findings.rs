@@ -702,7 +702,7 @@ mod tests {
         let behind = NodeReport { behind_ms: 48_000, ..node(3) };
         let found = findings(&view(&[node(1), node(2), behind], &[]));
         let redundancy = found.iter().find(|finding| finding.kind == "no_redundancy").expect("a finding");
-        assert_eq!(redundancy.evidence, ["node-3 is 48000 log entries behind"]);
+        assert_eq!(redundancy.evidence, ["node-3 is 48 s behind"]);
     }
 
     #[test]
