@@ -106,6 +106,24 @@ fn a_leader_with_bad_links_hands_over() {
     });
 }
 
+/// Four of five nodes reach only the fifth, which does not lead at first.
+#[test]
+fn all_nodes_of_a_star_keep_serving() {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, ..plan(seed) },
+        |world| async move {
+            let center = (rested(&world).await? + 1) % 5;
+            let rays = || (0..5).filter(|host| *host != center);
+            rays().for_each(|from| rays().for_each(|to| world.cluster.net().cut(from, to)));
+            let bounds = Bounds { outage: Duration::from_secs(2), untold: UNTOLD };
+            let kept = liveness::check(&world, &[0, 1, 2, 3, 4], bounds, LASTING).await;
+            gray::heal(&world.cluster);
+            kept
+        },
+    );
+}
+
 #[test]
 fn a_half_broken_follower_causes_no_election() {
     for fault in Gray::ALL.into_iter().filter(|fault| ![Gray::KilledAmidSlowDisks, Gray::LinkCut].contains(fault)) {

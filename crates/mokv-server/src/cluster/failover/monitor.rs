@@ -171,15 +171,17 @@ impl Monitor {
         Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
     }
 
-    /// Returns whether the voters that have not been silent for `times` the patience are a minority. A voter that refuses
-    /// connections does not count as silent, because it serves no clients either.
+    /// Returns whether this node reaches neither a majority nor a leader that has one. A voter is out of reach once it has
+    /// been silent for `times` the patience. One that refuses connections is not, because it serves no clients either.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, times: u32, now: Instant) -> bool {
         let is_silent = |link: &&Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
             since.is_some_and(|since| now - since.max(self.running_since) >= times * link.patience())
         };
         let voters = links.len() + 1;
-        voters - links.values().filter(is_silent).count() < majority(voters)
+        let leader = self.followed.and_then(|vote| links.get(&vote.node_id)).filter(|link| !is_silent(link));
+        let leader_works = leader.is_some_and(|link| link.health.is_none_or(|health| health.served_in_term > 0));
+        !leader_works && voters - links.values().filter(is_silent).count() < majority(voters)
     }
 
     /// Tells the other voters whether this node has a working leader, and decides whether it is cut off.
