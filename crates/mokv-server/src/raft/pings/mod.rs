@@ -114,6 +114,11 @@ impl Links {
         self.lock().links.get(&voter).cloned()
     }
 
+    /// Returns whether `voter` has left a ping unanswered for too long.
+    pub(super) fn is_silent(&self, voter: NodeId) -> bool {
+        self.lock().links.get(&voter).is_some_and(|link| link.is_silent(Instant::now()))
+    }
+
     /// Returns the number of links whose quality is `quality` or worse.
     pub fn count_from(&self, quality: Quality) -> u32 {
         let now = Instant::now();
