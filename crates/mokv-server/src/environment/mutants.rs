@@ -45,6 +45,8 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::RepeatedWithoutProof
+                            | Self::WriteOfAnotherTerm
                             | Self::StaleWatchStaysOpen
                             | Self::AnnounceAlways
                             | Self::FullFlagIgnored
@@ -129,6 +131,10 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// A follower repeats a forwarded write although the old leader may have committed it.
+        RepeatedWithoutProof,
+        /// A leader proposes a forwarded write in another term than the follower named.
+        WriteOfAnotherTerm,
         /// A node that has fallen behind leaves its watches open.
         StaleWatchStaysOpen,
         /// The leader announces a sync that followers with full disks cannot match.

@@ -20,13 +20,15 @@ use mokv_proto::internal::{
 };
 use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::failover::{CutOff, until_cut_off};
+use crate::cluster::failover::CutOff;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
+use crate::node::abandon::Abandon;
 use crate::node::placed::Placed;
 use crate::peer::{Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target, millis};
+use crate::raft::log::Log;
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{Raft, leader_changed};
 use crate::store::Progress;
@@ -51,9 +53,6 @@ const QUEUE_MAX: usize = 16 * 1024;
 /// a full disk cannot apply the write.
 const APPLY_MAX: Duration = Duration::from_millis(200);
 
-/// Number of syncs in a row that a change of the leader takes, up to the new leader's first commit.
-const HAND_OVER_SYNCS: u32 = 8;
-
 /// Error from a request sent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardFailure {
@@ -72,6 +71,7 @@ pub struct Forwarder {
     peers: Arc<dyn PeerNetwork>,
     tasks: Tasks,
     raft: Raft,
+    log: Log,
     progress: watch::Receiver<Progress>,
     cut_off: watch::Receiver<Option<CutOff>>,
     link: Arc<Mutex<Option<Link>>>,
@@ -106,10 +106,11 @@ impl Forwarder {
         caller: Caller,
         peers: Arc<dyn PeerNetwork>,
         raft: Raft,
+        log: Log,
         progress: watch::Receiver<Progress>,
         cut_off: watch::Receiver<Option<CutOff>>,
     ) -> Self {
-        Self { caller, peers, tasks: tasks.clone(), raft, progress, cut_off, link: Arc::default() }
+        Self { caller, peers, tasks: tasks.clone(), raft, log, progress, cut_off, link: Arc::default() }
     }
 
     /// Forwards a request to the leader and waits for the response.
@@ -148,14 +149,19 @@ impl Forwarder {
         let raft = self.raft.clone();
         let unapplied = Unapplied::new(self.progress.clone(), move |committed| raft.learn_commit(committed));
         let pending = Pending::default();
-        let running = run_link(peer, self.raft.clone(), queue, pending.clone(), replaced, unapplied);
+        let (raft, log, progress, cut_off) =
+            (self.raft.clone(), self.log.clone(), self.progress.clone(), self.cut_off.clone());
+        let abandon = Abandon { raft, log, progress, cut_off, leader: leader.0 };
+        let running = run_link(peer, abandon.clone(), queue, pending.clone(), replaced, unapplied);
         let current = Arc::downgrade(&self.link);
-        let (hopeless, unanswered) = (hopeless(self.raft.clone(), leader.0, self.cut_off.clone()), pending.clone());
+        let unanswered = pending.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
                 () = running => {}
-                reason = hopeless, if !mutant!(ForwardedWriteWaits) => unanswered.fail(&reason),
+                reason = abandon.until_hopeless(), if !mutant!(ForwardedWriteWaits) => {
+                    unanswered.fail_unless(&reason, |after| abandon.ends_its_term(after));
+                }
             }
             // Drop the closed link now, so that requests left in its queue fail instead of waiting for their deadline.
             if let Some(current) = current.upgrade() {
@@ -167,38 +173,19 @@ impl Forwarder {
     }
 }
 
-/// Waits until no answer from `leader` can be expected any more, and returns why. The connection may take much longer to
-/// fail.
-async fn hopeless(raft: Raft, leader: NodeId, cut_off: watch::Receiver<Option<CutOff>>) -> String {
-    let replaced = async {
-        leader_changed(raft.leadership(), leader).await;
-        // An old leader that works still answers, once it has saved its vote and heard what was committed.
-        let link = raft.links().to(leader);
-        if link.as_ref().is_none_or(|link| !link.is_silent(Instant::now())) {
-            let patience = link.map_or(raft.answer_timeout(), |link| 2 * link.patience());
-            sleep(patience + HAND_OVER_SYNCS * raft.majority_sync()).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        () = replaced => format!("the leader {} was replaced before it answered", raft.name_of(leader)),
-        cut_off = until_cut_off(cut_off) => cut_off.to_string(),
-    }
-}
-
 /// Forwards requests to the leader until the stream fails or the leader changes.
 ///
 /// After a leader change, the stream stays open until all in-flight requests complete. Once the stream closes, the old
 /// leader can shut down without interrupting any of them.
 async fn run_link(
     peer: Arc<dyn Peer>,
-    raft: Raft,
+    abandon: Abandon,
     queue: mpsc::Receiver<Job>,
     pending: Pending,
     replaced: impl Future<Output = ()> + Send + 'static,
     mut unapplied: Unapplied<impl Fn(&LogId) + Send + 'static>,
 ) {
-    let numbered = pending.clone();
+    let (numbered, raft) = (pending.clone(), abandon.raft.clone());
     let requests =
         stream::unfold((queue, Box::pin(replaced), false), |(mut queue, mut replaced, is_busy)| async move {
             let mut jobs = Vec::new();
@@ -222,7 +209,7 @@ async fn run_link(
             (received > 0).then_some((jobs, (queue, replaced, is_busy)))
         });
     let requests = requests
-        .flat_map(move |jobs| stream::iter(in_messages(numbered.number(jobs).items)))
+        .flat_map(move |jobs| stream::iter(in_messages(numbered.number(jobs, abandon.last_entry()).items)))
         .map(|items| ForwardRequest { items });
     match peer.forward(requests.boxed()).await {
         Ok(mut answers) => {
@@ -335,11 +322,18 @@ struct Pending {
 #[derive(Default)]
 struct Unanswered {
     last_number: u64,
-    jobs: BTreeMap<u64, (bool, oneshot::Sender<Result<LeaderAnswer, ForwardFailure>>)>,
+    jobs: BTreeMap<u64, Sent>,
     /// When `jobs` grows to this size, cancelled requests are removed from it.
     sweep_at: usize,
     /// Whether the response stream has ended. Later requests must not be sent, because nobody would read the responses.
     has_failed: bool,
+}
+
+struct Sent {
+    is_write: bool,
+    /// See [`Abandon::last_entry`].
+    after: Option<LogId>,
+    reply: oneshot::Sender<Result<LeaderAnswer, ForwardFailure>>,
 }
 
 impl Pending {
@@ -347,10 +341,10 @@ impl Pending {
         self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn number(&self, jobs: Vec<Job>) -> ForwardRequest {
+    fn number(&self, jobs: Vec<Job>, after: Option<LogId>) -> ForwardRequest {
         let mut unanswered = self.lock();
         if unanswered.jobs.len() >= unanswered.sweep_at {
-            unanswered.jobs.retain(|_, (_, reply)| !reply.is_closed());
+            unanswered.jobs.retain(|_, sent| !sent.reply.is_closed());
             unanswered.sweep_at = (2 * unanswered.jobs.len()).max(4 * ITEMS_MAX);
         }
         let now = Instant::now();
@@ -363,9 +357,10 @@ impl Pending {
             unanswered.last_number += 1;
             let number = unanswered.last_number;
             let is_write = matches!(job.call, Call::Command(_));
-            unanswered.jobs.insert(number, (is_write, job.reply));
+            unanswered.jobs.insert(number, Sent { is_write, after, reply: job.reply });
             let timeout_ms = millis(job.deadline.saturating_duration_since(now));
-            items.push(ForwardItem { number, call: Some(job.call), timeout_ms, asker: job.asker.into() });
+            let term = after.map_or(0, |entry| entry.term);
+            items.push(ForwardItem { number, call: Some(job.call), timeout_ms, asker: job.asker.into(), term });
         }
         ForwardRequest { items }
     }
@@ -373,7 +368,7 @@ impl Pending {
     fn settle(&self, results: Vec<ForwardResult>) {
         let mut unanswered = self.lock();
         for result in results {
-            if let Some((_, reply)) = unanswered.jobs.remove(&result.number) {
+            if let Some(Sent { reply, .. }) = unanswered.jobs.remove(&result.number) {
                 drop(reply.send(match result.result {
                     Some(LeaderAnswer::Error(error)) => Err(failure(error)),
                     Some(answer) => Ok(answer),
@@ -384,10 +379,15 @@ impl Pending {
     }
 
     fn fail(&self, reason: &str) {
+        self.fail_unless(reason, |_| false);
+    }
+
+    /// Ends all requests. A write has an unknown outcome, unless `ends_its_term` holds for the entry that it had to follow.
+    fn fail_unless(&self, reason: &str, ends_its_term: impl Fn(LogId) -> bool) {
         let mut unanswered = self.lock();
         unanswered.has_failed = true;
-        for (is_write, reply) in std::mem::take(&mut unanswered.jobs).into_values() {
-            let failure = if is_write && !mutant!(UnknownSaidToHaveFailed) {
+        for Sent { is_write, after, reply } in std::mem::take(&mut unanswered.jobs).into_values() {
+            let failure = if is_write && !after.is_some_and(&ends_its_term) && !mutant!(UnknownSaidToHaveFailed) {
                 ForwardFailure::Unknown(reason.to_owned())
             } else {
                 ForwardFailure::NotLeader
@@ -420,7 +420,10 @@ where
         .flat_map(|ForwardRequest { items, .. }| stream::iter(items))
         .map(move |item| {
             let deadline = Instant::now() + Duration::from_millis(item.timeout_ms.into());
-            let (asker, placed) = (item.asker.into(), Placed { number: item.number, follower: follower.clone() });
+            let (asker, placed) = (
+                item.asker.into(),
+                Placed { number: item.number, term: (item.term > 0).then_some(item.term), follower: follower.clone() },
+            );
             let answer = item.call.map(|call| handle(asker, call, deadline, placed));
             async move {
                 let answer = match answer {
@@ -602,13 +605,13 @@ mod tests {
         let (write, write_answer) = job(Call::Command(crate::store::command::set("k", "v")));
         let (read, read_answer) = job(Call::ReadIndex(ReadIndex {}));
         let (gone, _) = job(Call::ReadIndex(ReadIndex {}));
-        assert_eq!(pending.number(vec![write, read, gone]).items.len(), 2);
+        assert_eq!(pending.number(vec![write, read, gone], None).items.len(), 2);
         pending.fail("cut");
         assert_eq!(write_answer.await.expect("answer"), Err(ForwardFailure::Unknown("cut".into())));
         assert_eq!(read_answer.await.expect("answer"), Err(ForwardFailure::NotLeader));
 
         let (late, mut late_answer) = job(Call::Command(crate::store::command::set("k", "v")));
-        assert_eq!(pending.number(vec![late]).items, [], "nothing should be sent after the stream has failed");
+        assert_eq!(pending.number(vec![late], None).items, [], "nothing should be sent after the stream has failed");
         assert_eq!(late_answer.try_recv(), Err(oneshot::error::TryRecvError::Closed));
     }
 }

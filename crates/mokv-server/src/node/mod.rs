@@ -3,6 +3,7 @@
 //! Any node accepts any request. Writes are forwarded to the leader in at most one hop. For a linearizable read, the
 //! node gets a read index from the leader, waits until it has applied that index, and responds from its own memory.
 
+mod abandon;
 mod access;
 pub mod account;
 mod audited_write;

@@ -8,6 +8,8 @@ use tokio::sync::mpsc;
 pub struct Placed {
     /// The follower's number for the write.
     pub number: u64,
+    /// The only term in which the write may be proposed, if the follower has named one.
+    pub term: Option<u64>,
     /// The queue of the follower's stream.
     pub follower: mpsc::UnboundedSender<Placement>,
 }

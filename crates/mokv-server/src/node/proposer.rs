@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::failover::{CutOff, until_cut_off};
+use crate::environment::mutants::mutant;
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::leases::cluster_clock::SharedClusterClock;
 use crate::node::leases::lessor::Lessor;
@@ -82,6 +83,8 @@ struct Waiting {
     group: Group,
     reply: Reply,
     placed: Option<Placed>,
+    /// The only term in which the write may be proposed, if any.
+    term: Option<u64>,
 }
 
 impl Waiting {
@@ -184,13 +187,19 @@ impl Proposer {
 
     /// Replicates and applies a group of commands in a single batch. Dropping the future cancels the commands if they
     /// have not been proposed yet. `placed` learns the position of the first command once this node has synced it.
+    /// If `term` is given, this node must lead in that term.
     ///
     /// # Errors
     ///
     /// Returns a [`ProposeError`] that applies to all commands in the group.
-    pub async fn propose(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ProposeError> {
+    pub async fn propose(
+        &self,
+        group: Group,
+        placed: Option<Placed>,
+        term: Option<u64>,
+    ) -> Result<Vec<Outcome>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        if self.queue.send(Waiting { group, reply, placed }).await.is_err() {
+        if self.queue.send(Waiting { group, reply, placed, term }).await.is_err() {
             return Err(ProposeError::NotLeader);
         }
         answer.await.unwrap_or_else(|_| Err(ProposeError::Unknown("the node is stopping".into())))
@@ -277,7 +286,7 @@ fn take_queued(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut Backlog) {
 ///
 /// Returns `None` if the first write does not fit in `room` bytes, or if all writes were cancelled.
 fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize) -> Option<(usize, Proposal)> {
-    let (mut bytes, mut commands) = (0, 0);
+    let (mut bytes, mut commands, term) = (0, 0, to.raft.term_state().term());
     let (mut groups, mut replies, mut forwarded) = (Vec::new(), Vec::new(), Vec::new());
     while let Some(next) = waiting.front() {
         let (more_bytes, more_commands) = (next.group.bytes(), next.group.commands());
@@ -285,9 +294,13 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
         if bytes + more_bytes > room || (!groups.is_empty() && is_too_much) {
             break;
         }
-        let Some(Waiting { group, reply, placed }) = waiting.pop_front() else { break };
+        let Some(Waiting { group, reply, placed, term: only }) = waiting.pop_front() else { break };
         // Skip a write whose caller has stopped waiting, so that it does not take effect unexpectedly later.
         if reply.is_closed() {
+            continue;
+        }
+        if only.is_some_and(|only| only != term) && !mutant!(WriteOfAnotherTerm) {
+            drop(reply.send(Err(ProposeError::NotLeader)));
             continue;
         }
         forwarded.extend(placed.map(|placed| (placed, commands)));
@@ -301,7 +314,7 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
     }
     let to = to.clone();
     let proposal = async move {
-        let mut proposed = pin!(to.propose(groups, forwarded));
+        let mut proposed = pin!(to.propose(groups, forwarded, term));
         tokio::select! {
             biased;
             result = &mut proposed => answer(replies, result),
@@ -320,17 +333,22 @@ impl Proposing {
         self.raft.counters().nearest().is_none_or(|nearest| nearest <= NEAR)
     }
 
-    /// Proposes `groups` as one batch. `forwarded` holds the writes that followers may commit early, each with its index
+    /// Proposes `groups` as one batch in `term`. `forwarded` holds the writes that followers may commit early, each with its index
     /// among the batch's commands.
-    async fn propose(&self, groups: Vec<Group>, forwarded: Vec<(Placed, usize)>) -> Result<Vec<Outcome>, ProposeError> {
+    async fn propose(
+        &self,
+        groups: Vec<Group>,
+        forwarded: Vec<(Placed, usize)>,
+        term: u64,
+    ) -> Result<Vec<Outcome>, ProposeError> {
         // A newly elected leader may not know the cluster time yet. In that case, use a timestamp of zero, which leaves
         // the store's clock unchanged.
         let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
-        let stamp = self.clock.stamp();
+        let stamp = self.clock.stamp().filter(|stamp| stamp.term == term);
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
         let batch = Batch::of_groups(&groups, cluster_time, millis(self.wall_clock.now()));
         let announcement = (!forwarded.is_empty()).then(|| self.raft.announcement(&batch));
-        let mut committed = pin!(self.raft.propose(batch, stamp.map(|stamp| stamp.term)));
+        let mut committed = pin!(self.raft.propose(batch, Some(term)));
         let outcomes = tokio::select! {
             biased;
             outcomes = &mut committed => outcomes?,
@@ -377,7 +395,7 @@ mod tests {
         let (mut backlog, mut callers) = (Backlog::default(), Vec::new());
         for visits in [90_000, 80_000, 1, 15_000, 4000, 9000, 2] {
             let (reply, answer) = oneshot::channel();
-            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None });
+            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None, term: None });
             callers.push(answer);
         }
         let mut batches = Vec::new();

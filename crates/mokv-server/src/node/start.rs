@@ -210,8 +210,15 @@ struct RequestPath {
 impl RequestPath {
     fn start(parts: &Parts, options: &NodeOptions, rejoin_check: &RejoinCheck, failover: &Failover) -> Self {
         let Parts { tasks, caller, log, store, raft, peers, .. } = parts;
-        let forwarder =
-            Forwarder::new(tasks, caller.clone(), peers.clone(), raft.clone(), store.progress(), failover.cut_off());
+        let forwarder = Forwarder::new(
+            tasks,
+            caller.clone(),
+            peers.clone(),
+            raft.clone(),
+            log.clone(),
+            store.progress(),
+            failover.cut_off(),
+        );
         let leader = LeaderClient::new(raft.clone(), forwarder, rejoin_check.clone(), failover.cut_off());
         let rounds = ReadIndexRounds::start(tasks, raft.clone(), leader.clone(), options.limits.request_timeout);
         let clock = SharedClusterClock::new(raft.leadership(), store.clone());

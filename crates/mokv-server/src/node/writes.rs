@@ -136,6 +136,7 @@ impl Node {
         command: &Command,
         placed: Option<Placed>,
     ) -> Result<Outcome, ForwardFailure> {
+        let term = placed.as_ref().and_then(|placed| placed.term);
         // The leader writes the audit record when it applies the command, which must happen before the acknowledgement.
         let mut placed = placed
             .filter(|_| changes_only_keys(command) && !self.options().audits_writes && self.raft().announces_syncs());
@@ -154,7 +155,7 @@ impl Node {
             traces::event("proposed");
             let group = Group::new([complete.as_ref().unwrap_or(command)]);
             let audited = AuditedWrite::begin(self, asker, command);
-            let proposed = self.propose_placed(group.costing(cost.work()), placed.take()).await;
+            let proposed = self.propose_placed(group.costing(cost.work()), placed.take(), term).await;
             if proposed.is_ok() {
                 traces::event("committed and applied");
             }
@@ -243,11 +244,16 @@ impl Node {
 
     /// Replicates and applies commands without any admission check. Fails if this node is not the leader.
     pub(crate) async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.propose_placed(group, None).await
+        self.propose_placed(group, None, None).await
     }
 
-    async fn propose_placed(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.inner.proposer.propose(group, placed).await.map_err(|error| match error {
+    async fn propose_placed(
+        &self,
+        group: Group,
+        placed: Option<Placed>,
+        term: Option<u64>,
+    ) -> Result<Vec<Outcome>, ForwardFailure> {
+        self.inner.proposer.propose(group, placed, term).await.map_err(|error| match error {
             ProposeError::NotLeader => ForwardFailure::NotLeader,
             ProposeError::Unknown(reason) => ForwardFailure::Unknown(reason),
         })

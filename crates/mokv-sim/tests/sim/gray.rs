@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use mokv_check::{Op, Outcome};
-use mokv_proto::internal::{LogId, Vote, VoteRequest};
+use mokv_proto::internal::forward_item::Call;
+use mokv_proto::internal::{ForwardItem, ForwardRequest, ForwardResult, LogId, Vote, VoteRequest, forward_result};
 use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::policy::Policy;
+use mokv_server::node::peer_service::PeerService;
+use mokv_server::peer::Peer;
+use mokv_server::store::command;
 use mokv_sim::gray::{self, Gray};
 use mokv_sim::liveness::{self, Bounds};
 use mokv_sim::net::Weather;
@@ -219,6 +224,61 @@ fn no_call_waits_long_for_a_node_that_is_cut_off() {
     }
 }
 
+/// The write never reaches the leader, so the follower can repeat it without a request ID.
+#[test]
+fn a_write_that_was_forwarded_to_a_frozen_leader_succeeds() {
+    each_seed(SEEDS, plan, |world| async move {
+        let leader = rested(&world).await?;
+        world.cluster.pause(leader);
+        let outcome = client_at(&world, (leader + 1) % 3, 900).write(Op::set("key", "once"), false).await;
+        gray::heal(&world.cluster);
+        ensure(matches!(outcome, Outcome::Ok { .. }), format_args!("{outcome:?}"))
+    });
+}
+
+/// The leader commits the write with the other follower, and freezes before its answer gets through.
+#[test]
+fn a_forwarded_write_that_was_committed_is_not_repeated() {
+    each_seed(SEEDS, plan, |world| async move {
+        let leader = rested(&world).await?;
+        let (follower, revision) = ((leader + 1) % 3, || world.cluster.observer().revision());
+        let mut client = client_at(&world, follower, 900);
+        client.write(Op::set("key", "first"), false).await;
+        let before = revision();
+        world.cluster.net().cut(leader, follower);
+        let freeze = async {
+            sleep(Duration::from_millis(50)).await;
+            world.cluster.pause(leader);
+        };
+        let (outcome, ()) = tokio::join!(client.write(Op::set("key", "once"), false), freeze);
+        gray::heal(&world.cluster);
+        ensure(matches!(outcome, Outcome::Unknown { .. }), format_args!("the write was repeated: {outcome:?}"))?;
+        until(&world, "the write is applied", || revision() == before + 1).await
+    });
+}
+
+/// A forwarded write could be held up until the old leader leads again. By then, the follower has repeated it.
+#[test]
+fn a_forwarded_write_for_another_term_is_refused() {
+    each_seed(SEEDS, plan, |world| async move {
+        let leader = rested(&world).await?;
+        let Some(running) = world.cluster.running(leader) else { return Err("the leader is down".into()) };
+        let item = ForwardItem {
+            call: Some(Call::Command(command::set("key", "late"))),
+            timeout_ms: 1000,
+            term: running.node.raft().term() + 1,
+            ..ForwardItem::default()
+        };
+        let requests = stream::iter([ForwardRequest { items: vec![item] }]).boxed();
+        let answers =
+            PeerService::new(running.node.clone()).forward(requests).await.map_err(|status| status.to_string())?;
+        let results: Vec<_> =
+            answers.flat_map(|answer| stream::iter(answer.unwrap_or_default().results)).collect().await;
+        let is_refused = matches!(&results[..], [ForwardResult { result: Some(forward_result::Result::Error(_)), .. }]);
+        ensure(is_refused, format_args!("the late write was proposed: {results:?}"))
+    });
+}
+
 fn leased(seed: u64) -> Plan {
     Plan { read_lease: Duration::from_millis(200), ..plan(seed) }
 }
@@ -356,6 +416,8 @@ planted! {
     planted_lease_holder_suspected_early: LeaseHolderSuspectedEarly by with_read_leases_a_silent_leader_gets_the_election_timeouts, "given up after";
     planted_cut_off_node_waits: CutOffNodeWaits by no_call_waits_long_for_a_node_that_is_cut_off, "the call waited";
     planted_forwarded_write_waits: ForwardedWriteWaits by no_call_waits_long_for_a_node_that_is_cut_off, "the call waited";
+    planted_repeated_without_proof: RepeatedWithoutProof by a_forwarded_write_that_was_committed_is_not_repeated, "the write was repeated";
+    planted_write_of_another_term: WriteOfAnotherTerm by a_forwarded_write_for_another_term_is_refused, "the late write was proposed";
     planted_unfit_leader_stays: UnfitLeaderStays by a_leader_with_a_bad_disk_hands_over, "there were 0 elections";
     planted_unfit_leader_returns: UnfitLeaderReturns by the_leader_zone_does_not_bring_an_unfit_leader_back, "the unfit leader is back";
     planted_lag_ignored: LagIgnored by a_follower_with_a_full_disk_turns_unready_and_ends_its_watches, "was ready, but served no read";

@@ -1,0 +1,72 @@
+//! Gives up on the requests that were forwarded to a leader, long before the connection to it fails.
+//!
+//! A write without a request ID may be repeated only if it is certain to have had no effect. The follower's own log can
+//! prove that. The leader proposes the write only in the term that the follower names, and after the follower's last
+//! entry. If the committed log goes on with a later term right there, the write was not committed and never will be.
+
+use mokv_proto::internal::LogId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::failover::{CutOff, until_cut_off};
+use crate::environment::mutants::mutant;
+use crate::raft::log::Log;
+use crate::raft::types::{NodeId, log_id_to_proto};
+use crate::raft::{Raft, leader_changed};
+use crate::store::Progress;
+
+/// Number of syncs in a row that a change of the leader takes, up to the new leader's first commit.
+const HAND_OVER_SYNCS: u32 = 8;
+
+/// Decides the fate of the requests on one stream to a leader.
+#[derive(Clone)]
+pub(super) struct Abandon {
+    pub(super) raft: Raft,
+    pub(super) log: Log,
+    pub(super) progress: watch::Receiver<Progress>,
+    pub(super) cut_off: watch::Receiver<Option<CutOff>>,
+    pub(super) leader: NodeId,
+}
+
+impl Abandon {
+    /// Returns the entry that a write forwarded now must follow, in that entry's term. Returns `None` if this node has no
+    /// entry of the current term, or if the leader runs an older release, which would ignore the term.
+    pub(super) fn last_entry(&self) -> Option<LogId> {
+        let last = log_id_to_proto(&self.log.last()?);
+        let knows_terms = self.raft.links().to(self.leader)?.health.is_some();
+        (knows_terms && last.term == self.raft.term_state().term()).then_some(last)
+    }
+
+    /// Returns whether the term of `entry` has ended with it, so that no write after it can take effect.
+    pub(super) fn ends_its_term(&self, entry: LogId) -> bool {
+        let later = self.progress.borrow().applied.filter(|applied| applied.term > entry.term);
+        // A snapshot is applied before the log makes way for it, and until then the log proves nothing.
+        let is_final = later.is_some_and(|applied| self.log.has(applied.term, applied.index));
+        is_final && (!self.log.has(entry.term, entry.index + 1) || mutant!(RepeatedWithoutProof))
+    }
+
+    /// Waits until no answer from the leader can be expected any more, and returns why.
+    pub(super) async fn until_hopeless(&self) -> String {
+        tokio::select! {
+            biased;
+            () = self.until_replaced() => format!("the leader {} was replaced before it answered", self.raft.name_of(self.leader)),
+            cut_off = until_cut_off(self.cut_off.clone()) => cut_off.to_string(),
+        }
+    }
+
+    async fn until_replaced(&self) {
+        let (raft, term) = (&self.raft, self.raft.term());
+        leader_changed(raft.leadership(), self.leader).await;
+        let link = raft.links().to(self.leader);
+        let patience = link.as_ref().map_or(raft.answer_timeout(), |link| 2 * link.patience());
+        let limit = patience + HAND_OVER_SYNCS * raft.majority_sync();
+        if link.is_some_and(|link| link.is_silent(Instant::now())) {
+            // The new leader's first commit shows which writes may be repeated.
+            let mut progress = self.progress.clone();
+            drop(timeout(limit, progress.wait_for(|now| now.applied.is_some_and(|applied| applied.term > term))).await);
+        } else {
+            // An old leader that works still answers, once it has saved its vote and heard what was committed.
+            sleep(limit).await;
+        }
+    }
+}
