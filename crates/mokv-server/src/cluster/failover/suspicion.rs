@@ -106,11 +106,12 @@ impl Suspicion {
             let transfer = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN).min(self.patience_max);
             (since.max(receptive_since) + patience + transfer, Complaint::EntriesMissing)
         });
-        // Only an answer after the deadline shows that the entries are still missing.
-        let no_entries = no_entries.filter(|(due, _)| signs.answered >= Some(*due));
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
+        // Only an answer after the deadline shows that the leader still runs, and that nothing else is the matter.
+        let while_answering =
+            [no_heartbeat, no_entries].map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // Of the complaints that are due, prefer the one that says most.
-        [no_answer, no_heartbeat, no_entries].into_iter().flatten().map(|(due, why)| (due.max(now), why)).min()
+        while_answering.into_iter().chain([no_answer]).flatten().map(|(due, why)| (due.max(now), why)).min()
     }
 }
 
