@@ -110,13 +110,8 @@ impl Monitor {
             self.suspicion.note_own_disk(now);
         }
         self.follow(leadership, now);
-        // If the other links are poor too, the next leader would do no better.
-        let others = || links.iter().filter(|(voter, _)| self.followed.is_some_and(|vote| vote.node_id != **voter));
-        if 2 * others().filter(|(_, link)| link.quality(now) == Quality::Poor).count() > others().count() {
-            self.suspicion.note_poor_network(now);
-        }
         self.judge_alarm(&links, now);
-        let due = self.followed.and_then(|vote| self.first_due(links.get(&vote.node_id)?, now));
+        let due = self.followed.and_then(|vote| self.first_due(vote.node_id, &links, now));
         let complaint = due.filter(|(due, _)| *due <= now).map(|(_, complaint)| complaint);
         let suspect = self.followed.zip(complaint).map(|(vote, complaint)| self.suspect(vote, complaint));
         if let Some(Suspect { vote, reason }) = suspect.as_ref().filter(|_| self.suspect.borrow().is_none()) {
@@ -155,8 +150,11 @@ impl Monitor {
         }
     }
 
-    fn first_due(&self, link: &Link, now: Instant) -> Option<(Instant, Complaint)> {
+    fn first_due(&self, leader: NodeId, links: &BTreeMap<NodeId, Link>, now: Instant) -> Option<(Instant, Complaint)> {
+        let link = links.get(&leader)?;
+        let poor = links.iter().filter(|(voter, link)| **voter != leader && link.quality(now) == Quality::Poor);
         let signs = Signs {
+            is_network_poor: 2 * poor.count() >= links.len(),
             patience: link.patience(),
             silent_since: link.silent_since,
             answered: link.answered,

@@ -43,6 +43,8 @@ impl Complaint {
 pub(super) struct Signs {
     /// Time for which the leader may be silent on this link.
     pub(super) patience: Duration,
+    /// Whether most other links are poor, so that the next leader would do no better.
+    pub(super) is_network_poor: bool,
     /// When the oldest unanswered ping was sent.
     pub(super) silent_since: Option<Instant>,
     /// When the leader last answered a ping.
@@ -86,18 +88,14 @@ impl Suspicion {
         self.raised = Some((self.factor(now).saturating_mul(2), now));
     }
 
-    /// Raises the patience to its maximum for a while, because packets get lost on most links.
-    pub(super) fn note_poor_network(&mut self, now: Instant) {
-        self.raised = Some((u32::MAX, now));
-    }
-
     fn factor(&self, now: Instant) -> u32 {
         self.raised.filter(|(_, at)| now - *at < CALM_AFTER).map_or(1, |(factor, _)| factor)
     }
 
     /// Returns the complaint that is due first if nothing arrives, and when it is due.
     pub(super) fn first_due(&self, signs: &Signs, now: Instant) -> Option<(Instant, Complaint)> {
-        let patience = signs.patience.saturating_mul(self.factor(now)).min(self.patience_max);
+        let factor = if signs.is_network_poor { u32::MAX } else { self.factor(now) };
+        let patience = signs.patience.saturating_mul(factor).min(self.patience_max);
         let receptive_since = self.receptive_since.max(self.attentive_since);
         let no_answer = signs.silent_since.filter(|_| !mutant!(UnansweredPingIgnored));
         let no_answer = no_answer.map(|since| (since.max(self.attentive_since) + patience, Complaint::Silent));
@@ -126,6 +124,7 @@ mod tests {
         let heartbeat_due = start + Duration::from_secs(3600);
         let signs = Signs {
             patience: PATIENCE,
+            is_network_poor: false,
             silent_since: Some(start),
             answered: None,
             heartbeat_due,

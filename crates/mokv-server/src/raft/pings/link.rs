@@ -18,6 +18,9 @@ const MEMORY: f64 = 25.0;
 const DOUBTFUL_SHARE: f64 = 0.03;
 const POOR_SHARE: f64 = 0.1;
 
+/// Maximum weight of one ping in that share. Two stalls, however long, do not make a link poor.
+const WEIGHT_MAX: f64 = 0.045;
+
 /// The state of a link, from best to worst. The gap between `Good` and `Poor` keeps chance from moving the leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quality {
@@ -80,7 +83,7 @@ impl Link {
         let round_trip = self.round_trip.map_or(now - sent, |known| (now - sent).min(known + known / ROUND_TRIP_RISE));
         let is_late = now - due > 2 * round_trip + self.timing.patience * 3 / 8;
         let span = if is_late { now - due } else { self.answered.map_or(Duration::ZERO, |last| now - last) };
-        let weight = (span.div_duration_f64(self.timing.patience) / MEMORY).min(POOR_SHARE);
+        let weight = (span.div_duration_f64(self.timing.patience) / MEMORY).min(WEIGHT_MAX);
         self.late_share += weight * (f64::from(u8::from(is_late)) - self.late_share);
         // Start from a millisecond at least, so that the estimate can rise.
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
@@ -153,7 +156,7 @@ mod tests {
             link.quality(now)
         };
         assert_eq!(quality(&[1, 1, 201], 3), Quality::Good, "one retransmission");
-        assert_eq!(quality(&[1, 1, 60_000], 3), Quality::Doubtful, "one long stall");
+        assert_eq!(quality(&[1, 1, 60_000], 6), Quality::Doubtful, "two long stalls");
         assert_eq!(quality(&[1, 1, 201], 60), Quality::Poor);
         assert_eq!(quality(&[150, 160, 350], 60), Quality::Good, "a long link");
     }
