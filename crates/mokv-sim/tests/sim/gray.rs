@@ -348,6 +348,18 @@ fn long_links_with_some_loss_cause_no_election() {
 }
 
 #[test]
+fn one_slow_sync_moves_no_leader() {
+    each_seed(0..1, plan, |world| async move {
+        let leader = rested(&world).await?;
+        gray::slow_down_disk(&world.cluster, leader, Duration::from_millis(500));
+        client_at(&world, leader, 900).write(Op::set("key", "slow"), false).await;
+        gray::heal(&world.cluster);
+        sleep(LASTING).await;
+        ensure(world.cluster.leader() == Some(leader), "the leader has handed over")
+    });
+}
+
+#[test]
 fn heavy_loss_on_all_links_causes_few_elections() {
     each_seed(SEEDS, plan, |world| async move {
         rested(&world).await?;

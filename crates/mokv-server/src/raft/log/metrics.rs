@@ -1,16 +1,19 @@
-//! Metrics for the Raft log. All values are atomics and can be read at any time.
+//! Metrics for the Raft log. They can be read at any time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::environment::histogram::{Histogram, HistogramSnapshot, latencies};
-use crate::types::units::micros;
 
 /// Metrics collected since the log was opened.
 #[derive(Debug)]
 pub struct LogMetrics {
     syncs: Histogram,
-    last_sync_us: AtomicU64,
+    /// The duration of the last sync, and when it ended.
+    last_sync: Mutex<Option<(Duration, Instant)>>,
     entries_written: AtomicU64,
     bytes_written: AtomicU64,
 }
@@ -20,7 +23,7 @@ impl LogMetrics {
         Self {
             // The buckets range from a fast disk to one that is slow enough to trigger an election.
             syncs: Histogram::new(latencies(Duration::from_micros(100), Duration::from_millis(2500))),
-            last_sync_us: AtomicU64::new(0),
+            last_sync: Mutex::default(),
             entries_written: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
         }
@@ -28,7 +31,7 @@ impl LogMetrics {
 
     pub(super) fn synced(&self, took: Duration) {
         self.syncs.observe(took);
-        self.last_sync_us.store(micros(took), Ordering::Relaxed);
+        *self.last_sync.lock().unwrap_or_else(PoisonError::into_inner) = Some((took, Instant::now()));
     }
 
     pub(super) fn wrote(&self, bytes: usize) {
@@ -44,9 +47,10 @@ impl LogMetrics {
         self.syncs.snapshot()
     }
 
-    /// Returns the duration of the last sync that has ended.
-    pub fn last_sync(&self) -> Duration {
-        Duration::from_micros(self.last_sync_us.load(Ordering::Relaxed))
+    /// Returns the duration of the last sync, or zero unless it has ended `within` this time.
+    pub fn last_sync(&self, within: Duration) -> Duration {
+        let last = *self.last_sync.lock().unwrap_or_else(PoisonError::into_inner);
+        last.filter(|(_, ended)| ended.elapsed() < within).map_or(Duration::ZERO, |(took, _)| took)
     }
 
     /// Returns the number of entries written and synced to disk.

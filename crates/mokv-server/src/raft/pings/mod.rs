@@ -41,9 +41,9 @@ const BAR_MAX: Duration = Duration::from_secs(3600);
 /// A disk counts as slow only beside one that is this many times as fast.
 const SLOWER_TIMES: u32 = 4;
 
-/// Returns how long a write takes on a node's disk, counting the write that is still running.
+/// Returns how long a write takes on a node's disk right now, counting the write that is still running.
 pub fn disk_delay(health: &Health) -> Duration {
-    Duration::from_micros(health.sync_us.max(health.writing_us))
+    Duration::from_micros(health.disk_delay_us)
 }
 
 /// Returns whether a disk with `delay` is slow, and much slower than a disk with the delay `other`.
@@ -230,8 +230,8 @@ impl Raft {
     pub fn health(&self) -> Health {
         let State { served_in_term, is_stopping, .. } = *self.links.lock();
         Health {
-            sync_us: micros(self.log.metrics().last_sync()),
-            writing_us: micros(self.log.writing_for()),
+            sync_us: micros(self.log.metrics().last_sync(Duration::MAX)),
+            disk_delay_us: micros(self.log.writing_for().max(self.log.metrics().last_sync(2 * self.links.patience()))),
             doubtful_links: self.links.count_from(Quality::Doubtful),
             applied: self.applied.borrow().applied.map(|Position { term, index }| LogId { term, index }),
             served_in_term,
@@ -256,7 +256,7 @@ impl Raft {
 
     /// Returns the time within which a majority of the voters ended their last sync. A commit takes about as long.
     pub(crate) fn majority_sync(&self) -> Duration {
-        let own = self.log.metrics().last_sync();
+        let own = self.log.metrics().last_sync(Duration::MAX);
         let sync = |link: &Link| link.health.map_or(own, |health| Duration::from_micros(health.sync_us));
         let mut syncs: Vec<_> = self.links.lock().links.values().map(sync).chain([own]).collect();
         syncs.sort();
