@@ -218,7 +218,10 @@ fn no_call_waits_long_for_a_node_that_is_cut_off() {
             let took = began.elapsed();
             let refusal = client.write(Op::set("key", "later"), false).await;
             gray::heal(&world.cluster);
-            ensure(took < Duration::from_millis(1300), format_args!("the call waited {took:?}: {outcome:?}"))?;
+            ensure(
+                took < Duration::from_millis(if victim == used { 2800 } else { 800 }),
+                format_args!("the call waited {took:?}: {outcome:?}"),
+            )?;
             ensure(matches!(refusal, Outcome::Failed { .. }) == (victim == used), format_args!("then {refusal:?}"))
         });
     }
@@ -345,6 +348,24 @@ fn long_links_with_some_loss_cause_no_election() {
     let far =
         |seed| Plan { weather: Weather { latency_min, latency_max, loss: 0.01, ..Weather::default() }, ..plan(seed) };
     each_seed(SEEDS, far, |world| async move { stays_calm(&world, async {}).await });
+}
+
+#[test]
+fn calls_outlast_a_short_failure_of_the_whole_network() {
+    each_seed(SEEDS, plan, |world| async move {
+        rested(&world).await?;
+        (0..3).for_each(|host| world.cluster.isolate(host));
+        let write = async |host: usize| {
+            sleep(Duration::from_millis(900)).await;
+            client_at(&world, host, 900 + host as u64).write(Op::set("key", format!("through {host}")), false).await
+        };
+        let heal = async {
+            sleep(Duration::from_millis(1100)).await;
+            gray::heal(&world.cluster);
+        };
+        let (outcomes, ()) = tokio::join!(futures_util::future::join_all((0..3).map(write)), heal);
+        ensure(outcomes.iter().all(|outcome| matches!(outcome, Outcome::Ok { .. })), format_args!("{outcomes:?}"))
+    });
 }
 
 #[test]

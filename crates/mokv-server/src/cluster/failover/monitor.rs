@@ -1,6 +1,7 @@
 //! Watches the pings and heartbeats, and publishes whether this node suspects its leader or is cut off.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mokv_proto::internal::Vote;
 use tokio::sync::watch;
@@ -12,7 +13,8 @@ use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role, majority};
 use crate::store::features::NO_LEASES;
 
-/// A node that reaches no majority for this multiple of its patience sends its clients away.
+/// A node that reaches no majority sends its clients away after this many maximum election timeouts. The whole network may
+/// be down, and then they do better to wait.
 const ISOLATED_AFTER: u32 = 2;
 
 /// A leader that this node wants to replace.
@@ -103,7 +105,7 @@ impl Monitor {
     /// Publishes the current verdicts. Returns when the next complaint is due.
     fn look(&mut self, leadership: &Leadership, now: Instant) -> Option<Instant> {
         let (links, patience) = (self.parts.raft.links().all(), self.parts.raft.links().patience());
-        if self.is_isolated(&links, 1, now) {
+        if self.is_isolated(&links, Duration::ZERO, now) {
             self.suspicion.start_over(now);
         }
         if !self.parts.log.has_room() || self.parts.log.writing_for() > patience / 4 {
@@ -170,11 +172,12 @@ impl Monitor {
     }
 
     /// Returns whether this node reaches neither a majority nor a leader that has one. A voter is out of reach once it has
-    /// been silent for `times` the patience. One that refuses connections is not, because it serves no clients either.
-    fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, times: u32, now: Instant) -> bool {
+    /// been silent for its link's patience, and for at `least` this time. One that refuses connections is not, because it
+    /// serves no clients either.
+    fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
         let is_silent = |link: &&Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
-            since.is_some_and(|since| now - since.max(self.running_since) >= times * link.patience())
+            since.is_some_and(|since| now - since.max(self.running_since) >= least.max(link.patience()))
         };
         let voters = links.len() + 1;
         let leader = self.followed.and_then(|vote| links.get(&vote.node_id)).filter(|link| !is_silent(link));
@@ -195,7 +198,7 @@ impl Monitor {
         let trouble = match suspect {
             _ if raft.is_saving_vote() => Some("its disk has not finished writing a vote"),
             Some(suspect) => Some(suspect.reason.as_str()),
-            None if self.is_isolated(links, 1, now) => Some("it cannot reach a majority of the voters"),
+            None if self.is_isolated(links, Duration::ZERO, now) => Some("it cannot reach a majority of the voters"),
             None if !raft.has_working_leader(patience + raft.heartbeat_interval()) => Some("no leader reaches it"),
             None => None,
         };
@@ -212,7 +215,7 @@ impl Monitor {
         };
         match links.values().any(is_served) {
             true => trouble.map(|trouble| CutOff::LeftOut(trouble.to_owned())),
-            false => self.is_isolated(links, ISOLATED_AFTER, now).then_some(CutOff::Isolated),
+            false => self.is_isolated(links, ISOLATED_AFTER * raft.answer_timeout(), now).then_some(CutOff::Isolated),
         }
     }
 }
