@@ -26,6 +26,8 @@ pub enum Gray {
     CannotBeDialled,
     /// Messages that fill more than one packet are lost on the victim's links.
     LargePacketsLost,
+    /// Only the large messages to the victim are lost.
+    LargePacketsLostInbound,
     /// The victim's links lose one message in five.
     Lossy,
     /// The link between the victim and the next host is cut.
@@ -44,7 +46,7 @@ pub enum Gray {
 
 impl Gray {
     /// All gray faults.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Paused,
         Self::Vanished,
         Self::Deaf,
@@ -52,6 +54,7 @@ impl Gray {
         Self::CannotDial,
         Self::CannotBeDialled,
         Self::LargePacketsLost,
+        Self::LargePacketsLostInbound,
         Self::Lossy,
         Self::LinkCut,
         Self::Flapping,
@@ -86,6 +89,7 @@ impl Gray {
             }
             Self::CannotBeDialled => others.for_each(|other| net.block_dialling(other, victim)),
             Self::LargePacketsLost => links.for_each(|(from, to)| net.lose_large_packets(from, to)),
+            Self::LargePacketsLostInbound => others.for_each(|other| net.lose_large_packets(other, victim)),
             Self::Lossy => links.for_each(|(from, to)| net.lose(from, to, 0.2)),
             Self::LinkCut => {
                 net.cut(victim, next(cluster, victim));

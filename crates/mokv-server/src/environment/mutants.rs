@@ -45,6 +45,7 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::StuckForwardIgnored
                             | Self::RepeatedWithoutProof
                             | Self::WriteOfAnotherTerm
                             | Self::StaleWatchStaysOpen
@@ -57,7 +58,7 @@ mod active {
                             | Self::SuspectKeepsAppending
                             | Self::UnansweredPingIgnored
                             | Self::MissingHeartbeatIgnored
-                            | Self::MissingEntriesIgnored
+                            | Self::LargePacketsIgnored
                             | Self::StalledNodeSuspects
                             | Self::LeaseHolderSuspectedEarly
                             | Self::CutOffNodeWaits
@@ -131,6 +132,8 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// A follower does not test the link when its forwarded requests are stuck.
+        StuckForwardIgnored,
         /// A follower repeats a forwarded write although the old leader may have committed it.
         RepeatedWithoutProof,
         /// A leader proposes a forwarded write in another term than the follower named.
@@ -155,8 +158,8 @@ mod active {
         UnansweredPingIgnored,
         /// A follower does not suspect a leader that answers pings but sends no heartbeats.
         MissingHeartbeatIgnored,
-        /// A follower does not suspect a leader whose entries do not arrive.
-        MissingEntriesIgnored,
+        /// A follower does not suspect a leader whose link loses large packets.
+        LargePacketsIgnored,
         /// A follower blames the leader for the time of its own stall.
         StalledNodeSuspects,
         /// A silent leader is replaced quickly although read leases are on.

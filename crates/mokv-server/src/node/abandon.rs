@@ -4,6 +4,8 @@
 //! prove that. The leader proposes the write only in the term that the follower names, and after the follower's last
 //! entry. If the committed log goes on with a later term right there, the write was not committed and never will be.
 
+use std::convert::Infallible;
+
 use mokv_proto::internal::LogId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +45,18 @@ impl Abandon {
         // A snapshot is applied before the log makes way for it, and until then the log proves nothing.
         let is_final = later.is_some_and(|applied| self.log.has(applied.term, applied.index));
         is_final && (!self.log.has(entry.term, entry.index + 1) || mutant!(RepeatedWithoutProof))
+    }
+
+    /// Has the link to the leader tested whenever the `oldest` unanswered request stays the same for a while.
+    pub(super) async fn watch_for_delays(&self, oldest: impl Fn() -> Option<u64>) -> Infallible {
+        let mut before = None;
+        loop {
+            sleep(self.raft.links().leader_interval()).await;
+            if before.is_some() && before == oldest() && !mutant!(StuckForwardIgnored) {
+                self.raft.links().test_large_packets(self.leader);
+            }
+            before = oldest();
+        }
     }
 
     /// Waits until no answer from the leader can be expected any more, and returns why.

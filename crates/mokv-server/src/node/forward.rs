@@ -159,6 +159,7 @@ impl Forwarder {
             tokio::select! {
                 biased;
                 () = running => {}
+                never = abandon.watch_for_delays(|| unanswered.lock().jobs.keys().next().copied()) => match never {},
                 reason = abandon.until_hopeless(), if !mutant!(ForwardedWriteWaits) => {
                     unanswered.fail_unless(&reason, |after| abandon.ends_its_term(after));
                 }

@@ -175,6 +175,10 @@ impl PeerService {
             }
             request.leadership_transfer_from = Some(leader);
         }
+        // The candidate may have found a fault that this node has had no occasion to notice.
+        if let Some(leader) = self.node.raft().acknowledged_leader() {
+            self.node.raft().links().test_large_packets(leader);
+        }
         self.node.raft().vote(request).await
     }
 

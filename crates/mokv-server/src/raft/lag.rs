@@ -26,6 +26,16 @@ const SYNCS: u32 = 2;
 /// Maximum number of goals that are remembered for one node. The oldest matter most, so further ones are dropped.
 const GOALS_MAX: usize = 256;
 
+/// Slowest transfer of entries that counts as progress, in bytes per second, and the longest time that it is given. A
+/// request that takes longer times out by default.
+const BYTES_PER_SECOND_MIN: f64 = 400_000.0;
+const TRANSFER_MAX: Duration = Duration::from_millis(2400);
+
+/// Returns the time that entries of this size may spend on a slow link.
+pub fn transfer_time(bytes: u64) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN).min(TRANSFER_MAX)
+}
+
 /// How far one node lags, in time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lag {
@@ -33,7 +43,7 @@ pub struct Lag {
     pub behind: Duration,
     /// Time for which the node has lacked an entry without getting any.
     pub stalled: Duration,
-    /// Whether the node no longer keeps up. The limits grow if most disks are slow.
+    /// Whether the node no longer keeps up. The limits grow if most disks are slow, or if the entries are large.
     pub is_excessive: bool,
 }
 
@@ -100,7 +110,14 @@ impl Raft {
     pub fn lag_of(&self, member: NodeId) -> Option<Lag> {
         self.sample_progress();
         let sync = self.majority_sync();
-        Some(self.lags.lock().get(&member)?.lag(self.answer_timeout(), sync, Instant::now()))
+        // A follower knows the size of the entries that it lacks from the leader.
+        let told = self.links.all().into_values().filter_map(|link| Some(link.unacknowledged?.0.bytes)).max();
+        let lags = self.lags.lock();
+        let goals = lags.get(&member)?;
+        let reached = goals.reached.and_then(|(position, _)| position).map_or(0, |position| position.index);
+        let bytes =
+            if self.is_leader() { Some(self.log.bytes_since(reached)) } else { told.filter(|_| self.log.has_room()) };
+        Some(goals.lag(self.answer_timeout() + transfer_time(bytes.unwrap_or(0)), sync, Instant::now()))
     }
 
     pub(super) async fn measure_lags(self) {

@@ -51,8 +51,8 @@ use tokio::sync::watch;
 
 pub use self::contact::LeaderContact;
 use self::election_round::ElectionRound;
-pub use self::lag::Lag;
 use self::lag::Lags;
+pub use self::lag::{Lag, transfer_time};
 pub use self::leadership::{Leader, Leadership, Replacement, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
@@ -145,6 +145,7 @@ pub struct Raft {
     awaited: Awaited,
     term_state: TermState,
     election_round: ElectionRound,
+    network: Network,
     links: Links,
     lags: Lags,
     replacement: watch::Sender<Option<Replacement>>,
@@ -219,6 +220,7 @@ impl Raft {
             awaited,
             term_state,
             election_round,
+            network: network.clone(),
             links,
             lags: Lags::default(),
             replacement: watch::Sender::default(),
@@ -227,7 +229,7 @@ impl Raft {
             learnt: Arc::default(),
             is_stop_requested,
         };
-        tasks.spawn(this.clone().ping_voters(tasks.clone(), network.clone()));
+        tasks.spawn(this.clone().ping_voters(tasks.clone()));
         tasks.spawn(this.clone().measure_lags());
         tasks.spawn(this.clone().log_elections());
         tasks.spawn(this.clone().give_way_without_quorum(network));

@@ -131,7 +131,8 @@ impl Network {
         self.quiet.0.send_replace(is_quiet);
     }
 
-    /// Pings `target` on the connection that carries heartbeats, and waits up to `limit` for the answer.
+    /// Pings `target`, and waits up to `limit` for the answer. A ping with padding uses the connection for snapshots, so that
+    /// its loss holds up nothing else.
     pub(super) async fn ping(
         &self,
         target: NodeId,
@@ -139,13 +140,17 @@ impl Network {
         request: internal::PingRequest,
         limit: Duration,
     ) -> Result<internal::PingResponse, Status> {
-        let client = self.client(target, node, ConnectionClass::Heartbeat);
+        let is_large = !request.padding.is_empty();
+        let client =
+            self.client(target, node, if is_large { ConnectionClass::Snapshot } else { ConnectionClass::Heartbeat });
         let answer = timeout(limit, client.peer().ping(request)).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
-        if answer.as_ref().is_err_and(|status| status.code() != tonic::Code::Unimplemented) {
-            client.turn();
+        match answer {
+            // An older release does not know pings, but its refusal shows that the link works.
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(internal::PingResponse::default()),
+            Err(_) if is_large => answer,
+            answer => answer.inspect_err(|_| client.turn()),
         }
-        answer
     }
 
     fn client(&self, target: NodeId, node: &MemberInfo, class: ConnectionClass) -> MemberClient {

@@ -464,6 +464,13 @@ impl Peer for SimPeer {
         };
         let (net, from, host) = (self.net.clone(), self.from, self.host());
         let is_join = !question.is_for_members();
+        if let Question::Ping(ping) = &question
+            && !ping.padding.is_empty()
+        {
+            let way = self.connect().await?;
+            way.hold_up_if_lost(ping.padding.len());
+            way.back().hold_up_if_lost(if ping.echo { ping.padding.len() } else { 0 });
+        }
         let serve = move |service: PeerService, question: Question| async move {
             let answer = service.ask(question.clone()).await?;
             if let (Question::Vote(request), Answer::Vote(answer)) = (&question, &answer) {

@@ -84,6 +84,11 @@ fn a_leader_whose_large_packets_are_lost_is_replaced() {
 }
 
 #[test]
+fn a_leader_that_gets_no_large_packets_is_replaced() {
+    leader_is_replaced(Gray::LargePacketsLostInbound, 1000);
+}
+
+#[test]
 fn an_election_on_slow_disks_finishes() {
     leader_is_replaced(Gray::KilledAmidSlowDisks, 4000);
 }
@@ -369,6 +374,24 @@ fn calls_outlast_a_short_failure_of_the_whole_network() {
 }
 
 #[test]
+fn large_values_on_slow_links_cause_no_election() {
+    let roomy = |seed| Plan { segment_bytes: 16 << 20, snapshot_log_bytes: 64 << 20, ..plan(seed) };
+    each_seed(0..1, roomy, |world| async move {
+        let leader = rested(&world).await?;
+        world.cluster.net().set_bandwidth(600_000);
+        let (before, mut client) = (term(&world), client_at(&world, leader, 900));
+        let writes = async {
+            for number in 0..3 {
+                client.write(Op::set("key", format!("{number}{}", ".".repeat(1_000_000))), false).await;
+            }
+        };
+        let is_upset = || term(&world) > before || !(0..3).all(|host| world.cluster.is_ready(host));
+        let (is_upset, ()) = tokio::join!(world.cluster.wait(Instant::now() + LASTING, is_upset), writes);
+        ensure(!is_upset, "there was an election, or a node was not ready")
+    });
+}
+
+#[test]
 fn one_slow_sync_moves_no_leader() {
     each_seed(0..1, plan, |world| async move {
         let leader = rested(&world).await?;
@@ -443,7 +466,8 @@ planted! {
     planted_round_cut_short: RoundCutShort by an_election_on_slow_disks_finishes, "KilledAmidSlowDisks";
     planted_unanswered_ping_ignored: UnansweredPingIgnored by a_leader_that_cannot_be_dialled_is_replaced, "served no write";
     planted_missing_heartbeat_ignored: MissingHeartbeatIgnored by an_idle_leader_that_cannot_dial_is_replaced, "was not replaced";
-    planted_missing_entries_ignored: MissingEntriesIgnored by a_leader_whose_large_packets_are_lost_is_replaced, "served no write";
+    planted_stuck_forward_ignored: StuckForwardIgnored by a_leader_that_gets_no_large_packets_is_replaced, "served no write";
+    planted_large_packets_ignored: LargePacketsIgnored by a_leader_whose_large_packets_are_lost_is_replaced, "served no write";
     planted_suspect_keeps_appending: SuspectKeepsAppending by a_busy_leader_that_cannot_be_dialled_is_replaced, "was not replaced";
     planted_stalled_node_suspects: StalledNodeSuspects by a_stall_of_all_nodes_causes_no_election, "there was an election";
     planted_lease_holder_suspected_early: LeaseHolderSuspectedEarly by with_read_leases_a_silent_leader_gets_the_election_timeouts, "given up after";

@@ -154,11 +154,15 @@ impl Monitor {
 
     fn first_due(&self, leader: NodeId, links: &BTreeMap<NodeId, Link>, now: Instant) -> Option<(Instant, Complaint)> {
         let link = links.get(&leader)?;
+        if link.unacknowledged.is_some_and(|(_, since)| now - since >= link.patience() / 4) {
+            self.parts.raft.links().test_large_packets(leader);
+        }
         let poor = links.iter().filter(|(voter, link)| **voter != leader && link.quality(now) == Quality::Poor);
         let signs = Signs {
             is_network_poor: 2 * poor.count() >= links.len(),
             patience: link.patience(),
             silent_since: link.silent_since,
+            large_silent_since: link.large_silent_since,
             answered: link.answered,
             heartbeat_due: self.parts.raft.leader_contact().last()? + self.parts.raft.heartbeat_interval(),
             unacknowledged: link.unacknowledged.map(|(entries, since)| (since, entries.bytes)),

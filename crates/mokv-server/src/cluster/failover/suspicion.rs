@@ -5,9 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::environment::mutants::mutant;
-
-/// Slowest transfer of entries that counts as progress, in bytes per second.
-const BYTES_PER_SECOND_MIN: f64 = 512.0 * 1024.0;
+use crate::raft::transfer_time;
 
 /// Time without a false alarm after which the patience returns to its usual length.
 const CALM_AFTER: Duration = Duration::from_secs(60);
@@ -19,6 +17,8 @@ pub(super) enum Complaint {
     Silent,
     /// The leader answers, but its own connections to this node fail.
     HeartbeatsMissing,
+    /// Small pings come back, but large ones do not.
+    LargePacketsLost,
     /// Heartbeats arrive, but the log does not advance.
     EntriesMissing,
 }
@@ -30,6 +30,9 @@ impl Complaint {
             Self::Silent => format!("the leader {leader} did not answer {follower}"),
             Self::HeartbeatsMissing => {
                 format!("the leader {leader} answered {follower}, but its heartbeats did not arrive")
+            }
+            Self::LargePacketsLost => {
+                format!("small messages passed between the leader {leader} and {follower}, but large ones did not")
             }
             Self::EntriesMissing => {
                 format!("the heartbeats of the leader {leader} reached {follower}, but its entries did not")
@@ -47,6 +50,8 @@ pub(super) struct Signs {
     pub(super) is_network_poor: bool,
     /// When the oldest unanswered ping was sent.
     pub(super) silent_since: Option<Instant>,
+    /// When the oldest unanswered large ping was sent.
+    pub(super) large_silent_since: Option<Instant>,
     /// When the leader last answered a ping.
     pub(super) answered: Option<Instant>,
     /// When the next heartbeat was due.
@@ -100,14 +105,16 @@ impl Suspicion {
         let no_answer = signs.silent_since.filter(|_| !mutant!(UnansweredPingIgnored));
         let no_answer = no_answer.map(|since| (since.max(self.attentive_since) + patience, Complaint::Silent));
         let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::HeartbeatsMissing));
-        let no_entries = signs.unacknowledged.filter(|_| !mutant!(MissingEntriesIgnored)).map(|(since, bytes)| {
-            let transfer = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN).min(self.patience_max);
-            (since.max(receptive_since) + patience + transfer, Complaint::EntriesMissing)
+        let no_large = signs.large_silent_since.filter(|_| !mutant!(LargePacketsIgnored));
+        let no_large = no_large.map(|since| (since.max(self.attentive_since) + patience, Complaint::LargePacketsLost));
+        // If large packets pass, the link may only be slow, so wait as long as possible.
+        let no_entries = signs.unacknowledged.map(|(since, bytes)| {
+            (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
         });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
         // Only an answer after the deadline shows that the leader still runs, and that nothing else is the matter.
-        let while_answering =
-            [no_heartbeat, no_entries].map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
+        let while_answering = [no_heartbeat, no_large, no_entries]
+            .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // Of the complaints that are due, prefer the one that says most.
         while_answering.into_iter().chain([no_answer]).flatten().map(|(due, why)| (due.max(now), why)).min()
     }
@@ -126,6 +133,7 @@ mod tests {
             patience: PATIENCE,
             is_network_poor: false,
             silent_since: Some(start),
+            large_silent_since: None,
             answered: None,
             heartbeat_due,
             unacknowledged: None,
@@ -153,7 +161,7 @@ mod tests {
     fn entries_get_time_for_their_size_and_for_the_own_disk() {
         let start = Instant::now();
         let (mut suspicion, signs) = silent(start);
-        let later = start + 2 * PATIENCE;
+        let later = start + 5 * PATIENCE;
         let signs =
             |bytes| Signs { silent_since: None, answered: Some(later), unacknowledged: Some((start, bytes)), ..signs };
         let is_due = |suspicion: &Suspicion, bytes| {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_proto::inspect::{Event, Finding, NodeReport};
-use mokv_proto::internal::{PingRequest, Progress, ReportRequest, ReportResponse};
+use mokv_proto::internal::{Progress, ReportRequest, ReportResponse};
 use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
@@ -18,7 +18,7 @@ use super::recent::Sample;
 use crate::environment::process::ProcessStats;
 use crate::environment::runtime::WallClock;
 use crate::node::{Node, Readiness};
-use crate::peer::{ConnectionClass, PeerNetwork, Target};
+use crate::peer::Target;
 use crate::raft::types::NodeId;
 use crate::raft::{Lag, Member};
 use crate::store::KeyRange;
@@ -28,10 +28,7 @@ use crate::types::units::{micros, millis};
 /// Timeout for fetching a member's health report, including the time the member spends probing its peers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Size of a ping that needs the largest packets, also with jumbo frames.
-const LARGE_PING_BYTES: usize = 10_000;
-
-/// Timeout for such a ping. It allows for a new connection and two retransmissions, if the round trip is below `NEAR`.
+/// Timeout for a large ping. It allows for a new connection and two retransmissions, if the round trip is below `NEAR`.
 const LARGE_PING_TIMEOUT: Duration = Duration::from_millis(800);
 const NEAR: Duration = Duration::from_millis(50);
 
@@ -88,9 +85,10 @@ impl Node {
     pub(crate) async fn report(&self) -> ReportResponse {
         let members = self.raft().members();
         let probe = async |member: &Member| {
-            (member.node_id, tokio::join!(self.reaches(member), self.misses_large_ping(member)))
+            let (round_trip, misses) = tokio::join!(self.round_trip_to(member), self.misses_large_ping(member));
+            Some((member.node_id, round_trip? < NEAR && misses))
         };
-        let reached = join_all(members.iter().map(probe)).await.into_iter().filter(|(_, (reaches, _))| *reaches);
+        let reached = join_all(members.iter().map(probe)).await.into_iter().flatten();
         let progress = members.iter().filter(|member| member.lag.is_some() && self.raft().is_leader());
         let progress = progress.map(|member| Progress {
             node_id: member.node_id,
@@ -100,29 +98,32 @@ impl Node {
         });
         let report = NodeReport {
             reaches: reached.clone().map(|(member, _)| member).collect(),
-            loses_large_packets_to: reached.filter(|(_, (_, misses))| *misses).map(|(member, _)| member).collect(),
+            loses_large_packets_to: reached.filter(|(_, misses)| *misses).map(|(member, _)| member).collect(),
             ..self.own_report()
         };
         ReportResponse { report: Some(report), events: self.journal().events(), progress: progress.collect() }
     }
 
-    /// Returns whether a ping that needs large packets times out. It uses the connection for snapshots, so that it holds
-    /// up nothing else. Returns `false` if a long link or a snapshot could explain the timeout.
+    /// Returns whether a ping that needs large packets times out, although no snapshot can be in its way.
     async fn misses_large_ping(&self, member: &Member) -> bool {
         let progress = self.raft().progress();
         let needs_snapshot = member.lag.is_some_and(|lag| progress.last_log.saturating_sub(lag) < progress.purged);
-        let is_near = self.raft().links().to(member.node_id).is_some_and(|link| link.round_trip() < NEAR);
-        if needs_snapshot || !is_near {
+        if needs_snapshot || member.node_id == self.node_id() {
             return false;
         }
-        let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
-        let peer = self.inner.peers.peer(&self.inner.caller, &target, ConnectionClass::Snapshot);
-        let ping = PingRequest { padding: vec![0; LARGE_PING_BYTES].into(), ..PingRequest::default() };
-        timeout(LARGE_PING_TIMEOUT, peer.ping(ping)).await.is_err()
+        let answer = self.raft().ping_large(member.node_id, &member.info, false, LARGE_PING_TIMEOUT).await;
+        answer.is_err_and(|status| status.code() == Code::DeadlineExceeded)
     }
 
-    async fn reaches(&self, member: &Member) -> bool {
-        member.node_id == self.node_id() || self.identity_of(member, Instant::now() + REACH_TIMEOUT).await.is_some()
+    /// Returns the time that a small message to `member` and back takes, or `None` if the member is out of reach.
+    async fn round_trip_to(&self, member: &Member) -> Option<Duration> {
+        let began = Instant::now();
+        if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
+            return Some(began.elapsed());
+        }
+        // A lost large packet may hold up that connection, while pings still pass on theirs.
+        let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
+        Some(link.round_trip()).filter(|_| link.large_silent_since.is_some())
     }
 
     fn own_report(&self) -> NodeReport {

@@ -1,8 +1,10 @@
 //! Judges the link to one voter from the pings in both directions. This module does no I/O.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::internal::{Health, PingResponse, Unacknowledged};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A link counts as silent only after this many round trips, so that a retransmission on a long link is no fault.
@@ -49,6 +51,10 @@ pub struct Link {
     timing: Timing,
     /// When the oldest unanswered ping was sent.
     pub silent_since: Option<Instant>,
+    /// When the oldest unanswered large ping was sent. Large pings are sent only on demand.
+    pub large_silent_since: Option<Instant>,
+    /// Wakes the task that sends them.
+    pub(super) large_wanted: Arc<Notify>,
     /// Whether the last ping was refused, which means that the machine is up and the node is not.
     pub is_refused: bool,
     /// When the last answer arrived.
@@ -68,6 +74,8 @@ impl Link {
         Self {
             timing,
             silent_since: None,
+            large_silent_since: None,
+            large_wanted: Arc::default(),
             is_refused: false,
             answered: None,
             called: now,

@@ -3,6 +3,8 @@
 //! Heartbeats test only the connections that the leader opens. Each voter therefore pings every other voter, and the
 //! leader more often. A ping waits for neither a disk nor openraft. It carries the sender's [`Health`], so that each
 //! voter can compare itself with the others.
+//!
+//! When entries or forwarded requests are overdue, a large ping tells a link that is slow from one that loses large packets.
 
 mod link;
 
@@ -12,12 +14,11 @@ use std::time::Duration;
 
 use mokv_proto::internal::{Health, LogId, PingRequest, PingResponse, Unacknowledged};
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Code;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::Status;
 
 use self::link::Timing;
 pub use self::link::{Link, Quality};
-use super::network::Network;
 use super::types::{MemberInfo, NodeId};
 use super::{Leader, Raft, RaftOptions, majority};
 use crate::environment::mutants::mutant;
@@ -33,6 +34,9 @@ const PINGS_PER_PATIENCE: u32 = 4;
 
 /// Interval between the pings to a voter that does not lead, in heartbeat intervals.
 const PEER_PING_HEARTBEATS: u32 = 2;
+
+/// Size of a ping that needs the largest packets, also with jumbo frames.
+const LARGE_PING_BYTES: usize = 10_000;
 
 /// Time for which an unfit leader is not chosen again. It doubles with each relapse, up to the maximum.
 const BAR_MIN: Duration = Duration::from_secs(60);
@@ -114,6 +118,11 @@ impl Links {
         self.lock().links.get(&voter).cloned()
     }
 
+    /// Tests whether large packets pass to `voter` and back. Call this when something on that link is overdue.
+    pub fn test_large_packets(&self, voter: NodeId) {
+        self.update(voter, |link| link.large_wanted.notify_one());
+    }
+
     /// Returns whether `voter` has left a ping unanswered for too long.
     pub(super) fn is_silent(&self, voter: NodeId) -> bool {
         self.lock().links.get(&voter).is_some_and(|link| link.is_silent(Instant::now()))
@@ -152,12 +161,19 @@ impl Raft {
     }
 
     /// Keeps one task running for each voter that this node pings.
-    pub(super) async fn ping_voters(self, tasks: Tasks, network: Network) {
+    pub(super) async fn ping_voters(self, tasks: Tasks) {
         loop {
             let voters = self.raft.voter_ids().filter(|voter| self.pinged_voter(*voter).is_some());
             for voter in voters.filter(|voter| self.links.to(*voter).is_none()) {
                 self.links.lock().links.insert(voter, Link::new(self.links.timing, Instant::now()));
-                tasks.spawn(self.clone().ping(network.clone(), voter));
+                let raft = self.clone();
+                tasks.spawn(async move {
+                    tokio::select! {
+                        biased;
+                        () = raft.ping(voter) => {}
+                        () = raft.ping_large_on_demand(voter) => {}
+                    }
+                });
             }
             sleep(self.links.timing.interval).await;
         }
@@ -174,7 +190,7 @@ impl Raft {
             .cloned()
     }
 
-    async fn ping(self, network: Network, voter: NodeId) {
+    async fn ping(&self, voter: NodeId) {
         let (mut leadership, mut due) = (self.leadership(), Instant::now());
         while let Some(info) = self.pinged_voter(voter) {
             let last_index = self.log.last().map_or(0, |last| last.index);
@@ -183,11 +199,7 @@ impl Raft {
             let sent = Instant::now();
             self.links.update(voter, |link| link.silent_since = link.silent_since.or(Some(sent)));
             let limit = self.answer_timeout().max(self.links.to(voter).map_or(Duration::ZERO, |link| link.patience()));
-            let answer = match network.ping(voter, &info, request, limit).await {
-                // An older release does not know pings, but its refusal shows that the link works.
-                Err(status) if status.code() == Code::Unimplemented => Ok(PingResponse::default()),
-                answer => answer,
-            };
+            let answer = self.network.ping(voter, &info, request, limit).await;
             self.links.update(voter, |link| match answer {
                 Ok(answer) => link.note_answer(&answer, due.min(sent), sent, Instant::now()),
                 Err(status) => link.is_refused = is_refused(&status),
@@ -202,10 +214,45 @@ impl Raft {
         self.links.lock().links.remove(&voter);
     }
 
+    /// Sends large pings to `voter` whenever they are wanted, until one comes back.
+    async fn ping_large_on_demand(&self, voter: NodeId) {
+        while let Some(link) = self.links.to(voter) {
+            if link.large_silent_since.is_none() {
+                link.large_wanted.notified().await;
+            }
+            let sent = Instant::now();
+            self.links.update(voter, |link| link.large_silent_since = link.large_silent_since.or(Some(sent)));
+            let limit = self.answer_timeout().max(link.patience());
+            if let Some(info) = self.pinged_voter(voter)
+                && self.ping_large(voter, &info, true, limit).await.is_ok()
+            {
+                self.links.update(voter, |link| link.large_silent_since = None);
+            }
+            sleep_until(sent + link.patience()).await;
+        }
+    }
+
+    /// Sends `member` a ping that needs the largest packets. With `echo`, its answer needs them too.
+    pub(crate) async fn ping_large(
+        &self,
+        member: NodeId,
+        info: &MemberInfo,
+        echo: bool,
+        limit: Duration,
+    ) -> Result<(), Status> {
+        let request = PingRequest { padding: vec![0; LARGE_PING_BYTES].into(), echo, ..PingRequest::default() };
+        self.network.ping(member, info, request, limit).await.map(drop)
+    }
+
     /// Answers another node's ping.
     pub fn answer_ping(&self, request: &PingRequest) -> PingResponse {
         // A ping without a report only tests whether its padding passes.
-        let Some(health) = request.health else { return PingResponse::default() };
+        let Some(health) = request.health else {
+            return PingResponse {
+                padding: if request.echo { request.padding.clone() } else { Default::default() },
+                ..Default::default()
+            };
+        };
         let is_back = self.links.update(request.node_id, |link| link.note_call(Some(health), Instant::now()));
         if is_back == Some(true) && self.is_leader() {
             // Appends have failed for a while, so openraft would wait up to a second before it tries again.
@@ -213,7 +260,7 @@ impl Raft {
             #[allow(clippy::disallowed_methods, reason = "the answer must not wait for openraft")]
             tokio::spawn(async move { drop(raft.trigger().reset_backoff([voter]).await) });
         }
-        PingResponse { health: Some(self.health()), unacknowledged: self.unacknowledged(request) }
+        PingResponse { health: Some(self.health()), unacknowledged: self.unacknowledged(request), ..Default::default() }
     }
 
     /// Returns the entries that this leader expects the sender of `request` to acknowledge. Returns `None` if the sender
@@ -249,6 +296,7 @@ impl Raft {
             !other.declines_lead && !is_slow && other.doubtful_links <= own.doubtful_links
         };
         link.quality(Instant::now()) < Quality::Down
+            && link.large_silent_since.is_none()
             && link.health.is_none_or(is_as_good)
             && (!self.links.is_barred(voter) || mutant!(UnfitLeaderReturns))
             && self.lag_of(voter).is_some_and(|lag| !lag.is_excessive)
