@@ -111,7 +111,8 @@ impl Raft {
         self.sample_progress();
         let sync = self.majority_sync();
         // A follower knows the size of the entries that it lacks from the leader.
-        let told = self.links.all().into_values().filter_map(|link| Some(link.unacknowledged?.0.bytes)).max();
+        let links = self.links.all().into_values().filter(|link| !link.is_silent(Instant::now()));
+        let told = links.filter_map(|link| Some(link.unacknowledged?.0.bytes)).max();
         let lags = self.lags.lock();
         let goals = lags.get(&member)?;
         let reached = goals.reached.and_then(|(position, _)| position).map_or(0, |position| position.index);

@@ -93,6 +93,8 @@ impl Link {
         let span = if is_late { now - due } else { self.answered.map_or(Duration::ZERO, |last| now - last) };
         let weight = (span.div_duration_f64(self.timing.patience) / MEMORY).min(WEIGHT_MAX);
         self.late_share += weight * (f64::from(u8::from(is_late)) - self.late_share);
+        // A delay that hit a small ping says nothing about large ones.
+        self.large_silent_since = self.large_silent_since.map(|since| if is_late { now } else { since });
         // Start from a millisecond at least, so that the estimate can rise.
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
         (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
