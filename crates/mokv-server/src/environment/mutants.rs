@@ -45,6 +45,7 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::StuckLeaderStays
                             | Self::StuckForwardIgnored
                             | Self::RepeatedWithoutProof
                             | Self::WriteOfAnotherTerm
@@ -132,6 +133,8 @@ mod active {
         LateVoteDropped,
         /// A node starts the next election while the one in which it has voted is still running.
         RoundCutShort,
+        /// A leader that commits nothing waits for a majority to suspect it.
+        StuckLeaderStays,
         /// A follower does not test the link when its forwarded requests are stuck.
         StuckForwardIgnored,
         /// A follower repeats a forwarded write although the old leader may have committed it.

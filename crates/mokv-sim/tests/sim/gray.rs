@@ -134,6 +134,25 @@ fn all_nodes_of_a_star_keep_serving() {
     );
 }
 
+/// One of five voters is down. Two miss the leader's large packets, so they are no majority against it.
+#[test]
+fn a_leader_that_commits_nothing_hands_over() {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, ..plan(seed) },
+        |world| async move {
+            let old = rested(&world).await?;
+            let [dead, first, second, third] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            world.cluster.kill(dead);
+            [first, second].into_iter().for_each(|to| world.cluster.net().lose_large_packets(old, to));
+            let bounds = Bounds { outage: Duration::from_millis(1500), untold: UNTOLD };
+            let kept = liveness::check(&world, &[first, second, third], bounds, LASTING).await;
+            gray::heal(&world.cluster);
+            kept
+        },
+    );
+}
+
 #[test]
 fn a_half_broken_follower_causes_no_election() {
     for fault in Gray::ALL.into_iter().filter(|fault| ![Gray::KilledAmidSlowDisks, Gray::LinkCut].contains(fault)) {
@@ -475,6 +494,7 @@ planted! {
     planted_forwarded_write_waits: ForwardedWriteWaits by no_call_waits_long_for_a_node_that_is_cut_off, "the call waited";
     planted_repeated_without_proof: RepeatedWithoutProof by a_forwarded_write_that_was_committed_is_not_repeated, "the write was repeated";
     planted_write_of_another_term: WriteOfAnotherTerm by a_forwarded_write_for_another_term_is_refused, "the late write was proposed";
+    planted_stuck_leader_stays: StuckLeaderStays by a_leader_that_commits_nothing_hands_over, "served no write";
     planted_unfit_leader_stays: UnfitLeaderStays by a_leader_with_a_bad_disk_hands_over, "there were 0 elections";
     planted_unfit_leader_returns: UnfitLeaderReturns by the_leader_zone_does_not_bring_an_unfit_leader_back, "the unfit leader is back";
     planted_lag_ignored: LagIgnored by a_follower_with_a_full_disk_turns_unready_and_ends_its_watches, "was ready, but served no read";

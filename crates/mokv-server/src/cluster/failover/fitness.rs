@@ -1,4 +1,4 @@
-//! Hands the leadership over if another voter has a faster disk or better links.
+//! Hands the leadership over if nothing commits, or if another voter has a faster disk or better links.
 //!
 //! The leader compares itself with the others, so a fault that all share moves nothing. It then bars itself for a while,
 //! so the leadership cannot circle.
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
-use crate::raft::{Quality, Raft, Replacement, disk_delay, is_much_slower, majority};
+use crate::raft::{Link, Quality, Raft, Replacement, disk_delay, is_much_slower, majority};
 
 /// Timeout for a transfer. If it fails, the leader stays silent, and the followers elect another.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,6 +21,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(10);
 /// A reason to hand over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flaw {
+    NoProgress,
     CutLinks,
     PoorLinks,
     SlowDisk,
@@ -30,6 +31,7 @@ impl Flaw {
     /// Returns how long the flaw must last. Even a cut link must outlast the delay of the other voters' reports.
     fn must_last(self, patience: Duration) -> Duration {
         match self {
+            Self::NoProgress => patience / 2,
             Self::CutLinks => patience * 3 / 2,
             Self::PoorLinks => patience * 3,
             Self::SlowDisk => patience * 5,
@@ -38,6 +40,9 @@ impl Flaw {
 
     fn describe(self, leader: &str) -> String {
         match self {
+            Self::NoProgress => {
+                format!("the leader {leader} committed nothing, because too few voters got its entries")
+            }
             Self::CutLinks => format!("the leader {leader} reached fewer voters than another voter did"),
             Self::PoorLinks => format!("the leader {leader} kept stalling or losing packets, unlike another voter"),
             Self::SlowDisk => format!("the disk of the leader {leader} was much slower than the others"),
@@ -49,6 +54,8 @@ impl Flaw {
 #[derive(Debug)]
 struct Comparison {
     patience: Duration,
+    /// Whether nothing commits, and a voter that answers pings blames the leader.
+    is_stuck: bool,
     disk_delay: Duration,
     down_links: u32,
     /// Number of links that are poor or down.
@@ -60,11 +67,17 @@ struct Comparison {
 }
 
 impl Comparison {
-    fn of(raft: &Raft) -> Self {
+    fn of(raft: &Raft, node_id: NodeId) -> Self {
         let (links, now) = (raft.links().all(), Instant::now());
-        let fit = links.iter().filter(|(voter, _)| raft.is_fit_to_lead(**voter));
+        let patience = raft.links().patience();
+        let is_stalled = |node| raft.lag_of(node).is_none_or(|lag| lag.stalled >= patience + raft.majority_sync());
+        let complains =
+            |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
+        // A successor must be able to get the leader's whole log.
+        let fit = links.iter().filter(|(voter, _)| raft.is_fit_to_lead(**voter) && !is_stalled(**voter));
         Self {
-            patience: raft.links().patience(),
+            patience,
+            is_stuck: is_stalled(node_id) && links.values().any(complains) && !mutant!(StuckLeaderStays),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -82,6 +95,7 @@ impl Comparison {
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
         let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
         let limits = [
+            (Flaw::NoProgress, if self.is_stuck { u32::MAX } else { 0 }),
             (Flaw::CutLinks, self.down_links),
             (Flaw::PoorLinks, self.bad_links),
             (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
@@ -101,7 +115,7 @@ pub(super) async fn hand_over_if_unfit(raft: Raft, node_id: NodeId) {
         let (flaw, better) = tokio::select! {
             biased;
             () = raft.until_deposed(term) => continue,
-            found = lasting_flaw(&raft), if !mutant!(UnfitLeaderStays) => found,
+            found = lasting_flaw(&raft, node_id), if !mutant!(UnfitLeaderStays) => found,
         };
         let reason = flaw.describe(&raft.name_of(node_id));
         tracing::warn!(term, "{reason}; handing over the leadership");
@@ -112,11 +126,11 @@ pub(super) async fn hand_over_if_unfit(raft: Raft, node_id: NodeId) {
     }
 }
 
-async fn lasting_flaw(raft: &Raft) -> (Flaw, BTreeSet<NodeId>) {
+async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) {
     let mut known: Option<(Flaw, Instant)> = None;
     loop {
         sleep(raft.heartbeat_interval()).await;
-        let comparison = Comparison::of(raft);
+        let comparison = Comparison::of(raft, node_id);
         let Some((flaw, better)) = comparison.flaw() else {
             known = None;
             continue;
@@ -136,6 +150,7 @@ mod tests {
     fn flaw(own: (u64, u32, u32), disks: [u64; 2], doubtful: [u32; 2]) -> Option<(Flaw, Vec<NodeId>)> {
         let comparison = Comparison {
             patience: Duration::from_millis(400),
+            is_stuck: false,
             disk_delay: Duration::from_millis(own.0),
             down_links: own.1,
             bad_links: own.2,
