@@ -297,6 +297,7 @@ impl Node {
         let identity = inner.data_dir.identity();
         let leadership = inner.raft.leadership().borrow().clone();
         let (progress, stats, log) = (inner.raft.progress(), inner.store.stats(), inner.log.metrics());
+        let others = inner.raft.members().into_iter().map(|member| member.node_id).filter(|id| *id != self.node_id());
         NodeStatus {
             name: inner.options.name.clone(),
             node_id: identity.node_id,
@@ -340,6 +341,7 @@ impl Node {
             keep_alives: inner.lessor.keep_alives(),
             expired_keys: inner.expired.keys(),
             lag: inner.raft.lag(),
+            member_lags: others.filter_map(|member| Some((member, inner.raft.lag_of(member)?))).collect(),
             readiness: inner.readiness.borrow().clone(),
             disk_full: !inner.log.has_room(),
             warning: self.warning(),

@@ -91,6 +91,8 @@ pub struct NodeStatus {
     pub expired_keys: u64,
     /// How far the node lags, in time.
     pub lag: Lag,
+    /// How far each member lags in storing the leader's entries. Only the leader knows.
+    pub member_lags: BTreeMap<NodeId, Lag>,
     /// Whether the node is ready to serve requests.
     pub readiness: Readiness,
     /// Whether the log has run out of disk space.

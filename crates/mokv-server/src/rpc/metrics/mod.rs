@@ -118,6 +118,13 @@ fn write_members(page: &mut Page, status: &NodeStatus, members: &[Member]) {
             lag.sample(&[("peer", &member.name)], entries);
         }
     }
+    let help = "Age of the oldest log entry that a member has not stored. Reported only by the leader.";
+    let mut behind = page.family(Kind::Gauge, "mokv_raft_replication_lag_seconds", help);
+    for member in members {
+        if let Some(lag) = status.member_lags.get(&member.node_id) {
+            behind.sample(&[("peer", &member.name)], lag.behind.as_secs_f64());
+        }
+    }
 }
 
 fn write_round_trips(page: &mut Page, status: &NodeStatus, members: &[Member]) {
