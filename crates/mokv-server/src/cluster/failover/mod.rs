@@ -355,7 +355,9 @@ impl Failover {
             });
             let grants = asked.collect::<FuturesUnordered<_>>().filter(|granted| ready(*granted));
             let granted = 1 + grants.take(majority - 1).count().await;
-            if granted >= majority && self.favourite().may_stand(Instant::now()) {
+            // An election that this node has just started may have begun only now.
+            let is_current = request.vote.is_some_and(|vote| vote.term > raft.term_state().term());
+            if granted >= majority && is_current && self.favourite().may_stand(Instant::now()) {
                 raft.note_replacement(self.replacement(leader));
                 raft.stand_for_election_at_once().await;
                 return;
