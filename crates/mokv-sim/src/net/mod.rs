@@ -348,10 +348,10 @@ impl Net {
     }
 
     /// Queues `bytes` on a link and returns the time at which they will have been transmitted. Returns `None` if
-    /// bandwidth is unlimited.
+    /// bandwidth is unlimited, or if there is nothing to queue.
     fn transmit(&self, from: usize, to: usize, bytes: usize) -> Option<Instant> {
         let (now, mut state) = (Instant::now(), self.state());
-        let bandwidth = state.bandwidth?;
+        let bandwidth = state.bandwidth.filter(|_| bytes > 0)?;
         let sent_at = state.sent_at.entry((from, to)).or_insert(now);
         *sent_at = now.max(*sent_at) + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
         Some(*sent_at)

@@ -355,7 +355,8 @@ impl Peer for SimPeer {
                         }
                     });
                 }
-                request.encoded_len()
+                // A heartbeat is one packet, which does not wait for the whole of a large message.
+                if request.entries.is_empty() { 0 } else { request.encoded_len() }
             }
         };
         let trace = self.net.trace.clone();

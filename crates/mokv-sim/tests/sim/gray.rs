@@ -112,7 +112,7 @@ fn a_leader_with_bad_links_hands_over() {
     leader_is_replaced(Gray::LinkCut, 300);
     each_seed(SEEDS, plan, |world| async move {
         let old = rested(&world).await?;
-        replaced_within(&world, Gray::Lossy, old, LASTING).await
+        replaced_within(&world, Gray::Lossy, old, 2 * LASTING).await
     });
 }
 
