@@ -160,10 +160,12 @@ pub enum ConnectionClass {
     Log,
     /// Heartbeats, confirmation rounds, votes and leadership transfers.
     Heartbeat,
-    /// Snapshot transfers.
+    /// Snapshot transfers, and large pings that test one direction.
     Snapshot,
     /// The connection for forwarding client requests to the leader. It also carries join and admin requests.
     Forward,
+    /// Large pings that are sent back, which test a link in both directions. Opened only on demand.
+    Echo,
 }
 
 /// The destination of an RPC.

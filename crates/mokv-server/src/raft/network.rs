@@ -131,8 +131,8 @@ impl Network {
         self.quiet.0.send_replace(is_quiet);
     }
 
-    /// Pings `target`, and waits up to `limit` for the answer. A ping with padding uses the connection for snapshots, so that
-    /// its loss holds up nothing else.
+    /// Pings `target`, and waits up to `limit` for the answer. A ping with padding stays off the connection for heartbeats,
+    /// because its loss would hold that up.
     pub(super) async fn ping(
         &self,
         target: NodeId,
@@ -141,8 +141,12 @@ impl Network {
         limit: Duration,
     ) -> Result<internal::PingResponse, Status> {
         let is_large = !request.padding.is_empty();
-        let client =
-            self.client(target, node, if is_large { ConnectionClass::Snapshot } else { ConnectionClass::Heartbeat });
+        let class = match (is_large, request.echo) {
+            (false, _) => ConnectionClass::Heartbeat,
+            (true, false) => ConnectionClass::Snapshot,
+            (true, true) => ConnectionClass::Echo,
+        };
+        let client = self.client(target, node, class);
         let answer = timeout(limit, client.peer().ping(request)).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
         match answer {

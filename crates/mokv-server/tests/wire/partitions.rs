@@ -25,7 +25,7 @@ async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClas
     let node_id = Some(world.node(0).node_id());
     let peer = network.peer(&world.impostor(4711), &Target { node_id, rpc_addr: address(0) }, class);
     match class {
-        ConnectionClass::Log | ConnectionClass::Heartbeat => {
+        ConnectionClass::Log | ConnectionClass::Heartbeat | ConnectionClass::Echo => {
             let mut answers = peer.append(stream::pending().boxed()).await?;
             while let Some(answer) = answers.next().await {
                 answer?;
@@ -50,8 +50,13 @@ async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClas
 fn keep_alive_detects_partition_on_every_connection_class() {
     Setup { nodes: 1, ..Setup::default() }.run(|world| async move {
         let network = GrpcNetwork::new(sockets::connect);
-        let classes =
-            [ConnectionClass::Log, ConnectionClass::Heartbeat, ConnectionClass::Snapshot, ConnectionClass::Forward];
+        let classes = [
+            ConnectionClass::Log,
+            ConnectionClass::Heartbeat,
+            ConnectionClass::Snapshot,
+            ConnectionClass::Forward,
+            ConnectionClass::Echo,
+        ];
         for _ in 0..2 {
             let began = Instant::now();
             let cut_at = began + Duration::from_millis(2500 + world.random(0..2000));
