@@ -20,9 +20,9 @@ pub enum Gray {
     Deaf,
     /// Nothing that the victim sends arrives.
     Mute,
-    /// The connections that the victim opens fail, to one host after the other. Those to the victim work.
+    /// The victim's outgoing connections are blocked, one host at a time. Its incoming connections keep working.
     CannotDial,
-    /// The connections to the victim fail. Those that it opens work.
+    /// The victim's incoming connections are blocked. Its outgoing connections keep working.
     CannotBeDialled,
     /// Messages that fill more than one packet are lost on the victim's links.
     LargePacketsLost,

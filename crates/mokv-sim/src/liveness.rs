@@ -62,7 +62,7 @@ struct Probes<'a> {
     revisions: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// When the calls of one probe succeeded, and whether the node was ready when the probe began.
+/// The result of one probe: its start time, the node's readiness, and when its write and its read succeeded.
 struct Probe {
     began: Instant,
     is_ready: bool,

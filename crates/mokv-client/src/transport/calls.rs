@@ -40,9 +40,9 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The patience for watches and for the first attempt of most calls. A frozen node is left within 1.8 s.
+/// Short timeouts, used for watches and for the first attempt of most calls. They detect a frozen node within 1.8 s.
 const BRISK: Patience = Patience { silence: Duration::from_millis(400), probe: PROBE_TIMEOUT };
-/// The patience for any other attempt. Giving up on a node that is only slow could make the call fail.
+/// Long timeouts, used for retries and for calls that cannot be repeated. They keep a slow node from failing a call.
 const PATIENT: Patience = Patience { silence: Duration::from_secs(2), probe: Duration::from_secs(2) };
 /// Number of consecutive timeouts after which a connection is dropped. A single timeout may only mean that the caller's
 /// deadline was too short.

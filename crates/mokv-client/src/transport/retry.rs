@@ -127,8 +127,8 @@ impl Retry {
         &self.tried
     }
 
-    /// Returns whether to give up on a silent node early. That needs a call that can be repeated, and applies only to its
-    /// first attempt, because all nodes may be slow.
+    /// Returns whether this attempt uses the short timeouts for a silent node. Only the first attempt of a repeatable
+    /// call does, because all nodes may be slow.
     pub(crate) fn is_brisk(&self) -> bool {
         self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach && self.reasons.is_empty()
     }

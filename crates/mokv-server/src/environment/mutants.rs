@@ -137,13 +137,13 @@ mod active {
         StuckLeaderStays,
         /// A follower does not test the link when its forwarded requests are stuck.
         StuckForwardIgnored,
-        /// A follower repeats a forwarded write although the old leader may have committed it.
+        /// A follower retries a forwarded write without checking whether it was already committed.
         RepeatedWithoutProof,
         /// A leader proposes a forwarded write in another term than the follower named.
         WriteOfAnotherTerm,
         /// A node that has fallen behind leaves its watches open.
         StaleWatchStaysOpen,
-        /// The leader announces a sync that followers with full disks cannot match.
+        /// The leader announces its sync of an entry that does not fit on any follower's disk.
         AnnounceAlways,
         /// The leader ignores that a follower's acknowledgement reports a full disk.
         FullFlagIgnored,
@@ -155,7 +155,7 @@ mod active {
         LagIgnored,
         /// A forwarded write waits for a silent leader that has been replaced.
         ForwardedWriteWaits,
-        /// Voters accept the entries of a leader while they agree on its successor.
+        /// Followers keep appending a suspected leader's entries during a pre-vote.
         SuspectKeepsAppending,
         /// A follower does not suspect a leader that leaves its pings unanswered.
         UnansweredPingIgnored,

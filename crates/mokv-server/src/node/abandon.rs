@@ -17,10 +17,10 @@ use crate::raft::types::{NodeId, log_id_to_proto};
 use crate::raft::{Raft, leader_changed};
 use crate::store::Progress;
 
-/// Number of syncs in a row that a change of the leader takes, up to the new leader's first commit.
+/// Maximum number of consecutive disk syncs between the start of an election and the new leader's first commit.
 const HAND_OVER_SYNCS: u32 = 8;
 
-/// Decides the fate of the requests on one stream to a leader.
+/// Decides when to give up on the requests of one forwarding stream, and which writes are safe to retry.
 #[derive(Clone)]
 pub(super) struct Abandon {
     pub(super) raft: Raft,
@@ -39,15 +39,18 @@ impl Abandon {
         (knows_terms && last.term == self.raft.term_state().term()).then_some(last)
     }
 
-    /// Returns whether the term of `entry` has ended with it, so that no write after it can take effect.
+    /// Returns whether the committed log has no entry of the same term after `entry`. If so, a write that was forwarded
+    /// after `entry` had no effect.
     pub(super) fn ends_its_term(&self, entry: LogId) -> bool {
         let later = self.progress.borrow().applied.filter(|applied| applied.term > entry.term);
-        // A snapshot is applied before the log makes way for it, and until then the log proves nothing.
+        // Check that the log contains the applied entry. Right after a snapshot is installed, the log may still be
+        // outdated.
         let is_final = later.is_some_and(|applied| self.log.has(applied.term, applied.index));
         is_final && (!self.log.has(entry.term, entry.index + 1) || mutant!(RepeatedWithoutProof))
     }
 
-    /// Has the link to the leader tested whenever the `oldest` unanswered request stays the same for a while.
+    /// Triggers a large ping to the leader whenever a request stays unanswered for a while. `oldest` returns the number
+    /// of the oldest unanswered request.
     pub(super) async fn watch_for_delays(&self, oldest: impl Fn() -> Option<u64>) -> Infallible {
         let mut before = None;
         loop {

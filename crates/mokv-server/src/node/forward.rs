@@ -383,7 +383,8 @@ impl Pending {
         self.fail_unless(reason, |_| false);
     }
 
-    /// Ends all requests. A write has an unknown outcome, unless `ends_its_term` holds for the entry that it had to follow.
+    /// Fails all requests. A write is marked as safe to retry if `ends_its_term` returns `true` for its `after` entry.
+    /// Any other write has an unknown outcome.
     fn fail_unless(&self, reason: &str, ends_its_term: impl Fn(LogId) -> bool) {
         let mut unanswered = self.lock();
         unanswered.has_failed = true;

@@ -175,7 +175,7 @@ impl PeerService {
             }
             request.leadership_transfer_from = Some(leader);
         }
-        // The candidate may have found a fault that this node has had no occasion to notice.
+        // Test the link to the leader, because the candidate may have noticed that it loses large packets.
         if let Some(leader) = self.node.raft().acknowledged_leader() {
             self.node.raft().links().test_large_packets(leader);
         }

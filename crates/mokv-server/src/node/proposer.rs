@@ -168,7 +168,7 @@ pub struct Proposing {
     /// Maximum total size of in-flight batches, in bytes. A single batch may exceed this limit. See
     /// [`Log::reserve_bytes`](crate::raft::log::Log::reserve_bytes).
     pub bytes_max: usize,
-    /// Says why this node sends its clients away, while it does.
+    /// Holds the reason while this node is cut off.
     pub cut_off: watch::Receiver<Option<CutOff>>,
     /// Clock used to stamp each batch with the wall-clock time.
     pub wall_clock: WallClock,

@@ -116,7 +116,7 @@ impl ReadinessCheck {
         raft.note_read_index(read_index);
         let mut progress = store.progress();
         let has_caught_up = was_ready || timeout(TICK, progress.wait_for(|now| now.covers(read_index))).await.is_ok();
-        // While most disks are full, the leader refuses writes at once. One that it cannot commit holds up no read.
+        // Stay ready while most disks are full. Reads still work then, even if a write is stuck.
         let serves_reads = self.shortage.borrow().of_disk && progress.borrow().covers(read_index);
         let why = match raft.is_leader() {
             _ if serves_reads || (has_caught_up && !raft.lag().is_excessive) => return Ok(()),
@@ -136,7 +136,7 @@ impl ReadinessCheck {
             .then(|| format!("the disk is stalled: a write has been pending for {} s", pending.as_secs()))
     }
 
-    /// Names a stalled disk instead of `why`, because that is the likely cause.
+    /// Returns a message about the disk if it is stalled, because that is the likely cause. Otherwise returns `why`.
     fn with_disk(&self, why: String) -> String {
         self.stalled_disk().unwrap_or(why)
     }

@@ -16,7 +16,7 @@ use crate::node::{Node, Readiness};
 /// The watches of a node end within this time, so that their clients do not all reconnect at once.
 const SPREAD: Duration = Duration::from_millis(250);
 
-/// Why this node's watches may miss changes, from the weaker to the stronger evidence.
+/// Reason why this node's watches may miss changes. `Behind` is the more certain reason, and compares as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Staleness {
     /// This node has no leader. The other nodes may have none either.
@@ -36,7 +36,7 @@ impl Staleness {
 }
 
 impl Node {
-    /// Returns why this node has been stale for a while, if the evidence is at least `least`.
+    /// Returns why this node is stale, or `None` if it is not. Reasons below `least` are ignored.
     pub(crate) fn staleness(&self, least: Staleness) -> Option<Staleness> {
         self.inner.staleness.borrow().filter(|staleness| *staleness >= least)
     }

@@ -20,7 +20,7 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(10);
 /// The latest round of an election in which this node has taken part. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ElectionRound {
-    /// The additional time that the second round in a row gets. It doubles with each further round.
+    /// Initial state of the backoff that lengthens a round after each failed one.
     first_backoff: Backoff,
     state: Arc<Mutex<State>>,
     /// The term of the last vote whose write has begun.

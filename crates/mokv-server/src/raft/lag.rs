@@ -17,17 +17,17 @@ use super::types::{NodeId, log_id_to_proto};
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
-/// A node that advances may be behind for this many times as long as it may stand still.
+/// Limit for how long a node may stay behind while it makes progress, as a multiple of the limit for making none.
 const BEHIND_TIMES: u32 = 4;
 
-/// Number of syncs that an entry may wait for on top of that: the one that is running, and its own.
+/// Number of disk syncs that are added to the limits. An entry waits for the running sync, and then for its own.
 const SYNCS: u32 = 2;
 
 /// Maximum number of goals that are remembered for one node. The oldest matter most, so further ones are dropped.
 const GOALS_MAX: usize = 256;
 
-/// Slowest transfer of entries that counts as progress, in bytes per second, and the longest time that it is given. A
-/// request that takes longer times out by default.
+/// Lowest link speed that is tolerated, in bytes per second, and the maximum extra time that large entries get. The
+/// maximum equals the default timeout for an append request.
 const BYTES_PER_SECOND_MIN: f64 = 400_000.0;
 const TRANSFER_MAX: Duration = Duration::from_millis(2400);
 
@@ -81,7 +81,8 @@ impl Goals {
     }
 }
 
-/// The goals of this node and, on the leader, of all other members. Cheap to clone.
+/// The log positions that each node has yet to reach. A follower tracks only itself, and the leader tracks all members.
+/// Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Lags(Arc<Mutex<BTreeMap<NodeId, Goals>>>);
 
@@ -110,7 +111,7 @@ impl Raft {
     pub fn lag_of(&self, member: NodeId) -> Option<Lag> {
         self.sample_progress();
         let sync = self.majority_sync();
-        // A follower knows the size of the entries that it lacks from the leader.
+        // A follower learns the size of its missing entries from the leader's answers to its pings.
         let links = self.links.all().into_values().filter(|link| !link.is_silent(Instant::now()));
         let told = links.filter_map(|link| Some(link.unacknowledged?.0.bytes)).max();
         let lags = self.lags.lock();

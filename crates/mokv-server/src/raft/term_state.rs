@@ -212,7 +212,7 @@ impl TermState {
         };
     }
 
-    /// Returns the highest index that a voter has acknowledged whose disk is not known to be full.
+    /// Returns the highest acknowledged index among the voters that still have disk space.
     pub(super) fn acknowledged_with_room(&self) -> Option<u64> {
         let Leading { voters, with_room, .. } = &self.lock().leading;
         voters.iter().filter_map(|voter| with_room.get(voter).copied()).max()

@@ -1,7 +1,7 @@
 //! Hands the leadership over if nothing commits, or if another voter has a faster disk or better links.
 //!
-//! The leader compares itself with the others, so a fault that all share moves nothing. It then bars itself for a while,
-//! so the leadership cannot circle.
+//! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
+//! transfer, the old leader declines the leadership for a while, so it cannot move back and forth.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +28,8 @@ enum Flaw {
 }
 
 impl Flaw {
-    /// Returns how long the flaw must last. Even a cut link must outlast the delay of the other voters' reports.
+    /// Returns how long the flaw must last before the leader hands over. The delay lets the other voters' reports
+    /// arrive.
     fn must_last(self, patience: Duration) -> Duration {
         match self {
             Self::NoProgress => patience / 2,
@@ -54,7 +55,7 @@ impl Flaw {
 #[derive(Debug)]
 struct Comparison {
     patience: Duration,
-    /// Whether nothing commits, and a voter that answers pings blames the leader.
+    /// Whether commits have stopped while a reachable voter reports that it has no working leader.
     is_stuck: bool,
     disk_delay: Duration,
     down_links: u32,

@@ -117,7 +117,7 @@ impl Failover {
         self.suspect.borrow().is_some() || self.gone_leader(self.parts.raft.term()).is_some()
     }
 
-    /// Returns a channel that says why this node sends its clients to other nodes, while it does.
+    /// Returns a channel that holds the reason while this node is cut off, and `None` otherwise.
     pub fn cut_off(&self) -> watch::Receiver<Option<CutOff>> {
         self.cut_off.clone()
     }
@@ -153,8 +153,8 @@ impl Failover {
         VoteResponse { vote, granted, last_log_id: last.as_ref().map(log_id_to_proto) }
     }
 
-    /// Returns until when the requests of `leader` must wait. They wait while the voters agree on its successor, because
-    /// a growing log would make each voter refuse the other.
+    /// Returns the time until which append requests from `leader` are delayed, if they are. Voters pause their logs
+    /// during a pre-vote, because a voter refuses a candidate whose log is shorter than its own.
     pub fn holds_back(&self, leader: Option<Vote>) -> Option<Instant> {
         let (suspect, until) = (*self.held_back.lock().unwrap_or_else(PoisonError::into_inner))?;
         (Some(suspect) == leader && Instant::now() < until && !mutant!(SuspectKeepsAppending)).then_some(until)
@@ -355,7 +355,7 @@ impl Failover {
             });
             let grants = asked.collect::<FuturesUnordered<_>>().filter(|granted| ready(*granted));
             let granted = 1 + grants.take(majority - 1).count().await;
-            // An election that this node has just started may have begun only now.
+            // Discard the pre-votes if the term has risen since they were requested.
             let is_current = request.vote.is_some_and(|vote| vote.term > raft.term_state().term());
             if granted >= majority && is_current && self.favourite().may_stand(Instant::now()) {
                 raft.note_replacement(self.replacement(leader));

@@ -13,8 +13,8 @@ use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role, majority};
 use crate::store::features::NO_LEASES;
 
-/// A node that reaches no majority sends its clients away after this many maximum election timeouts. The whole network may
-/// be down, and then they do better to wait.
+/// Time after which a node without a majority refuses calls, in maximum election timeouts. It is long enough that calls
+/// survive a short outage of the whole network.
 const ISOLATED_AFTER: u32 = 2;
 
 /// A leader that this node wants to replace.
@@ -26,7 +26,7 @@ pub(super) struct Suspect {
     pub(super) reason: String,
 }
 
-/// Why this node sends its clients to other nodes, instead of letting them wait.
+/// Reason why this node refuses calls immediately, so that clients try another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CutOff {
     /// Most voters are silent, so they may be going on without this node.
@@ -52,7 +52,8 @@ pub(super) struct Monitor {
     suspicion: Suspicion,
     /// The vote of the leader that this node follows.
     followed: Option<Vote>,
-    /// The leader that was suspected last and when, until it is clear whether that was a false alarm.
+    /// The most recently suspected leader, and the time of the suspicion. Cleared once the alarm is judged true or
+    /// false.
     alarm: Option<(NodeId, Instant)>,
     /// Since when this node has run without a stall.
     running_since: Instant,
@@ -88,7 +89,7 @@ impl Monitor {
         let mut next = Instant::now();
         loop {
             let now = Instant::now();
-            // After a stall of this node, the answers may have arrived and not have been read yet.
+            // This node was stalled, so answers may be waiting unread. Do not count that time against other nodes.
             if now > next + tick && !mutant!(StalledNodeSuspects) {
                 self.running_since = now;
                 self.suspicion.start_over(now);
@@ -141,7 +142,7 @@ impl Monitor {
         }
     }
 
-    /// Counts an alarm as false if the suspect answers so soon that twice the patience would have been enough.
+    /// Records a false alarm if the suspected leader answered within one more timeout.
     fn judge_alarm(&mut self, links: &BTreeMap<NodeId, Link>, now: Instant) {
         let Some((link, at)) = self.alarm.and_then(|(leader, at)| Some((links.get(&leader)?, at))) else { return };
         if now - at >= link.patience() {
@@ -175,9 +176,9 @@ impl Monitor {
         Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
     }
 
-    /// Returns whether this node reaches neither a majority nor a leader that has one. A voter is out of reach once it has
-    /// been silent for its link's patience, and for at `least` this time. One that refuses connections is not, because it
-    /// serves no clients either.
+    /// Returns whether most voters are silent and this node has no working leader. A voter counts as silent after its
+    /// link's timeout or after `least`, whichever is longer. A voter that refuses connections does not count, because
+    /// it is down and serves no clients.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
         let is_silent = |link: &&Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
@@ -208,7 +209,7 @@ impl Monitor {
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         self.unserved_since = trouble.and(self.unserved_since.or(Some(now)));
-        // Count only a report that is so recent that the voter would have noticed a common fault too.
+        // Ignore older reports. If the leader has failed, the other voters need one timeout to notice it.
         let noticed = self.unserved_since?.max(self.running_since) + patience;
         // A voter that follows this node does not show that the cluster goes on without it.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };

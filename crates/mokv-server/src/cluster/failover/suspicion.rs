@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::environment::mutants::mutant;
 use crate::raft::transfer_time;
 
-/// Time without a false alarm after which the patience returns to its usual length.
+/// The timeout returns to its normal length after this long without a false alarm.
 const CALM_AFTER: Duration = Duration::from_secs(60);
 
 /// A follower's reason for wanting another leader.
@@ -60,16 +60,18 @@ pub(super) struct Signs {
     pub(super) unacknowledged: Option<(Instant, u64)>,
 }
 
-/// Counts only the time for which the leader is to blame, and becomes more patient after a false alarm.
+/// Computes when a follower suspects its leader. Delays caused by the follower itself do not count, and a false alarm
+/// lengthens the timeout.
 #[derive(Debug)]
 pub(super) struct Suspicion {
-    /// Limit for each wait. By then, openraft would start an election.
+    /// Upper limit for the timeout. openraft starts an election after about the same time.
     patience_max: Duration,
-    /// Since when this node has followed the leader, run without a stall and reached a majority.
+    /// Silence before this time is ignored. It is reset by a new leader, a stall of this node, or the loss of a
+    /// majority.
     attentive_since: Instant,
-    /// Since when this node's disk has been able to take entries promptly.
+    /// The last time at which this node's disk was slow or full. Missing heartbeats and entries count only after it.
     receptive_since: Instant,
-    /// Multiple of the usual patience, and when it was last raised.
+    /// Factor by which false alarms have lengthened the timeout, and the time of the last false alarm.
     raised: Option<(u32, Instant)>,
 }
 
@@ -112,10 +114,10 @@ impl Suspicion {
             (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
         });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
-        // Only an answer after the deadline shows that the leader still runs, and that nothing else is the matter.
+        // These complaints apply only if the leader has answered a ping after the deadline. Otherwise it may be frozen.
         let while_answering = [no_heartbeat, no_large, no_entries]
             .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
-        // Of the complaints that are due, prefer the one that says most.
+        // If several complaints are overdue, return the first in the order of `Complaint`.
         while_answering.into_iter().chain([no_answer]).flatten().map(|(due, why)| (due.max(now), why)).min()
     }
 }

@@ -104,7 +104,8 @@ impl Node {
         ReportResponse { report: Some(report), events: self.journal().events(), progress: progress.collect() }
     }
 
-    /// Returns whether a ping that needs large packets times out, although no snapshot can be in its way.
+    /// Returns whether a large ping to `member` times out. Skips a member that needs a snapshot, because the transfer
+    /// would delay the ping.
     async fn misses_large_ping(&self, member: &Member) -> bool {
         let progress = self.raft().progress();
         let needs_snapshot = member.lag.is_some_and(|lag| progress.last_log.saturating_sub(lag) < progress.purged);
@@ -121,7 +122,8 @@ impl Node {
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
             return Some(began.elapsed());
         }
-        // A lost large packet may hold up that connection, while pings still pass on theirs.
+        // A lost large packet can block the connection used above. Fall back on the pings, which use another
+        // connection.
         let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
         Some(link.round_trip()).filter(|_| link.large_silent_since.is_some())
     }

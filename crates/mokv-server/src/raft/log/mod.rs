@@ -342,8 +342,8 @@ impl RaftLogStorage<TypeConfig> for Log {
         };
         let Some(round) = &self.election_round else { return self.write_vote(vote).await };
         round.begin_save(&vote, committed.map_or(0, |entry| entry.term));
-        // If the candidate that this node voted for has won, the vote gains only that flag. Do not wait for it, because
-        // a crash may lose it without harm. It still reaches the disk before the winner's entries.
+        // This write only marks an already saved vote as the winning one. Losing that mark in a crash is harmless, so
+        // do not wait for the sync. The mark still reaches the disk before the new leader's entries.
         if saved.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             self.requests.send(Request::Winner { vote }).await.map_err(|_| self.ended())?;
             self.tail().vote = Some(vote);

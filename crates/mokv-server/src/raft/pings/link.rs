@@ -13,17 +13,19 @@ const SILENT_ROUND_TRIPS: u32 = 10;
 /// The estimate of the round-trip time rises by at most this fraction with each ping. It falls at once.
 const ROUND_TRIP_RISE: u32 = 8;
 
-/// Length of the memory for late pings, as a multiple of the patience.
+/// Time window over which late pings are averaged, as a multiple of the timeout for a silent link.
 const MEMORY: f64 = 25.0;
 
-/// Share of the time spent on late pings above which a link is doubtful, and above which it is poor.
+/// Thresholds for the fraction of time during which pings are late. Above the first, a link is doubtful. Above the
+/// second, it is poor.
 const DOUBTFUL_SHARE: f64 = 0.03;
 const POOR_SHARE: f64 = 0.1;
 
-/// Maximum weight of one ping in that share. Two stalls, however long, do not make a link poor.
+/// Maximum contribution of one late ping to that fraction. It is low enough that two stalls do not make a link poor.
 const WEIGHT_MAX: f64 = 0.045;
 
-/// The state of a link, from best to worst. The gap between `Good` and `Poor` keeps chance from moving the leadership.
+/// The state of a link, from best to worst. `Doubtful` is a buffer, so that random differences do not move the
+/// leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quality {
     /// Pings pass promptly in both directions.
@@ -39,7 +41,7 @@ pub enum Quality {
 /// The timing of the pings.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timing {
-    /// Time without an answer after which a short link counts as silent.
+    /// Minimum timeout for an answer to a ping. Links with a long round trip get more.
     pub(super) patience: Duration,
     /// Interval between the pings to a voter that does not lead.
     pub(super) interval: Duration,
@@ -65,7 +67,7 @@ pub struct Link {
     late_share: f64,
     /// The voter's last report. `None` before the first, and if its release sends none.
     pub health: Option<Health>,
-    /// What the leader last said that this node has not acknowledged, and since when it has said so.
+    /// The entries that the leader is waiting for this node to acknowledge, and when the leader first reported them.
     pub unacknowledged: Option<(Unacknowledged, Instant)>,
 }
 
@@ -93,7 +95,7 @@ impl Link {
         let span = if is_late { now - due } else { self.answered.map_or(Duration::ZERO, |last| now - last) };
         let weight = (span.div_duration_f64(self.timing.patience) / MEMORY).min(WEIGHT_MAX);
         self.late_share += weight * (f64::from(u8::from(is_late)) - self.late_share);
-        // A delay that hit a small ping says nothing about large ones.
+        // If a small ping was late too, the whole link was delayed, so restart the timer for the large ping.
         self.large_silent_since = self.large_silent_since.map(|since| if is_late { now } else { since });
         // Start from a millisecond at least, so that the estimate can rise.
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));

@@ -42,7 +42,7 @@ const LARGE_PING_BYTES: usize = 10_000;
 const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
-/// A disk counts as slow only beside one that is this many times as fast.
+/// Minimum ratio between two disks' delays for one to count as much slower.
 const SLOWER_TIMES: u32 = 4;
 
 /// Returns how long a write takes on a node's disk right now, counting the write that is still running.
@@ -77,7 +77,7 @@ struct State {
 /// Keeps the leadership away from a node that was unfit to lead.
 struct Bar {
     end: Instant,
-    /// The process that was unfit. A restart lifts the bar, but a relapse still doubles it.
+    /// Identifies the process that was unfit. The bar no longer applies once the node has restarted.
     start: Option<Start>,
     backoff: Backoff,
 }
@@ -98,7 +98,7 @@ impl Links {
         self.lock().links.get_mut(&voter).map(update)
     }
 
-    /// Returns the time for which the leader may be silent on a short link. See [`RaftOptions::patience`].
+    /// Returns the minimum timeout for a silent leader. See [`RaftOptions::patience`].
     pub fn patience(&self) -> Duration {
         self.timing.patience
     }
