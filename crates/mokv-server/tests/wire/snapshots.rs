@@ -27,9 +27,8 @@ fn received(world: &World, index: usize) -> usize {
     let disk = world.disk(index);
     let unfinished = |path: &Path| path.extension().is_some_and(|extension| extension == "tmp");
     let in_snapshots = |path: &Path| path.parent().is_some_and(|dir| dir.ends_with("snapshots"));
-    // The file of an interrupted transfer stays until its connection times out, so take the largest.
-    let files = disk.paths().into_iter().filter(|path| unfinished(path) && in_snapshots(path));
-    files.map(|path| disk.content(&path).len()).max().unwrap_or(0)
+    let mut sizes = disk.paths().into_iter().filter(|path| unfinished(path) && in_snapshots(path));
+    sizes.next().map_or(0, |path| disk.content(&path).len())
 }
 
 async fn fill(world: &World, through: usize) {
@@ -52,8 +51,9 @@ fn interrupted_snapshot_transfer_is_retried() {
     Setup { options: often, network: narrow, ..Setup::default() }.run(|world| async move {
         let leader = world.leader().await;
         let away = world.followers().await[0];
-        let last = world.status(away).last_log_index;
         world.crash(away).await;
+        // Ask the leader, because an entry may have reached the follower just before the crash.
+        let last = world.status(leader).last_log_index;
         fill(&world, leader).await;
         let purged = || world.node(leader).raft().progress().purged > last;
         world.until("only a snapshot helps", PATIENCE, purged).await;
@@ -64,9 +64,11 @@ fn interrupted_snapshot_transfer_is_retried() {
         for part in [100 << 10, 500 << 10] {
             world.until("a part of the snapshot has come", PATIENCE, || received(&world, away) > part).await;
             assert_eq!(world.status(away).snapshot_index, 0, "the snapshot transfer finished too early");
-            turmoil::partition(name(leader), name(away));
+            // Cut both links. Otherwise the third node would take over, and send its own snapshot.
+            let others = || (0..3).filter(|index| *index != away);
+            others().for_each(|other| turmoil::partition(name(other), name(away)));
             sleep(Duration::from_millis(world.random(200..8000))).await;
-            turmoil::repair(name(leader), name(away));
+            others().for_each(|other| turmoil::repair(name(other), name(away)));
         }
         world.settle(Duration::from_secs(60)).await;
         let status = world.status(away);
