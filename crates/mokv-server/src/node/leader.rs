@@ -117,6 +117,9 @@ impl LeaderClient {
         own: impl FnOnce() -> F,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
+        if let Some(cut_off) = &*self.cut_off.borrow() {
+            return Err(ForwardFailure::Refused(go_elsewhere(cut_off)));
+        }
         let is_write = matches!(call, Call::Command(_));
         match self.raft.leader() {
             Leader::Unknown => Err(ForwardFailure::NotLeader),
@@ -167,9 +170,6 @@ impl LeaderClient {
         // Whether an earlier attempt may have had an effect.
         let mut may_have_effect = false;
         loop {
-            if let Some(cut_off) = &*self.cut_off.borrow() {
-                return Err(in_the_end(go_elsewhere(cut_off), may_have_effect));
-            }
             // Read the leadership state before the attempt, so that a leader change during the attempt is not missed.
             let is_known = leadership.borrow_and_update().leader.is_some();
             match timeout_at(deadline, attempt()).await {
