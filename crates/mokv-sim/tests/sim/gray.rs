@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use mokv_check::{Op, Outcome};
+use mokv_check::{Consistency, Op, Outcome, Read};
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{ForwardItem, ForwardRequest, ForwardResult, LogId, Vote, VoteRequest, forward_result};
 use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::policy::Policy;
 use mokv_server::node::peer_service::PeerService;
 use mokv_server::peer::Peer;
+use mokv_server::store::access::Asker;
 use mokv_server::store::command;
+use mokv_server::types::error::RequestError;
 use mokv_sim::gray::{self, Gray};
 use mokv_sim::liveness::{self, Bounds};
 use mokv_sim::net::Weather;
@@ -306,6 +308,23 @@ fn a_forwarded_write_for_another_term_is_refused() {
     });
 }
 
+/// The batch reaches the followers, so it commits although the leader never learns of that.
+#[test]
+fn a_batch_in_flight_on_a_deaf_leader_has_an_unknown_outcome() {
+    each_seed(0..1, plan, |world| async move {
+        let leader = rested(&world).await?;
+        let Some(running) = world.cluster.running(leader) else { return Err("the leader is down".into()) };
+        let deadline = Instant::now() + 2 * LASTING;
+        let outcomes = tokio::select! {
+            biased;
+            never = Gray::Deaf.last(&world.cluster, leader) => never,
+            outcomes = running.node.write_all(&Asker::Plain, vec![command::delete("absent")], deadline) => outcomes,
+        };
+        gray::heal(&world.cluster);
+        ensure(matches!(outcomes[..], [Err(RequestError::OutcomeUnknown { .. })]), format_args!("{outcomes:?}"))
+    });
+}
+
 fn leased(seed: u64) -> Plan {
     Plan { read_lease: Duration::from_millis(200), ..plan(seed) }
 }
@@ -407,6 +426,21 @@ fn large_values_on_slow_links_cause_no_election() {
         let is_upset = || term(&world) > before || !(0..3).all(|host| world.cluster.is_ready(host));
         let (is_upset, ()) = tokio::join!(world.cluster.wait(Instant::now() + LASTING, is_upset), writes);
         ensure(!is_upset, "there was an election, or a node was not ready")
+    });
+}
+
+#[test]
+fn a_local_read_on_a_node_that_is_cut_off_says_that_it_lacks_the_revision() {
+    each_seed(0..1, plan, |world| async move {
+        let leader = rested(&world).await?;
+        world.cluster.isolate((leader + 1) % 3);
+        client_at(&world, leader, 900).write(Op::set("key", "missed"), false).await;
+        let min_revision = world.cluster.observer().revision();
+        let read = Read { consistency: Consistency::Local, min_revision, ..Read::default() };
+        let outcome = client_at(&world, (leader + 1) % 3, 901).get("key", read).await;
+        gray::heal(&world.cluster);
+        let is_told = matches!(&outcome, Outcome::Failed { reason } if reason.contains("REVISION_NOT_REACHED"));
+        ensure(is_told, format_args!("{outcome:?}"))
     });
 }
 
