@@ -136,7 +136,7 @@ fn all_nodes_of_a_star_keep_serving() {
     );
 }
 
-/// One of five voters is down. Two miss the leader's large packets, so they are no majority against it.
+/// One of five voters is down, and two miss the leader's large packets. Those two are too few to elect a new leader.
 #[test]
 fn a_leader_that_commits_nothing_hands_over() {
     each_seed(
@@ -365,7 +365,7 @@ fn the_leader_zone_does_not_bring_an_unfit_leader_back() {
     });
 }
 
-/// Runs the clients for a while beside `trouble`, and checks that there is no election and that all nodes stay ready.
+/// Runs the clients and `trouble` concurrently. Fails if an election starts or a node becomes unready.
 async fn stays_calm(world: &World, trouble: impl Future<Output = ()>) -> Expected {
     rested(world).await?;
     let (before, load) = (term(world), world.load());

@@ -7,7 +7,7 @@ use mokv_proto::internal::{Health, PingResponse, Unacknowledged};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A link counts as silent only after this many round trips, so that a retransmission on a long link is no fault.
+/// Minimum timeout for a ping, in round trips. It leaves time for a retransmission between distant nodes.
 const SILENT_ROUND_TRIPS: u32 = 10;
 
 /// The estimate of the round-trip time rises by at most this fraction with each ping. It falls at once.
