@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use crate::types::{NodeAddress, NodeId};
+use crate::types::{NodeAddress, NodeId, majority};
 
 /// Maximum number of initial members in a proposal. Larger proposals are rejected as invalid.
 const INITIAL_MEMBERS_MAX: usize = 64;
@@ -62,7 +62,7 @@ impl Proposal {
 
     /// Returns the number of initial members that make up a quorum.
     pub fn majority(&self) -> usize {
-        self.initial_members.len() / 2 + 1
+        majority(self.initial_members.len())
     }
 }
 

@@ -11,11 +11,6 @@ use super::Raft;
 use super::types::{self, MemberInfo, NodeId, TypeConfig};
 use crate::environment::mutants::mutant;
 
-/// Returns the size of the smallest majority of `voters`.
-pub fn majority(voters: usize) -> usize {
-    voters / 2 + 1
-}
-
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {

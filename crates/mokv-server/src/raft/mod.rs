@@ -56,7 +56,7 @@ pub use self::lag::{Lag, transfer_time};
 pub use self::leadership::{Leader, Leadership, Replacement, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
-pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState, majority};
+pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState};
 use self::metrics::ConsensusMetrics;
 use self::network::Network;
 pub use self::options::RaftOptions;

@@ -14,10 +14,11 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use tokio::time::{Instant, sleep};
 
+use super::Raft;
 use super::network::Network;
 use super::types::TypeConfig;
-use super::{Raft, majority};
 use crate::environment::mutants::mutant;
+use crate::types::majority;
 
 /// Length of a quiet period, in maximum election timeouts. A follower waits one, and then at most one more.
 const QUIET_TIMEOUTS: u32 = 2;

@@ -20,6 +20,7 @@ use crate::raft::log::Log;
 use crate::raft::slow_network::SlowNetwork;
 use crate::raft::types::NodeId;
 use crate::raft::{Member, Parts};
+use crate::types::majority;
 
 /// Interval for checking local disk space and polling the other voters. The leader notices freed space on a follower
 /// within two intervals.
@@ -56,15 +57,11 @@ struct Survey {
 impl Survey {
     /// Returns `true` if too many voters have a full disk for the rest to form a quorum.
     fn is_majority_full(&self) -> bool {
-        self.voters - self.full.len() < self.majority()
+        self.voters - self.full.len() < majority(self.voters)
     }
 
     fn has_majority_room(&self) -> bool {
-        self.with_room.len() >= self.majority()
-    }
-
-    fn majority(&self) -> usize {
-        self.voters / 2 + 1
+        self.with_room.len() >= majority(self.voters)
     }
 }
 

@@ -11,6 +11,11 @@ pub use self::start::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
 /// ID.
 pub type NodeId = u64;
 
+/// Returns the size of the smallest majority of `voters`.
+pub fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
 /// A node's identity and the address at which clients and peers can reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeAddress {

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
-use crate::raft::{Link, Quality, Raft, Replacement, disk_delay, is_much_slower, majority};
+use crate::raft::{Link, Quality, Raft, Replacement, disk_delay, is_much_slower};
+use crate::types::majority;
 
 /// Timeout for a transfer. If it fails, the leader stays silent, and the followers elect another.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -39,10 +39,10 @@ use crate::cluster::rejoin_check::RejoinCheck;
 use crate::environment::mutants::mutant;
 use crate::peer::{ConnectionClass, Peer, Target, is_refused};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id_from_proto, log_id_to_proto};
-use crate::raft::{Parts, Replacement, Role, leader_changed, majority};
+use crate::raft::{Parts, Replacement, Role, leader_changed};
 use crate::store::features::NO_LEASES;
-use crate::types::Start;
 use crate::types::backoff::Backoff;
+use crate::types::{Start, majority};
 
 /// Timeout for probing the leader, and for a pre-vote. A healthy node nearby responds much faster. A distant node gets
 /// `ASK_ROUND_TRIPS` more.

@@ -10,8 +10,9 @@ use tokio::time::{Instant, timeout_at};
 use super::suspicion::{Complaint, Signs, Suspicion};
 use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
-use crate::raft::{Leadership, Link, Parts, Quality, Role, majority};
+use crate::raft::{Leadership, Link, Parts, Quality, Role};
 use crate::store::features::NO_LEASES;
+use crate::types::majority;
 
 /// Time after which a node without a majority refuses calls, in maximum election timeouts. It is long enough that calls
 /// survive a short outage of the whole network.

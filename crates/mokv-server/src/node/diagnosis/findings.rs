@@ -8,7 +8,7 @@ use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
 use mokv_proto::phrases::{NEW_CLUSTER, PROCESS_ENDED};
 
-use crate::raft::majority;
+use crate::types::majority;
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);

@@ -20,13 +20,14 @@ use tonic::Status;
 use self::link::Timing;
 pub use self::link::{Link, Quality};
 use super::types::{MemberInfo, NodeId};
-use super::{Leader, Raft, RaftOptions, majority};
+use super::{Leader, Raft, RaftOptions};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::identity::incarnation::{Start, Starts};
 use crate::peer::is_refused;
 use crate::store::Position;
 use crate::types::backoff::Backoff;
+use crate::types::majority;
 use crate::types::units::micros;
 
 /// Number of pings to the leader within the time that the leader may be silent.
