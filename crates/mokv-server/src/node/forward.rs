@@ -422,10 +422,8 @@ where
         .flat_map(|ForwardRequest { items, .. }| stream::iter(items))
         .map(move |item| {
             let deadline = Instant::now() + Duration::from_millis(item.timeout_ms.into());
-            let (asker, placed) = (
-                item.asker.into(),
-                Placed { number: item.number, term: (item.term > 0).then_some(item.term), follower: follower.clone() },
-            );
+            let (asker, term) = (item.asker.into(), (item.term > 0).then_some(item.term));
+            let placed = Placed { number: item.number, term, follower: Some(follower.clone()) };
             let answer = item.call.map(|call| handle(asker, call, deadline, placed));
             async move {
                 let answer = match answer {

@@ -10,16 +10,21 @@ pub struct Placed {
     pub number: u64,
     /// The only term in which the write may be proposed, if the follower has named one.
     pub term: Option<u64>,
-    /// The queue of the follower's stream.
-    pub follower: mpsc::UnboundedSender<Placement>,
+    /// The queue of the follower's stream. `None` if the follower must not commit the write early.
+    pub follower: Option<mpsc::UnboundedSender<Placement>>,
 }
 
 impl Placed {
+    /// Keeps the write's term, but tells the follower nothing.
+    pub(super) fn untold(self) -> Self {
+        Self { follower: None, ..self }
+    }
+
     /// Tells the follower that its write is the command at position `command` of `entry`.
     pub(super) fn tell(self, entry: LogId, command: usize) {
-        if let Ok(command) = u32::try_from(command) {
+        if let (Some(follower), Ok(command)) = (self.follower, u32::try_from(command)) {
             // A closed stream needs no placement.
-            self.follower.send(Placement { number: self.number, entry: Some(entry), command }).unwrap_or_default();
+            follower.send(Placement { number: self.number, entry: Some(entry), command }).unwrap_or_default();
         }
     }
 }

@@ -83,8 +83,6 @@ struct Waiting {
     group: Group,
     reply: Reply,
     placed: Option<Placed>,
-    /// The only term in which the write may be proposed, if any.
-    term: Option<u64>,
 }
 
 impl Waiting {
@@ -187,19 +185,14 @@ impl Proposer {
 
     /// Replicates and applies a group of commands in a single batch. Dropping the future cancels the commands if they
     /// have not been proposed yet. `placed` learns the position of the first command once this node has synced it.
-    /// If `term` is given, this node must lead in that term.
+    /// If it names a term, this node must lead in that term.
     ///
     /// # Errors
     ///
     /// Returns a [`ProposeError`] that applies to all commands in the group.
-    pub async fn propose(
-        &self,
-        group: Group,
-        placed: Option<Placed>,
-        term: Option<u64>,
-    ) -> Result<Vec<Outcome>, ProposeError> {
+    pub async fn propose(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        if self.queue.send(Waiting { group, reply, placed, term }).await.is_err() {
+        if self.queue.send(Waiting { group, reply, placed }).await.is_err() {
             return Err(ProposeError::NotLeader);
         }
         answer.await.unwrap_or_else(|_| Err(ProposeError::Unknown("the node is stopping".into())))
@@ -294,16 +287,17 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
         if bytes + more_bytes > room || (!groups.is_empty() && is_too_much) {
             break;
         }
-        let Some(Waiting { group, reply, placed, term: only }) = waiting.pop_front() else { break };
+        let Some(Waiting { group, reply, placed }) = waiting.pop_front() else { break };
         // Skip a write whose caller has stopped waiting, so that it does not take effect unexpectedly later.
         if reply.is_closed() {
             continue;
         }
+        let only = placed.as_ref().and_then(|placed| placed.term);
         if only.is_some_and(|only| only != term) && !mutant!(WriteOfAnotherTerm) {
             drop(reply.send(Err(ProposeError::NotLeader)));
             continue;
         }
-        forwarded.extend(placed.map(|placed| (placed, commands)));
+        forwarded.extend(placed.filter(|placed| placed.follower.is_some()).map(|placed| (placed, commands)));
         bytes += more_bytes;
         commands += more_commands;
         groups.push(group);
@@ -395,7 +389,7 @@ mod tests {
         let (mut backlog, mut callers) = (Backlog::default(), Vec::new());
         for visits in [90_000, 80_000, 1, 15_000, 4000, 9000, 2] {
             let (reply, answer) = oneshot::channel();
-            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None, term: None });
+            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None });
             callers.push(answer);
         }
         let mut batches = Vec::new();

@@ -136,10 +136,9 @@ impl Node {
         command: &Command,
         placed: Option<Placed>,
     ) -> Result<Outcome, ForwardFailure> {
-        let term = placed.as_ref().and_then(|placed| placed.term);
         // The leader writes the audit record when it applies the command, which must happen before the acknowledgement.
-        let mut placed = placed
-            .filter(|_| changes_only_keys(command) && !self.options().audits_writes && self.raft().announces_syncs());
+        let may_tell = || changes_only_keys(command) && !self.options().audits_writes && self.raft().announces_syncs();
+        let mut placed = placed.map(|placed| if may_tell() { placed } else { placed.untold() });
         if !self.inner.claims.is_empty() {
             Box::pin(self.inner.claims.wait_for_turn(command)).await;
         }
@@ -155,7 +154,7 @@ impl Node {
             traces::event("proposed");
             let group = Group::new([complete.as_ref().unwrap_or(command)]);
             let audited = AuditedWrite::begin(self, asker, command);
-            let proposed = self.propose_placed(group.costing(cost.work()), placed.take(), term).await;
+            let proposed = self.propose_placed(group.costing(cost.work()), placed.clone()).await;
             if proposed.is_ok() {
                 traces::event("committed and applied");
             }
@@ -168,6 +167,7 @@ impl Node {
             match &outcome {
                 Ok(outcome) if !has_effect(outcome) => {
                     audited.cancel();
+                    placed = placed.map(Placed::untold);
                     continue;
                 }
                 Ok(outcome) => {
@@ -244,16 +244,11 @@ impl Node {
 
     /// Replicates and applies commands without any admission check. Fails if this node is not the leader.
     pub(crate) async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.propose_placed(group, None, None).await
+        self.propose_placed(group, None).await
     }
 
-    async fn propose_placed(
-        &self,
-        group: Group,
-        placed: Option<Placed>,
-        term: Option<u64>,
-    ) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.inner.proposer.propose(group, placed, term).await.map_err(|error| match error {
+    async fn propose_placed(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ForwardFailure> {
+        self.inner.proposer.propose(group, placed).await.map_err(|error| match error {
             ProposeError::NotLeader => ForwardFailure::NotLeader,
             ProposeError::Unknown(reason) => ForwardFailure::Unknown(reason),
         })
