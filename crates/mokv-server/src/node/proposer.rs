@@ -146,6 +146,14 @@ impl Backlog {
         }
     }
 
+    /// Returns all writes to their callers, which report that this node is cut off.
+    fn refuse_all(&mut self) {
+        let Self { next, expensive, .. } = std::mem::take(self);
+        for Waiting { reply, .. } in next.into_iter().chain(expensive.into_values()) {
+            drop(reply.send(Err(ProposeError::NotLeader)));
+        }
+    }
+
     /// Returns the time that the first expensive write must wait for, if any.
     fn pause(&self) -> Option<Instant> {
         let is_heavy = self.expensive.values().next().is_some_and(|first| first.group.visits() > HEAVY_VISITS);
@@ -205,20 +213,30 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
     let mut in_flight: FuturesUnordered<Proposal> = FuturesUnordered::new();
     let mut bytes_in_flight = 0;
     let mut is_busy = false;
-    let mut cut_off = to.cut_off.clone();
     let mut last_began = Instant::now();
     loop {
         let room = if in_flight.is_empty() { usize::MAX } else { to.bytes_max.saturating_sub(bytes_in_flight) };
         let has_room = in_flight.len() < BATCHES_IN_FLIGHT_MAX
             && waiting.next.front().is_none_or(|next: &Waiting| next.group.bytes() <= room);
         let is_held = !in_flight.is_empty() && last_began.elapsed() < LONG && to.is_near();
+        // Writes stay queued while there is no room, unless this node is cut off and must refuse them.
+        let taken = async {
+            if !has_room {
+                until_cut_off(to.cut_off.clone()).await;
+            }
+            receive(&mut queue, &mut waiting).await
+        };
         tokio::select! {
             biased;
             Some(bytes) = in_flight.next(), if !in_flight.is_empty() => bytes_in_flight -= bytes,
             () = sleep_until(last_began + LONG), if has_room && is_held => {}
-            received = receive(&mut queue, &mut waiting), if has_room && !is_held => {
+            received = taken, if !has_room || !is_held => {
                 if !received {
                     break;
+                }
+                if !has_room {
+                    waiting.refuse_all();
+                    continue;
                 }
                 // Under load, let the requests that have already arrived run first, so that they share this batch.
                 if is_busy {
@@ -231,14 +249,6 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
                 if let Some((bytes, proposal)) = next_batch(&to, &mut waiting.next, room) {
                     bytes_in_flight += bytes;
                     in_flight.push(proposal);
-                }
-            }
-            Ok(()) = cut_off.changed(), if !has_room => {
-                // Return the waiting writes to their callers, which refuse them if this node is cut off.
-                let queued = std::iter::from_fn(|| queue.try_recv().ok());
-                let Backlog { next, expensive, .. } = std::mem::take(&mut waiting);
-                for Waiting { reply, .. } in next.into_iter().chain(expensive.into_values()).chain(queued) {
-                    drop(reply.send(Err(ProposeError::NotLeader)));
                 }
             }
         }
