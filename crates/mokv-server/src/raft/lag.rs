@@ -1,8 +1,8 @@
 //! The measure of progress: how long a node has lacked entries that it should have, and how long it has made no headway.
 //!
 //! Each node measures itself. It should have applied its latest read index and whatever another voter has, and the
-//! leader its whole log. The leader also measures each member's acknowledgements. Readiness, watches, `mokv doctor`, the alerts and the choice of
-//! a successor all use this measure, whatever holds a node up.
+//! leader its whole log. The leader also measures each member's acknowledgements. Readiness, watches, `mokv doctor`,
+//! the alerts and the choice of a successor all use this measure, whatever holds a node up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,14 +26,12 @@ const SYNCS: u32 = 2;
 /// Maximum number of goals that are remembered for one node. The oldest matter most, so further ones are dropped.
 const GOALS_MAX: usize = 256;
 
-/// Lowest link speed that is tolerated, in bytes per second, and the maximum extra time that large entries get. The
-/// maximum equals the default timeout for an append request.
+/// Lowest link speed that is tolerated, in bytes per second.
 const BYTES_PER_SECOND_MIN: f64 = 400_000.0;
-const TRANSFER_MAX: Duration = Duration::from_millis(2400);
 
-/// Returns the time that entries of this size may spend on a slow link.
+/// Returns the time that one append request of this size may spend on a slow link.
 pub fn transfer_time(bytes: u64) -> Duration {
-    Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN).min(TRANSFER_MAX)
+    Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
 }
 
 /// How far one node lags, in time.
@@ -117,8 +115,10 @@ impl Raft {
         let lags = self.lags.lock();
         let goals = lags.get(&member)?;
         let reached = goals.reached.and_then(|(position, _)| position).map_or(0, |position| position.index);
-        let bytes =
-            if self.is_leader() { Some(self.log.bytes_since(reached)) } else { told.filter(|_| self.log.has_room()) };
+        let bytes = match self.is_leader() {
+            true => Some(self.log.next_append_bytes(reached)),
+            false => told.filter(|_| self.log.has_room()),
+        };
         Some(goals.lag(self.answer_timeout() + transfer_time(bytes.unwrap_or(0)), sync, Instant::now()))
     }
 

@@ -35,6 +35,7 @@ pub mod state_machine;
 mod term_state;
 mod transfer;
 pub mod types;
+mod unanswered;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

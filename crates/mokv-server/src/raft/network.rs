@@ -5,13 +5,13 @@
 //!
 //! Every RPC has a timeout:
 //!
-//! - An append stream fails when its oldest pending request exceeds [`NetworkOptions::append_timeout`].
+//! - An append stream fails when a request takes [`NetworkOptions::append_timeout`] longer than its size allows.
 //! - A snapshot transfer fails when it stalls for [`NetworkOptions::snapshot_idle_timeout`].
 //! - A heartbeat fails after a few heartbeat intervals.
 //! - A vote may take as long as a round of an election, because it waits for the disk.
 //! - All other RPCs use the timeout supplied by openraft.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,8 +27,9 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use prost::Message;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::commit_news;
@@ -38,6 +39,7 @@ use super::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
     stored_membership_to_proto, vote_from_proto, vote_to_proto,
 };
+use super::unanswered::{AppendTimedOut, Unanswered};
 use crate::environment::mutants::mutant;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target};
 use crate::raft::metrics::ConsensusMetrics;
@@ -424,17 +426,18 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             });
             return async move { Ok(results.boxed()) }.boxed();
         }
-        let unanswered = Unanswered::default();
+        let limit = self.options.append_timeout;
+        let unanswered = Unanswered::new(limit);
         let (sent, quiet) = (unanswered.clone(), self.quiet.clone());
         let requests = commit_news::with_entries(input).then(move |request| {
             let (sent, quiet) = (sent.clone(), quiet.clone());
             async move {
                 quiet.over().await;
-                sent.sent();
-                append_to_proto(&request)
+                let request = append_to_proto(&request);
+                sent.sent(request.encoded_len() as u64);
+                request
             }
         });
-        let limit = self.options.append_timeout;
         async move {
             let opening = timeout(limit, self.peer().append(requests.boxed())).await;
             let opened =
@@ -444,16 +447,15 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             let this = &*self;
             let results = stream::unfold(Some((answers, unanswered)), move |state| async move {
                 let (mut answers, unanswered) = state?;
-                let result = match next_answer(&mut answers, &unanswered, limit).await {
+                let result = match unanswered.next_answer(&mut answers).await {
                     Ok(Some(answer)) => {
-                        unanswered.answered();
                         if let Ok(internal::AppendResponse { result: Some(Answer::Matched(matched)) }) = &answer {
                             this.term_state.note_room(this.target, matched);
                         }
                         append_result(answer)
                     }
                     // The stream ended with no requests pending, which means that openraft closed it normally.
-                    Ok(None) if unanswered.oldest().is_none() => return None,
+                    Ok(None) if unanswered.is_empty() => return None,
                     Ok(None) => Err(unreachable(Status::unavailable("the append stream closed unexpectedly"))),
                     Err(AppendTimedOut) => Err(this.timed_out(RPCTypes::AppendEntries, limit).into()),
                 };
@@ -546,48 +548,6 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         // Return the rejection as a generic RPC error to preserve its message. openraft only logs the reason, so the
         // error type does not matter.
         Err(unreachable(Status::aborted(answer.refused)))
-    }
-}
-
-/// Send times of the requests that are still awaiting a response, oldest first. A follower answers each
-/// request once, in order.
-#[derive(Clone, Default)]
-struct Unanswered(Arc<Mutex<VecDeque<Instant>>>);
-
-impl Unanswered {
-    fn sent(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(Instant::now());
-    }
-
-    fn answered(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-    }
-
-    fn oldest(&self) -> Option<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).front().copied()
-    }
-}
-
-/// Error returned when the oldest pending request on an append stream times out.
-struct AppendTimedOut;
-
-/// Waits for the next append response. Times out only if a request has been pending for `limit`, so an idle stream
-/// stays open.
-async fn next_answer(
-    answers: &mut AnswerStream<internal::AppendResponse>,
-    unanswered: &Unanswered,
-    limit: Duration,
-) -> Result<Option<Result<internal::AppendResponse, Status>>, AppendTimedOut> {
-    let mut deadline = Instant::now() + limit;
-    loop {
-        match timeout_at(deadline, answers.next()).await {
-            Ok(answer) => return Ok(answer),
-            Err(_) => match unanswered.oldest() {
-                Some(sent) if sent + limit <= Instant::now() => return Err(AppendTimedOut),
-                Some(sent) => deadline = sent + limit,
-                None => deadline = Instant::now() + limit,
-            },
-        }
     }
 }
 

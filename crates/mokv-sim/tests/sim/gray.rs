@@ -416,16 +416,18 @@ fn large_values_on_slow_links_cause_no_election() {
     let roomy = |seed| Plan { segment_bytes: 16 << 20, snapshot_log_bytes: 64 << 20, ..plan(seed) };
     each_seed(0..1, roomy, |world| async move {
         let leader = rested(&world).await?;
-        world.cluster.net().set_bandwidth(600_000);
+        world.cluster.net().set_bandwidth(450_000);
         let (before, mut client) = (term(&world), client_at(&world, leader, 900));
         let writes = async {
-            for number in 0..3 {
-                client.write(Op::set("key", format!("{number}{}", ".".repeat(1_000_000))), false).await;
+            for (letter, bytes) in [("a", 1_000_000), ("b", 1_000_000), ("c", 3_000_000)] {
+                client.write(Op::set("key", letter.repeat(bytes)), false).await;
             }
         };
         let is_upset = || term(&world) > before || !(0..3).all(|host| world.cluster.is_ready(host));
-        let (is_upset, ()) = tokio::join!(world.cluster.wait(Instant::now() + LASTING, is_upset), writes);
-        ensure(!is_upset, "there was an election, or a node was not ready")
+        let (is_upset, ()) = tokio::join!(world.cluster.wait(Instant::now() + 3 * LASTING, is_upset), writes);
+        ensure(!is_upset, "there was an election, or a node was not ready")?;
+        let stored: Vec<_> = world.cluster.all_running().iter().map(|(_, on)| on.node.store().data_bytes()).collect();
+        ensure(stored.iter().all(|bytes| *bytes >= 3_000_000), format_args!("the nodes hold {stored:?} bytes"))
     });
 }
 

@@ -273,6 +273,14 @@ impl Log {
         self.tail().bytes_since(index)
     }
 
+    /// Returns an upper bound for the size of the append request that carries the entry after `index`.
+    pub fn next_append_bytes(&self, index: u64) -> u64 {
+        let tail = self.tail();
+        let all = tail.bytes_since(index);
+        let first = all - tail.bytes_since(index.saturating_add(1));
+        all.min(BATCH_BYTES_MAX).max(first)
+    }
+
     /// Returns the highest index that can be purged while retaining at least `bytes` of entries, or 0 if the log is too
     /// small.
     pub fn droppable_keeping(&self, bytes: u64) -> u64 {

@@ -101,7 +101,7 @@ impl Link {
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
         (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
         self.unacknowledged = match (self.unacknowledged, answer.unacknowledged) {
-            (Some(known @ (before, _)), Some(told)) if before.after == told.after => Some(known),
+            (Some((before, since)), Some(told)) if before.after == told.after => Some((told, since)),
             (_, told) => told.map(|told| (told, now)),
         };
     }

@@ -269,7 +269,7 @@ impl Raft {
     fn unacknowledged(&self, request: &PingRequest) -> Option<Unacknowledged> {
         let matched = *self.raft.metrics().borrow_watched().replication.as_ref()?.get(&request.node_id)?;
         let after = matched.map_or(request.last_index, |entry| entry.index);
-        let bytes = self.log.bytes_since(after);
+        let bytes = self.log.next_append_bytes(after);
         let is_in_log = self.log.purged().is_none_or(|purged| purged.index <= after);
         (is_in_log && bytes > 0).then_some(Unacknowledged { after, bytes })
     }
