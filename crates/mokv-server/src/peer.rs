@@ -304,6 +304,9 @@ pub trait PeerNetwork: Send + Sync + 'static {
     /// after a failure.
     fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer>;
 
+    /// Makes the next client for `target` and `class` open a new connection. Calls that are running keep the old one.
+    fn reconnect(&self, _target: &Target, _class: ConnectionClass) {}
+
     /// Returns fallback addresses for a node, in order of preference. These are tried after the address in the
     /// membership.
     fn addresses_of(&self, _node_id: NodeId) -> Vec<String> {

@@ -82,6 +82,10 @@ impl PeerNetwork for Addresses {
         Arc::new(PeerWithDetours { peer, node_id, next, known: self.known.clone() })
     }
 
+    fn reconnect(&self, target: &Target, class: ConnectionClass) {
+        self.network.reconnect(target, class);
+    }
+
     fn addresses_of(&self, node_id: NodeId) -> Vec<String> {
         lock(&self.known).addresses.get(&node_id).cloned().unwrap_or_default()
     }

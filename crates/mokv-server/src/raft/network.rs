@@ -149,8 +149,13 @@ impl Network {
             (true, true) => ConnectionClass::Echo,
         };
         let client = self.client(target, node, class);
-        let answer = timeout(limit, client.peer().ping(request)).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
+        let address = client.current_target();
+        let answer = timeout(limit, self.peers.peer(&self.caller, &address, class).ping(request)).await;
+        let answer = answer.unwrap_or_else(|_| {
+            // TCP retransmits less and less often. A new connection notices sooner that the link is back.
+            self.peers.reconnect(&address, class);
+            Err(Status::deadline_exceeded(format!("no response within {limit:?}")))
+        });
         match answer {
             // An older release does not know pings, but its refusal shows that the link works.
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(internal::PingResponse::default()),
@@ -260,11 +265,15 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 impl MemberClient {
     /// Returns a connection to the member at its currently selected address.
     fn peer(&self) -> Arc<dyn Peer> {
+        self.peers.peer(&self.caller, &self.current_target(), self.class)
+    }
+
+    fn current_target(&self) -> Target {
         let detour = self.detours.lock().get(&self.target).copied().unwrap_or(0);
         self.detour.store(detour, Ordering::Relaxed);
         let addresses = self.peers.all_addresses_of(self.target, &self.address);
         let rpc_addr = addresses.into_iter().nth(detour).unwrap_or_else(|| self.address.clone());
-        self.peers.peer(&self.caller, &Target { node_id: Some(self.target), rpc_addr }, self.class)
+        Target { node_id: Some(self.target), rpc_addr }
     }
 
     /// Switches to the member's next address after a failed RPC, wrapping around after the last one.

@@ -131,6 +131,10 @@ impl PeerNetwork for GrpcNetwork {
             channel,
         })
     }
+
+    fn reconnect(&self, target: &Target, class: ConnectionClass) {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner).remove(&(target.rpc_addr.clone(), class));
+    }
 }
 
 /// A gRPC client for one remote node, using a single connection.
