@@ -166,6 +166,7 @@ impl Monitor {
             silent_since: link.silent_since,
             large_silent_since: link.large_silent_since,
             answered: link.answered,
+            resumed: link.resumed,
             heartbeat_due: self.parts.raft.leader_contact().last()? + self.parts.raft.heartbeat_interval(),
             unacknowledged: link.unacknowledged.map(|(entries, since)| (since, entries.bytes)),
         };
@@ -216,7 +217,7 @@ impl Monitor {
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };
         let is_served = |link: &Link| {
             link.health.is_some_and(|health| health.served_in_term >= least_term)
-                && link.answered >= Some(noticed)
+                && link.answered >= Some(noticed.max(link.resumed))
                 && !link.is_silent(now)
         };
         match links.values().any(is_served) {

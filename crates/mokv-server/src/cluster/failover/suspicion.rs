@@ -54,6 +54,8 @@ pub(super) struct Signs {
     pub(super) large_silent_since: Option<Instant>,
     /// When the leader last answered a ping.
     pub(super) answered: Option<Instant>,
+    /// When all connections to the leader should have resumed after a stall. Only its silence counts before that.
+    pub(super) resumed: Instant,
     /// When the next heartbeat was due.
     pub(super) heartbeat_due: Instant,
     /// Since when the leader has awaited an acknowledgement, and for how many bytes.
@@ -103,12 +105,13 @@ impl Suspicion {
     pub(super) fn first_due(&self, signs: &Signs, now: Instant) -> Option<(Instant, Complaint)> {
         let factor = if signs.is_network_poor { u32::MAX } else { self.factor(now) };
         let patience = signs.patience.saturating_mul(factor).min(self.patience_max);
-        let receptive_since = self.receptive_since.max(self.attentive_since);
+        let resumed = signs.resumed.max(self.attentive_since);
+        let receptive_since = self.receptive_since.max(resumed);
         let no_answer = signs.silent_since.filter(|_| !mutant!(UnansweredPingIgnored));
         let no_answer = no_answer.map(|since| (since.max(self.attentive_since) + patience, Complaint::Silent));
         let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::HeartbeatsMissing));
         let no_large = signs.large_silent_since.filter(|_| !mutant!(LargePacketsIgnored));
-        let no_large = no_large.map(|since| (since.max(self.attentive_since) + patience, Complaint::LargePacketsLost));
+        let no_large = no_large.map(|since| (since.max(resumed) + patience, Complaint::LargePacketsLost));
         // If large packets pass, the link may only be slow, so wait as long as possible.
         let no_entries = signs.unacknowledged.map(|(since, bytes)| {
             (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
@@ -137,6 +140,7 @@ mod tests {
             silent_since: Some(start),
             large_silent_since: None,
             answered: None,
+            resumed: start,
             heartbeat_due,
             unacknowledged: None,
         };
@@ -157,6 +161,16 @@ mod tests {
         let calm = start + CALM_AFTER;
         suspicion.start_over(calm);
         assert_eq!(suspicion.first_due(&signs, calm), Some((calm + PATIENCE, Complaint::Silent)));
+    }
+
+    #[test]
+    fn a_stall_of_the_whole_link_is_not_blamed_on_large_packets() {
+        let start = Instant::now();
+        let (suspicion, signs) = silent(start);
+        let now = start + 3 * PATIENCE;
+        let signs = Signs { silent_since: None, large_silent_since: Some(start), answered: Some(now), ..signs };
+        assert_eq!(suspicion.first_due(&signs, now), Some((now, Complaint::LargePacketsLost)));
+        assert_eq!(suspicion.first_due(&Signs { resumed: now, ..signs }, now), None);
     }
 
     #[test]

@@ -24,6 +24,10 @@ const POOR_SHARE: f64 = 0.1;
 /// Maximum contribution of one late ping to that fraction. It is low enough that two stalls do not make a link poor.
 const WEIGHT_MAX: f64 = 0.045;
 
+/// Maximum time that a link's other connections get to resume after a stall, in timeouts. Keepalive closes a
+/// connection that stalls for longer.
+const RESUME_MAX: u32 = 5;
+
 /// The state of a link, from best to worst. `Doubtful` is a buffer, so that random differences do not move the
 /// leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +65,9 @@ pub struct Link {
     pub is_refused: bool,
     /// When the last answer arrived.
     pub answered: Option<Instant>,
+    /// When all connections should have resumed after the link's last stall. TCP doubles its pause with each
+    /// retransmission, so another connection may stall for twice as long as the pings did.
+    pub resumed: Instant,
     /// When the last ping from the voter arrived.
     called: Instant,
     round_trip: Option<Duration>,
@@ -80,6 +87,7 @@ impl Link {
             large_wanted: Arc::default(),
             is_refused: false,
             answered: None,
+            resumed: now,
             called: now,
             round_trip: None,
             late_share: 0.0,
@@ -91,12 +99,15 @@ impl Link {
     /// Records the answer to a ping. A ping that was `sent` after it was `due` shows a stall of this node.
     pub(super) fn note_answer(&mut self, answer: &PingResponse, due: Instant, sent: Instant, now: Instant) {
         let round_trip = self.round_trip.map_or(now - sent, |known| (now - sent).min(known + known / ROUND_TRIP_RISE));
-        let is_late = now - due > 2 * round_trip + self.timing.patience * 3 / 8;
+        let allowed = 2 * round_trip + self.timing.patience * 3 / 8;
+        let is_late = now - due > allowed;
         let span = if is_late { now - due } else { self.answered.map_or(Duration::ZERO, |last| now - last) };
         let weight = (span.div_duration_f64(self.timing.patience) / MEMORY).min(WEIGHT_MAX);
         self.late_share += weight * (f64::from(u8::from(is_late)) - self.late_share);
-        // If a small ping was late too, the whole link was delayed, so restart the timer for the large ping.
-        self.large_silent_since = self.large_silent_since.map(|since| if is_late { now } else { since });
+        let stall = now - self.silent_since.unwrap_or(sent).min(due);
+        if stall > allowed {
+            self.resumed = self.resumed.max(now + stall.min(RESUME_MAX * self.timing.patience));
+        }
         // Start from a millisecond at least, so that the estimate can rise.
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
         (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
@@ -177,6 +188,15 @@ mod tests {
     fn a_long_link_gets_more_patience_but_one_stall_does_not() {
         assert_eq!(pinged([150; 3]).0.patience(), Duration::from_millis(1500));
         assert_eq!(pinged([1, 1, 900]).0.patience(), TIMING.patience);
+    }
+
+    #[test]
+    fn after_a_stall_the_other_connections_get_as_long_again() {
+        let time_to_resume = |stall| {
+            let (link, now) = pinged([1, 1, stall]);
+            (link.resumed - now).as_millis()
+        };
+        assert_eq!([1, 900, 60_000].map(time_to_resume), [0, 900, 2000]);
     }
 
     #[test]
