@@ -18,7 +18,6 @@ use super::Raft;
 use super::network::Network;
 use super::types::TypeConfig;
 use crate::environment::mutants::mutant;
-use crate::types::majority;
 
 /// Length of a quiet period, in maximum election timeouts. A follower waits one, and then at most one more.
 const QUIET_TIMEOUTS: u32 = 2;
@@ -98,8 +97,7 @@ impl Raft {
         let began = Instant::now();
         loop {
             sleep(self.links.leader_interval()).await;
-            let links = self.links.all();
-            if 1 + links.values().filter(|link| link.answered > Some(began)).count() >= majority(1 + links.len()) {
+            if self.is_majority(|link| link.answered > Some(began)) {
                 return;
             }
         }

@@ -20,7 +20,7 @@ use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, all_ready, client_at, each_seed, ensure, leader, planted, three, until};
+use crate::scenario::{Expected, all_ready, client_at, each_seed, ensure, from_nothing, leader, planted, three, until};
 
 const SEEDS: std::ops::Range<u64> = 0..2;
 
@@ -164,6 +164,29 @@ fn a_half_broken_follower_causes_no_election() {
             ensure(elections == 0, format_args!("{fault:?}: there were {elections} elections"))
         });
     }
+}
+
+#[test]
+fn a_half_broken_replica_turns_unready_and_ends_its_watches() {
+    let with_replica = |seed| Plan {
+        discovery: Discovery::Alone,
+        roles: (0..4).map(|host| NodeRole { never_votes: host == 3, ..NodeRole::default() }).collect(),
+        heartbeat: Duration::from_millis(150),
+        ..Plan::quiet(seed, 4)
+    };
+    from_nothing(0..1, with_replica, |world| async move {
+        until(&world, "three nodes vote", || world.cluster.observer().voters().iter().flatten().count() == 3).await?;
+        for fault in [Gray::CannotBeDialled, Gray::CannotDial, Gray::LargePacketsLostInbound] {
+            rested(&world).await?;
+            ensure(endure(&world, fault, 3, 200).await? == 0, format_args!("{fault:?}: there was an election"))?;
+        }
+        world.cluster.net().lose_large_packets(3, rested(&world).await?);
+        let (mut client, is_unready) = (client_at(&world, 3, 900), || !world.cluster.is_ready(3));
+        let write = client.write(Op::set("key", ".".repeat(4000)), false);
+        let (is_told, _) = tokio::join!(world.cluster.wait(Instant::now() + UNTOLD, is_unready), write);
+        gray::heal(&world.cluster);
+        ensure(is_told, "the replica stayed ready while its writes were lost")
+    });
 }
 
 #[test]

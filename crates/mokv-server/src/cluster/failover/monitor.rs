@@ -12,7 +12,6 @@ use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role};
 use crate::store::features::NO_LEASES;
-use crate::types::majority;
 
 /// Time after which a node without a majority refuses calls, in maximum election timeouts. It is long enough that calls
 /// survive a short outage of the whole network.
@@ -119,7 +118,10 @@ impl Monitor {
         let complaint = due.filter(|(due, _)| *due <= now).map(|(_, complaint)| complaint);
         let suspect = self.followed.zip(complaint).map(|(vote, complaint)| self.suspect(vote, complaint));
         if let Some(Suspect { vote, reason }) = suspect.as_ref().filter(|_| self.suspect.borrow().is_none()) {
-            tracing::info!(term = vote.term, "{reason}; asking the other voters whether to replace it");
+            match leadership.role {
+                Role::Learner => tracing::info!(term = vote.term, "{reason}"),
+                _ => tracing::info!(term = vote.term, "{reason}; asking the other voters whether to replace it"),
+            }
             self.alarm = Some((vote.node_id, now));
         }
         let cut_off = self.cut_off(leadership, &links, suspect.as_ref(), now).filter(|_| !mutant!(CutOffNodeWaits));
@@ -130,7 +132,7 @@ impl Monitor {
 
     /// Notes a change of the leader. A suspect that was replaced is barred from returning soon.
     fn follow(&mut self, leadership: &Leadership, now: Instant) {
-        let leader = leadership.leader.as_ref().filter(|_| leadership.role == Role::Follower);
+        let leader = leadership.leader.as_ref().filter(|_| matches!(leadership.role, Role::Follower | Role::Learner));
         // Below `NO_LEASES`, the leader assumes that it is not replaced before the election timeout.
         let leader = leader.filter(|_| self.parts.store.feature_level() >= NO_LEASES);
         let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
@@ -182,14 +184,13 @@ impl Monitor {
     /// link's timeout or after `least`, whichever is longer. A voter that refuses connections does not count, because
     /// it is down and serves no clients.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
-        let is_silent = |link: &&Link| {
+        let is_silent = |link: &Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
             since.is_some_and(|since| now - since.max(self.running_since) >= least.max(link.patience()))
         };
-        let voters = links.len() + 1;
         let leader = self.followed.and_then(|vote| links.get(&vote.node_id)).filter(|link| !is_silent(link));
         let leader_works = leader.is_some_and(|link| link.health.is_none_or(|health| health.served_in_term > 0));
-        !leader_works && voters - links.values().filter(is_silent).count() < majority(voters)
+        !leader_works && !links.is_empty() && !self.parts.raft.is_majority(|link| !is_silent(link))
     }
 
     /// Tells the other voters whether this node has a working leader, and decides whether it is cut off.

@@ -1,7 +1,7 @@
-//! Pings between all voters, which find the faults that heartbeats cannot show.
+//! Pings to all voters, which find the faults that heartbeats cannot show.
 //!
-//! Heartbeats test only the connections that the leader opens. Each voter therefore pings every other voter, and the
-//! leader more often. A ping waits for neither a disk nor openraft. It carries the sender's [`Health`], so that each
+//! Heartbeats test only the connections that the leader opens. Each member therefore pings every other voter, and a
+//! voter pings the leader more often. A ping waits for neither a disk nor openraft. It carries the sender's [`Health`], so that each
 //! voter can compare itself with the others.
 //!
 //! When entries or forwarded requests are overdue, a large ping tells a link that is slow from one that loses large packets.
@@ -67,7 +67,6 @@ pub struct Links {
 
 #[derive(Default)]
 struct State {
-    /// Empty unless this node votes.
     links: BTreeMap<NodeId, Link>,
     /// The nodes that were unfit to lead. This node may be among them.
     bars: BTreeMap<NodeId, Bar>,
@@ -109,7 +108,7 @@ impl Links {
         self.leader_interval
     }
 
-    /// Returns the links to all other voters. A node that does not vote has none.
+    /// Returns the links to all other voters.
     pub fn all(&self) -> BTreeMap<NodeId, Link> {
         self.lock().links.clone()
     }
@@ -183,12 +182,19 @@ impl Raft {
     /// Returns the name and address of `node` if this node pings it.
     fn pinged_voter(&self, node: NodeId) -> Option<MemberInfo> {
         let stored = self.raft.metrics().borrow_watched().membership_config.clone();
-        let votes = |node| stored.membership().voter_ids().any(|voter| voter == node);
-        stored
-            .membership()
-            .get_node(&node)
-            .filter(|_| node != self.node_id && votes(node) && votes(self.node_id))
-            .cloned()
+        let is_member = stored.membership().get_node(&self.node_id).is_some();
+        let is_pinged = is_member && node != self.node_id && self.votes(node);
+        stored.membership().get_node(&node).filter(|_| is_pinged).cloned()
+    }
+
+    fn votes(&self, node: NodeId) -> bool {
+        self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().any(|voter| voter == node)
+    }
+
+    /// Returns whether the voters whose links are `counted` form a majority. This node counts too if it votes.
+    pub(crate) fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
+        let (own, links) = (usize::from(self.votes(self.node_id)), self.links.all());
+        own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
     }
 
     async fn ping(&self, voter: NodeId) {
@@ -206,7 +212,8 @@ impl Raft {
                 Err(status) => link.is_refused = is_refused(&status),
             });
             let leads = leadership.borrow_and_update().leader.as_ref().is_some_and(|(leader, _)| *leader == voter);
-            let interval = if leads { self.links.leader_interval } else { self.links.timing.interval };
+            let interval =
+                if leads && self.votes(self.node_id) { self.links.leader_interval } else { self.links.timing.interval };
             due = Instant::now().max(sent + interval);
             if timeout_at(due, leadership.changed()).await.is_ok_and(|changed| changed.is_err()) {
                 return;
@@ -307,9 +314,10 @@ impl Raft {
     pub(crate) fn majority_sync(&self) -> Duration {
         let own = self.log.metrics().last_sync(Duration::MAX);
         let sync = |link: &Link| link.health.map_or(own, |health| Duration::from_micros(health.sync_us));
-        let mut syncs: Vec<_> = self.links.lock().links.values().map(sync).chain([own]).collect();
+        let own_vote = self.votes(self.node_id).then_some(own);
+        let mut syncs: Vec<_> = self.links.lock().links.values().map(sync).chain(own_vote).collect();
         syncs.sort();
-        syncs[majority(syncs.len()) - 1]
+        syncs.get(majority(syncs.len()) - 1).copied().unwrap_or(own)
     }
 
     /// Returns whether this node hears from its leader, or leads with a quorum that has answered within `limit`.
