@@ -384,7 +384,11 @@ fn the_leader_zone_does_not_bring_an_unfit_leader_back() {
         endure(&world, Gray::LargePacketsLost, 0, 1000).await?;
         let is_back = || world.cluster.leader() == Some(0);
         ensure(!world.cluster.wait(Instant::now() + 2 * LASTING, is_back).await, "the unfit leader is back")?;
-        ensure(world.cluster.wait(Instant::now() + Duration::from_secs(60), is_back).await, "the leader never returns")
+        let minute = || Instant::now() + Duration::from_secs(60);
+        (1..3).for_each(|other| world.cluster.net().lose_large_packets(0, other));
+        ensure(!world.cluster.wait(minute(), is_back).await, "a node that loses large packets leads")?;
+        gray::heal(&world.cluster);
+        ensure(world.cluster.wait(minute(), is_back).await, "the leader never returns")
     });
 }
 

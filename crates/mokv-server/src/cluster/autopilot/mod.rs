@@ -246,6 +246,9 @@ impl Reconciler {
         if node.stopping || node.leaving || node.disk_full || !raft.is_answering(node_id).await {
             return Err(Failure::Node(node_id, "it cannot lead now".into()));
         }
+        if raft.ping_large(node_id, &heir.info, true, raft.answer_timeout()).await.is_err() {
+            return Err(Failure::Node(node_id, "a large message did not pass to it and back: check the MTU".into()));
+        }
         raft.hand_over(|to| to.node_id == node_id, CHANGE_TIMEOUT).await;
         match raft.is_leader() {
             true => Err(Failure::Node(node_id, "it did not take over the leadership".into())),
