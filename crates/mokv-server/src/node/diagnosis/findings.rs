@@ -93,9 +93,20 @@ impl<'a> View<'a> {
 
     /// Returns how many more voters can fail without the cluster losing quorum.
     pub(super) fn tolerates(&self) -> usize {
-        let healthy = self.voters().filter(|node| self.weakness(node).is_none()).count();
-        healthy.saturating_sub(majority(self.voters().count()))
+        let is_leader = |node: &NodeReport| self.leader().is_some_and(|leader| leader.node_id == node.node_id);
+        let healthy = self.voters().filter(|node| self.weakness(node).is_none());
+        let (leader, followers): (Vec<_>, Vec<_>) = healthy.partition(|node| is_leader(node));
+        // The leader may be the one that fails, so count only the followers that its best successor reaches.
+        let reached = |node: &&NodeReport| followers.iter().filter(|other| passes(node, other)).count();
+        let connected = leader.len() + followers.iter().map(reached).max().unwrap_or(0);
+        connected.saturating_sub(majority(self.voters().count()))
     }
+}
+
+/// Returns whether messages of any size pass from one node to another.
+fn passes(from: &NodeReport, to: &NodeReport) -> bool {
+    let is_reached = from.reaches.contains(&to.node_id) && !from.loses_large_packets_to.contains(&to.node_id);
+    is_reached || from.node_id == to.node_id
 }
 
 /// Returns all problems detected in the cluster, most severe first.
@@ -266,7 +277,10 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
         return None;
     }
     let weak = || view.voters().filter(|node| view.weakness(node).is_some());
-    let reasons = view.voters().filter_map(|node| view.weakness(node));
+    let mut reasons: Vec<_> = view.voters().filter_map(|node| view.weakness(node)).collect();
+    if reasons.len() + majority(voters) < voters {
+        reasons.push("too few followers reach each other to replace the leader".into());
+    }
     let summary = "If one more voter fails, writes stop".to_owned();
     Some(finding("no_redundancy", Severity::Warning, summary).because(reasons).on(weak()))
 }
@@ -629,6 +643,16 @@ mod tests {
     fn a_voter_that_misses_large_packets_is_no_margin() {
         let nodes = [NodeReport { loses_large_packets_to: vec![3], ..node(1) }, node(2), node(3)];
         assert_eq!(view(&nodes, &[]).tolerates(), 0);
+    }
+
+    #[test]
+    fn followers_that_cannot_reach_each_other_are_no_margin() {
+        let apart = |id| NodeReport { reaches: vec![1, id], ..node(id) };
+        assert_eq!(view(&[node(1), node(2), apart(3)], &[]).tolerates(), 1, "node 2 could lead");
+        let nodes = [node(1), apart(2), apart(3)];
+        assert_eq!(view(&nodes, &[]).tolerates(), 0);
+        let found = no_redundancy(&view(&nodes, &[])).expect("a finding");
+        assert_eq!(found.evidence, ["too few followers reach each other to replace the leader"]);
     }
 
     #[test]
