@@ -164,7 +164,7 @@ pub enum ConnectionClass {
     Snapshot,
     /// The connection for forwarding client requests to the leader. It also carries join and admin requests.
     Forward,
-    /// Large pings that are sent back, which test a link in both directions. Opened only on demand.
+    /// Large pings that the receiver echoes, to test both directions of a link. This connection is opened on demand.
     Echo,
 }
 

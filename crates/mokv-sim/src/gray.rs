@@ -1,4 +1,4 @@
-//! Gray faults: a machine or a link is half broken, and stays so.
+//! Gray faults: lasting partial failures of a machine or a link, such as a slow disk or a one-way cut.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ impl Gray {
         (0..cluster.len()).filter(is_healthy).collect()
     }
 
-    /// Brings the fault about, and keeps it up until the future is dropped. [`heal`] ends it.
+    /// Injects the fault, and never returns. To end the fault, drop the future and call [`heal`].
     pub async fn last(self, cluster: &Cluster, victim: usize) -> ! {
         cluster.trace().note(format_args!("gray fault: {self:?} {victim}"));
         let net = cluster.net();
@@ -118,7 +118,7 @@ impl Gray {
     }
 }
 
-/// Makes every sync on `host` take the time `sync`.
+/// Sets the sync latency of the disk on `host`.
 pub fn slow_down_disk(cluster: &Cluster, host: usize, sync: Duration) {
     cluster.disk_control(host).set(|behaviour| (behaviour.sync_min, behaviour.sync_max) = (sync, sync));
 }

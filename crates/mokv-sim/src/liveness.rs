@@ -24,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Length of a value that fills more than one packet.
 const LARGE_BYTES: usize = 2000;
 
-/// Number of the first client that probes. Each probe has a client of its own.
+/// ID of the first probing client. Each probe gets its own client.
 const FIRST_CLIENT: u64 = 100_000;
 
 /// The time limits of the rules.
@@ -32,7 +32,8 @@ const FIRST_CLIENT: u64 = 100_000;
 pub struct Bounds {
     /// Maximum time without a successful write, or without a successful read, on a healthy node.
     pub outage: Duration,
-    /// Maximum time for which a node may be ready without serving a read, or leave a watch open that lacks a write.
+    /// Maximum time that a node may hide a fault, by staying ready while its reads fail or by keeping a stale watch
+    /// open.
     pub untold: Duration,
 }
 

@@ -34,7 +34,7 @@ pub struct Nemesis {
     /// The host whose data is currently lost or corrupted. No other host may be damaged until this one has been
     /// replaced.
     damaged: Option<Damaged>,
-    /// The task that keeps up the latest gray fault.
+    /// The task that injects the current gray fault.
     gray: Option<AbortHandle>,
 }
 
@@ -248,7 +248,7 @@ impl Nemesis {
         self.gray.replace(task).into_iter().for_each(|earlier| earlier.abort());
     }
 
-    /// Ends the gray fault, and with it all faults of the network, pauses, and slow or hung disks.
+    /// Ends the gray fault. This also heals the network, resumes paused nodes and restores all disks.
     fn end_gray(&mut self) {
         self.gray.take().into_iter().for_each(|task| task.abort());
         gray::heal(&self.cluster);

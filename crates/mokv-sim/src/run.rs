@@ -165,7 +165,7 @@ async fn safety(world: &World) {
     while clients.changed().await.is_ok() {}
 }
 
-/// Lets the cluster recover, brings about `fault`, and checks that the cluster keeps serving while it lasts.
+/// Waits for the cluster to recover, injects `fault`, and checks that the cluster keeps serving while the fault lasts.
 async fn endure(world: &World, fault: Gray) {
     let cluster = &world.cluster;
     if world.trace.violation().is_none() {
@@ -263,7 +263,7 @@ impl World {
         self.compare_states().await;
     }
 
-    /// Waits until the cluster is well again, and reports a violation if that takes too long.
+    /// Waits until the cluster has recovered, and reports a violation if that takes too long.
     async fn recover(&self) {
         let deadline = Instant::now() + RECOVERY_MAX;
         let mut missing = String::new();

@@ -51,7 +51,7 @@ const UNANSWERED_MAX: u32 = 3;
 /// closes before the operation is sent.
 const REOPENINGS_MAX: u32 = 3;
 
-/// How long the client waits for a sign of life from a node while a request is pending.
+/// Timeouts for detecting a frozen node while a request is pending.
 #[derive(Debug, Clone, Copy)]
 struct Patience {
     /// If the node sends nothing for this long, the client probes it.

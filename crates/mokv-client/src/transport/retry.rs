@@ -127,8 +127,8 @@ impl Retry {
         &self.tried
     }
 
-    /// Returns whether this attempt uses the short timeouts for a silent node. Only the first attempt of a repeatable
-    /// call does, because all nodes may be slow.
+    /// Returns whether this attempt uses the short timeouts for detecting a frozen node. Retries use the long ones, in
+    /// case all nodes are just slow. So do calls that cannot be retried.
     pub(crate) fn is_brisk(&self) -> bool {
         self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach && self.reasons.is_empty()
     }

@@ -129,21 +129,21 @@ mod active {
         LeaderNeverQuiet,
         /// A follower renews its election timer whenever a read tells it of a commit that it already knows.
         OldNewsRenewsTimer,
-        /// A candidate gives up on a vote that waits for a slow disk.
+        /// A candidate's vote request times out while the voter is still writing its vote to a slow disk.
         LateVoteDropped,
-        /// A node starts the next election while the one in which it has voted is still running.
+        /// A node starts a new election before the previous one has had time to finish.
         RoundCutShort,
-        /// A leader that commits nothing waits for a majority to suspect it.
+        /// A leader that cannot commit does not hand over.
         StuckLeaderStays,
         /// A follower does not test the link when its forwarded requests are stuck.
         StuckForwardIgnored,
         /// A follower retries a forwarded write without checking whether it was already committed.
         RepeatedWithoutProof,
-        /// A leader proposes a forwarded write in another term than the follower named.
+        /// A leader proposes a forwarded write even if its term differs from the term in the request.
         WriteOfAnotherTerm,
         /// A node that has fallen behind leaves its watches open.
         StaleWatchStaysOpen,
-        /// The leader announces its sync of an entry that does not fit on any follower's disk.
+        /// The leader tells followers to commit an entry early although none of them has disk space for it.
         AnnounceAlways,
         /// The leader ignores that a follower's acknowledgement reports a full disk.
         FullFlagIgnored,
@@ -153,7 +153,7 @@ mod active {
         UnfitLeaderReturns,
         /// A node that falls behind stays ready.
         LagIgnored,
-        /// A forwarded write waits for a silent leader that has been replaced.
+        /// A follower keeps waiting for the answer to a forwarded write after the leader was replaced.
         ForwardedWriteWaits,
         /// Followers keep appending a suspected leader's entries during a pre-vote.
         SuspectKeepsAppending,
@@ -163,11 +163,11 @@ mod active {
         MissingHeartbeatIgnored,
         /// A follower does not suspect a leader whose link loses large packets.
         LargePacketsIgnored,
-        /// A follower blames the leader for the time of its own stall.
+        /// A follower that was paused suspects the leader of having been silent.
         StalledNodeSuspects,
         /// A silent leader is replaced quickly although read leases are on.
         LeaseHolderSuspectedEarly,
-        /// A node that is cut off lets its clients wait.
+        /// A node that is cut off leaves calls hanging instead of refusing them.
         CutOffNodeWaits,
         /// Snapshots omit the cached responses of client sessions.
         SnapshotLosesAnswers,

@@ -1,8 +1,8 @@
-//! Gives up on the requests that were forwarded to a leader, long before the connection to it fails.
+//! Fails forwarded requests as soon as the leader cannot answer them, without waiting for the connection to time out.
 //!
-//! A write without a request ID may be repeated only if it is certain to have had no effect. The follower's own log can
-//! prove that. The leader proposes the write only in the term that the follower names, and after the follower's last
-//! entry. If the committed log goes on with a later term right there, the write was not committed and never will be.
+//! A write without a request ID may be retried only if it had no effect. The follower's log can prove that. Suppose
+//! that its last entry had term T and index N when it forwarded the write. The leader may only append the write in term
+//! T, after index N. If entry N + 1 is committed in a later term, the write can never be committed.
 
 use std::convert::Infallible;
 
@@ -31,16 +31,16 @@ pub(super) struct Abandon {
 }
 
 impl Abandon {
-    /// Returns the entry that a write forwarded now must follow, in that entry's term. Returns `None` if this node has no
-    /// entry of the current term, or if the leader runs an older release, which would ignore the term.
+    /// Returns this node's last log entry, whose term is sent with each forwarded write. Returns `None` if the entry is
+    /// from an earlier term, or if the leader runs an older release that ignores the term.
     pub(super) fn last_entry(&self) -> Option<LogId> {
         let last = log_id_to_proto(&self.log.last()?);
         let knows_terms = self.raft.links().to(self.leader)?.health.is_some();
         (knows_terms && last.term == self.raft.term_state().term()).then_some(last)
     }
 
-    /// Returns whether the committed log has no entry of the same term after `entry`. If so, a write that was forwarded
-    /// after `entry` had no effect.
+    /// Returns whether `entry` is the last committed entry of its term. If so, any write that was forwarded after it
+    /// had no effect.
     pub(super) fn ends_its_term(&self, entry: LogId) -> bool {
         let later = self.progress.borrow().applied.filter(|applied| applied.term > entry.term);
         // Check that the log contains the applied entry. Right after a snapshot is installed, the log may still be
@@ -62,7 +62,7 @@ impl Abandon {
         }
     }
 
-    /// Waits until no answer from the leader can be expected any more, and returns why.
+    /// Waits until the leader has been replaced or this node is cut off, and returns a message that says which.
     pub(super) async fn until_hopeless(&self) -> String {
         tokio::select! {
             biased;
@@ -82,7 +82,7 @@ impl Abandon {
             let mut progress = self.progress.clone();
             drop(timeout(limit, progress.wait_for(|now| now.applied.is_some_and(|applied| applied.term > term))).await);
         } else {
-            // An old leader that works still answers, once it has saved its vote and heard what was committed.
+            // The old leader is reachable, so give it time to learn of the election and answer.
             sleep(limit).await;
         }
     }

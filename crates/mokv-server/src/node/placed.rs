@@ -15,7 +15,7 @@ pub struct Placed {
 }
 
 impl Placed {
-    /// Keeps the write's term, but tells the follower nothing.
+    /// Returns a copy that does not let the follower commit the write early. The term still applies.
     pub(super) fn untold(self) -> Self {
         Self { follower: None, ..self }
     }

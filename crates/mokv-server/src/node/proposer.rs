@@ -146,7 +146,7 @@ impl Backlog {
         }
     }
 
-    /// Returns all writes to their callers, which report that this node is cut off.
+    /// Fails all waiting writes. None of them has been proposed, so they are safe to retry.
     fn refuse_all(&mut self) {
         let Self { next, expensive, .. } = std::mem::take(self);
         for Waiting { reply, .. } in next.into_iter().chain(expensive.into_values()) {
@@ -174,7 +174,7 @@ pub struct Proposing {
     /// Maximum total size of in-flight batches, in bytes. A single batch may exceed this limit. See
     /// [`Log::reserve_bytes`](crate::raft::log::Log::reserve_bytes).
     pub bytes_max: usize,
-    /// Holds the reason while this node is cut off.
+    /// Says why this node is cut off from the cluster, or holds `None`.
     pub cut_off: watch::Receiver<Option<CutOff>>,
     /// Clock used to stamp each batch with the wall-clock time.
     pub wall_clock: WallClock,
@@ -219,7 +219,8 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
         let has_room = in_flight.len() < BATCHES_IN_FLIGHT_MAX
             && waiting.next.front().is_none_or(|next: &Waiting| next.group.bytes() <= room);
         let is_held = !in_flight.is_empty() && last_began.elapsed() < LONG && to.is_near();
-        // Writes stay queued while there is no room, unless this node is cut off and must refuse them.
+        // While too much is in flight, leave new writes in the queue. If this node is cut off, take them out to refuse
+        // them.
         let taken = async {
             if !has_room {
                 until_cut_off(to.cut_off.clone()).await;

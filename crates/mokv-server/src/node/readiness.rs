@@ -27,7 +27,7 @@ const DISK_PATIENCE: Duration = Duration::from_secs(5);
 pub(super) struct ReadinessCheck {
     pub(super) parts: Parts,
     pub(super) reads: ReadIndexBatcher,
-    /// Supplies the reason if the node is not in a cluster.
+    /// Says why the node has not joined a cluster yet.
     pub(super) bootstrap: watch::Receiver<BootstrapStatus>,
     pub(super) draining: watch::Receiver<bool>,
     pub(super) cut_off: watch::Receiver<Option<CutOff>>,
@@ -104,7 +104,7 @@ impl ReadinessCheck {
         Err(Readiness::NoLeader(self.with_disk(why)))
     }
 
-    /// Gets a read index as a read would, and checks that the node keeps up with it.
+    /// Requests a read index from the leader, and checks that this node applies it in time.
     async fn check_progress(&self, was_ready: bool) -> Result<(), Readiness> {
         let Parts { raft, store, .. } = &self.parts;
         // Probe the leader, because a follower keeps reporting a dead leader until a new one is elected.
@@ -116,7 +116,8 @@ impl ReadinessCheck {
         raft.note_read_index(read_index);
         let mut progress = store.progress();
         let has_caught_up = was_ready || timeout(TICK, progress.wait_for(|now| now.covers(read_index))).await.is_ok();
-        // Stay ready while most disks are full. Reads still work then, even if a write is stuck.
+        // If a majority of the voters have full disks, writes are stuck on every node. Stay ready then, so that clients
+        // can still read.
         let serves_reads = self.shortage.borrow().of_disk && progress.borrow().covers(read_index);
         let why = match raft.is_leader() {
             _ if serves_reads || (has_caught_up && !raft.lag().is_excessive) => return Ok(()),
@@ -124,7 +125,8 @@ impl ReadinessCheck {
             false if self.parts.log.has_room() => "the node is missing recent writes",
             false => "the disk is full, so the node is missing recent writes",
         };
-        // If nothing more is committed, this node's watches are current, and no other node has anything newer.
+        // Report `Behind`, which ends the watches, only if committed entries are missing. Otherwise the watches are
+        // still current.
         let misses_commits = raft.progress().committed > progress.borrow().applied.map_or(0, |at| at.index);
         let why = self.with_disk(why.into());
         Err(if misses_commits { Readiness::Behind(why) } else { Readiness::NotReady(why) })

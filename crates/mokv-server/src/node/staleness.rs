@@ -1,4 +1,4 @@
-//! Detects when this node has missed changes for longer than an election takes.
+//! Detects when this node stops receiving changes. A short gap, such as an election, is ignored.
 //!
 //! A node that is partitioned or has fallen behind receives no changes, so its watches would silently go stale. The node
 //! ends them instead, and clients resume them on another node.
@@ -13,7 +13,7 @@ use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::node::{Node, Readiness};
 
-/// The watches of a node end within this time, so that their clients do not all reconnect at once.
+/// Maximum random delay before a stale watch is ended. It keeps the clients from all reconnecting at once.
 const SPREAD: Duration = Duration::from_millis(250);
 
 /// Reason why this node's watches may miss changes. `Behind` is the more certain reason, and compares as greater.
@@ -41,7 +41,7 @@ impl Node {
         self.inner.staleness.borrow().filter(|staleness| *staleness >= least)
     }
 
-    /// Waits until [`Node::staleness`] has a value, and a random moment longer.
+    /// Waits until this node is stale, plus a short random delay.
     pub(crate) fn until_stale(&self, least: Staleness) -> impl Future<Output = Staleness> + Send + use<> {
         let (mut staleness, tasks) = (self.inner.staleness.clone(), self.tasks().clone());
         async move {
@@ -55,7 +55,7 @@ impl Node {
     }
 }
 
-/// Returns a channel that has a value while the node has been stale for longer than `patience`.
+/// Returns a channel that says why the node is stale. It holds `None` until the node has been stale for `patience`.
 pub(super) fn watch(
     tasks: &Tasks,
     readiness: watch::Receiver<Readiness>,

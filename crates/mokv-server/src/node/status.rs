@@ -91,7 +91,7 @@ pub struct NodeStatus {
     pub expired_keys: u64,
     /// How far the node lags, in time.
     pub lag: Lag,
-    /// How far each member lags in storing the leader's entries. Only the leader knows.
+    /// The replication lag of each member. Known only on the leader.
     pub member_lags: BTreeMap<NodeId, Lag>,
     /// Whether the node is ready to serve requests.
     pub readiness: Readiness,

@@ -4,8 +4,8 @@
 //! the write's entry. Once the follower has synced it too, the follower commits and applies the entry without waiting
 //! for the leader, and takes the result from its own store.
 //!
-//! Reads wait for every announced entry, so that entry must be able to commit even if all disks fill up. The leader
-//! therefore announces an entry only if it fits in the emergency space of a voter whose disk was not yet full.
+//! Reads wait until an announced entry is committed, so a full disk must not prevent that commit. The leader therefore
+//! announces an entry only if a follower can still store it in its emergency disk space.
 
 use mokv_proto::internal::{LeaderMark, LogId};
 

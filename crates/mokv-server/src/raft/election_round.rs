@@ -1,8 +1,8 @@
-//! Gives each round of an election the time to finish.
+//! Keeps a new election from interrupting one that is still running.
 //!
-//! A vote takes two syncs on the candidate and two on the voter. On slow disks, that is longer than the election timeout,
-//! so each round would be cut short by the next. A node therefore neither requests nor grants a pre-vote
-//! while its own round is open.
+//! A vote takes two syncs on the candidate and two on the voter. On slow disks, that exceeds the election timeout, so
+//! no election would ever finish. After voting, a node therefore treats the round as open for a while. It neither
+//! requests nor grants pre-votes during that time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,22 +14,22 @@ use super::types::Vote;
 use crate::environment::mutants::mutant;
 use crate::types::backoff::Backoff;
 
-/// Maximum time that a round stays open after this node has saved its vote. Also the timeout for a vote request.
+/// Maximum time that a node waits for an election to finish after saving its vote. Also the timeout for a vote request.
 pub(super) const ROUND_MAX: Duration = Duration::from_secs(10);
 
 /// The latest round of an election in which this node has taken part. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ElectionRound {
-    /// Initial state of the backoff that lengthens a round after each failed one.
+    /// The initial backoff. Each failed election gives the next one more time.
     first_backoff: Backoff,
     state: Arc<Mutex<State>>,
-    /// The term of the last vote whose write has begun.
+    /// The term of the latest vote. Updated before the vote is written to disk.
     entered: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// When the write of a vote began, if it has not ended.
+    /// When this node started writing its vote to disk. `None` if no such write is running.
     saving_since: Option<Instant>,
     open_until: Option<Instant>,
     extra: Duration,
@@ -60,14 +60,15 @@ impl ElectionRound {
         }
     }
 
-    /// Records that `vote` is saved. The round stays open for twice as long as that took, unless it has a winner.
+    /// Records that `vote` is saved. Unless the election has a winner, it gets twice the duration of that write to
+    /// finish.
     pub(super) fn end_save(&self, vote: &Vote) {
         let mut state = self.lock();
         let took = state.saving_since.take().map(|since| since.elapsed()).unwrap_or_default();
         state.open_until = (!vote.committed).then(|| Instant::now() + ROUND_MAX.min(2 * took + state.extra));
     }
 
-    /// Returns a channel with the term of the last vote whose write has begun.
+    /// Returns a channel with the term of the latest vote, even if that vote is still being written.
     pub(super) fn entered(&self) -> watch::Receiver<u64> {
         self.entered.subscribe()
     }
@@ -76,7 +77,7 @@ impl ElectionRound {
         self.lock().saving_since.is_some()
     }
 
-    /// Returns whether the round may still find a winner.
+    /// Returns whether the election is still running.
     pub(super) fn is_open(&self) -> bool {
         let state = self.lock();
         let is_open = state.saving_since.is_some() || state.open_until.is_some_and(|until| Instant::now() < until);

@@ -1,8 +1,8 @@
-//! The measure of progress: how long a node has lacked entries that it should have, and how long it has made no headway.
+//! Measures replication lag: how old a node's oldest missing entry is, and how long the node has made no progress.
 //!
-//! Each node measures itself. It should have applied its latest read index and whatever another voter has, and the
-//! leader its whole log. The leader also measures each member's acknowledgements. Readiness, watches, `mokv doctor`,
-//! the alerts and the choice of a successor all use this measure, whatever holds a node up.
+//! Each node compares its applied index with its latest read index and with the other voters' applied indexes. The
+//! leader compares its own with the end of its log, and also tracks each member's acknowledgements. Readiness, watches,
+//! `mokv doctor`, the alerts and the choice of a successor all use this measure.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,13 +17,14 @@ use super::types::{NodeId, log_id_to_proto};
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
-/// Limit for how long a node may stay behind while it makes progress, as a multiple of the limit for making none.
+/// A node that is slowly catching up may lag this many times longer than a node that makes no progress.
 const BEHIND_TIMES: u32 = 4;
 
-/// Number of disk syncs that are added to the limits. An entry waits for the running sync, and then for its own.
+/// Number of disk syncs that an entry may wait for before it counts as late: the sync that is running, and its own.
 const SYNCS: u32 = 2;
 
-/// Maximum number of goals that are remembered for one node. The oldest matter most, so further ones are dropped.
+/// Maximum number of log positions to track for one node. Newer ones are dropped, because the oldest determines the
+/// lag.
 const GOALS_MAX: usize = 256;
 
 /// Lowest link speed that is tolerated, in bytes per second.
@@ -39,17 +40,17 @@ pub fn transfer_time(bytes: u64) -> Duration {
 pub struct Lag {
     /// Age of the oldest entry that the node lacks.
     pub behind: Duration,
-    /// Time for which the node has lacked an entry without getting any.
+    /// Time since the node last made progress. Zero if it is up to date.
     pub stalled: Duration,
-    /// Whether the node no longer keeps up. The limits grow if most disks are slow, or if the entries are large.
+    /// Whether the lag is too high. More lag is tolerated if the voters' disks are slow or the entries are large.
     pub is_excessive: bool,
 }
 
-/// The positions that one node should reach, and when each became known.
+/// The log positions that one node has yet to reach, each with the time at which it was first seen.
 #[derive(Debug, Default)]
 struct Goals {
     open: VecDeque<(Instant, Position)>,
-    /// The position that the node has reached, and since when.
+    /// The node's current position, and when it got there.
     reached: Option<(Option<Position>, Instant)>,
 }
 
@@ -66,7 +67,8 @@ impl Goals {
         self.reached.get_or_insert((position, now));
     }
 
-    /// Returns the lag of a node that may stand still for `patience` while most disks take the time `sync`.
+    /// Computes the lag. `patience` is the time allowed without progress, and `sync` is the current duration of a disk
+    /// sync.
     fn lag(&self, patience: Duration, sync: Duration, now: Instant) -> Lag {
         let behind = self.open.front().map_or(Duration::ZERO, |(since, _)| now - *since);
         let stalled = self.reached.map_or(behind, |(_, since)| behind.min(now - since));

@@ -59,14 +59,14 @@ pub struct Leadership {
     pub failure: Option<String>,
 }
 
-/// Why the leader of a term is being replaced, as far as this node has seen.
+/// This node's reason for replacing a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replacement {
     /// The term of the old leader.
     pub term: u64,
     /// What this node has observed.
     pub reason: String,
-    /// Whether the leader was found not to work well, although it may still be running.
+    /// Whether the leader is replaced for working badly, rather than for having exited.
     pub is_unfit: bool,
 }
 
@@ -118,12 +118,13 @@ impl Raft {
         *self.election_timeouts().end()
     }
 
-    /// Returns whether the election in which this node has voted may still find a winner. No other may begin until then.
+    /// Returns whether this node has voted in an election that is still running. If so, it must not start or support
+    /// another.
     pub(crate) fn is_round_open(&self) -> bool {
         self.election_round.is_open()
     }
 
-    /// Returns whether a vote is being written. openraft does nothing else meanwhile.
+    /// Returns whether a vote is being written to disk. openraft is blocked during that write.
     pub(crate) fn is_saving_vote(&self) -> bool {
         self.election_round.is_saving()
     }
@@ -268,7 +269,8 @@ pub(super) async fn publish_leadership(
             last_settled = settled;
             leadership(&metrics, is_stop_requested.load(Ordering::SeqCst))
         };
-        // openraft reports a later term only once it has saved its vote, which takes for ever on a hung disk.
+        // Do not read the term from openraft. It reports a new term only after saving its vote, which never happens on
+        // a hung disk.
         let term = *entered.borrow_and_update();
         if now.is_leader() && term > now.term {
             (now.role, now.leader, now.term) = (Role::Follower, None, term);

@@ -262,8 +262,8 @@ impl Raft {
         if !is_follower || vote.leader_id.term != committed.term {
             return;
         }
-        // The simulated heartbeat below renews the election timer. If old news did that, reads on this node would keep
-        // a leader in office that no longer reaches it.
+        // Skip a commit index that is already known. The simulated heartbeat below resets the election timer, so
+        // repeated reads could otherwise prevent an election for ever.
         if self.learnt.fetch_max(committed.index, Ordering::Relaxed) >= committed.index && !mutant!(OldNewsRenewsTimer)
         {
             return;

@@ -133,8 +133,8 @@ impl Network {
         self.quiet.0.send_replace(is_quiet);
     }
 
-    /// Pings `target`, and waits up to `limit` for the answer. A ping with padding stays off the connection for heartbeats,
-    /// because its loss would hold that up.
+    /// Pings `target`, and waits up to `limit` for the answer. A large ping uses a separate connection, so that losing
+    /// it does not block heartbeats.
     pub(super) async fn ping(
         &self,
         target: NodeId,
@@ -152,12 +152,13 @@ impl Network {
         let address = client.current_target();
         let answer = timeout(limit, self.peers.peer(&self.caller, &address, class).ping(request)).await;
         let answer = answer.unwrap_or_else(|_| {
-            // TCP retransmits less and less often. A new connection notices sooner that the link is back.
+            // Reconnect, because TCP's retransmission backoff would keep the old connection stalled after the link is
+            // back.
             self.peers.reconnect(&address, class);
             Err(Status::deadline_exceeded(format!("no response within {limit:?}")))
         });
         match answer {
-            // An older release does not know pings, but its refusal shows that the link works.
+            // An older release does not implement this RPC. Its error still proves that the link works.
             Err(status) if status.code() == tonic::Code::Unimplemented => Ok(internal::PingResponse::default()),
             Err(_) if is_large => answer,
             answer => answer.inspect_err(|_| client.turn()),

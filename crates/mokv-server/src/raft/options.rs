@@ -24,8 +24,8 @@ pub struct RaftOptions {
     pub election_timeout_min: Duration,
     /// Upper bound of the randomized election timeout. Also used as the duration of the leader lease.
     pub election_timeout_max: Duration,
-    /// Time after which a follower asks the others to replace a leader that is silent or sends no entries. `None` waits as
-    /// long as the election timeouts say.
+    /// Time after which a follower asks the other voters to replace a silent leader. If `None`, the election timeouts
+    /// apply.
     pub suspect_after: Option<Duration>,
     /// Timeouts for RPCs between members.
     pub network: NetworkOptions,
@@ -49,8 +49,8 @@ impl Default for RaftOptions {
 impl RaftOptions {
     /// Returns the time for which the leader may be silent.
     ///
-    /// With read leases, it is never shorter than the election timeouts say. A leader whose clock stands still during a
-    /// pause still trusts its lease, so a quicker election would let a shorter pause cause a stale read.
+    /// With read leases, `suspect_after` is ignored. A leader whose clock stops during a pause still trusts its lease
+    /// afterwards, so replacing it sooner would make stale reads more likely.
     pub fn patience(&self) -> Duration {
         let quick = self.suspect_after.filter(|_| self.lease.length.is_zero() || mutant!(LeaseHolderSuspectedEarly));
         quick.unwrap_or(self.election_timeout_max + self.election_timeout_min)

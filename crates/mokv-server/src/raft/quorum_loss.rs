@@ -55,7 +55,8 @@ impl Raft {
             let last = self.until_quorum_lost().await;
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
-            // Voters may answer a ping but no heartbeat. If so, the next period must last long enough for an election.
+            // Voters may answer pings although heartbeats do not reach them. In that case, stay quiet for long enough
+            // to allow an election.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;
@@ -64,7 +65,7 @@ impl Raft {
                 () = sleep(QUIET_TIMEOUTS * self.answer_timeout()) => None,
             };
             network.set_quiet(false);
-            // Appends have failed for a while, so openraft would wait up to a second before it tries again.
+            // Reset openraft's backoff, which would otherwise delay the next append by up to a second.
             drop(self.raft.trigger().reset_backoff([]).await);
         }
     }
@@ -92,7 +93,8 @@ impl Raft {
         }
     }
 
-    /// Waits until a majority of the voters has answered a ping. Unlike a heartbeat, that delays no election.
+    /// Waits until a majority of the voters has answered a ping. Pings are used because heartbeats would reset the
+    /// voters' election timers.
     async fn until_majority_answers(&self) {
         let began = Instant::now();
         loop {

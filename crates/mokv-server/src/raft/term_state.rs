@@ -77,7 +77,7 @@ struct Leading {
     /// Index of the latest membership entry.
     changed_at: u64,
     acknowledged: BTreeMap<NodeId, u64>,
-    /// The members whose last acknowledgement said that their disk is not full, each with the index that it named.
+    /// The last acknowledged log index of each member that still has disk space.
     with_room: BTreeMap<NodeId, u64>,
     mark: Option<u64>,
     /// Index of the last entry whose sync the leader has announced.
@@ -439,7 +439,8 @@ mod tests {
         assert!(state.hold().is_some(), "the hold has ended");
     }
 
-    /// The simulator cannot show this bug, because the leader's poll of the disks is nearly as quick.
+    /// The simulator cannot catch this bug, because the leader also polls the disks and learns of a full one almost as
+    /// quickly.
     #[test]
     fn a_full_follower_vouches_for_no_announcement() {
         let state = leader(3);

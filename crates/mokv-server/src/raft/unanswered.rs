@@ -1,8 +1,7 @@
 //! The timeout of an append stream.
 //!
-//! A request gets extra time for its size, and its time starts when the request before it has been answered. A slow
-//! link is therefore not taken for a broken one. Otherwise the leader would send the same entries again and again, and
-//! they would never arrive.
+//! A request's timeout grows with its size, and starts only once the previous request has been answered. With a fixed
+//! timeout, the leader would keep resending large entries over a slow link, and they would never arrive.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +15,7 @@ use super::lag::transfer_time;
 /// The requests of one stream that await a response. A follower answers each request once, in order. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Unanswered {
-    /// Timeout for a request of no size.
+    /// Base timeout. Each request also gets its transfer time.
     limit: Duration,
     /// The send time and the size in bytes of each request, oldest first.
     requests: Arc<Mutex<VecDeque<(Instant, u64)>>>,

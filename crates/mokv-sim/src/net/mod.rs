@@ -101,11 +101,11 @@ struct State {
     cut: BTreeSet<(usize, usize)>,
     /// Links on which a firewall refuses connections, as `(from, to)` pairs of hosts.
     refusing: BTreeSet<(usize, usize)>,
-    /// The `(from, to)` pairs of hosts for which the connections that `from` opens to `to` carry nothing.
+    /// The `(from, to)` pairs of hosts for which a firewall blocks the connections that `from` opens.
     undiallable: BTreeSet<(usize, usize)>,
     /// The `(from, to)` links that lose large packets.
     narrow: BTreeSet<(usize, usize)>,
-    /// Probability of loss on each lossy `(from, to)` link. It replaces the weather's.
+    /// Probability of message loss on each lossy `(from, to)` link. It overrides the network-wide loss rate.
     lossy: BTreeMap<(usize, usize), f64>,
     /// Whether streams for confirmation rounds can be opened.
     carries_rounds: bool,
@@ -413,7 +413,7 @@ impl Way {
         is_undiallable || self.connection.is_held_up.load(Ordering::Relaxed) || self.net.is_cut(self.from, self.to)
     }
 
-    /// Holds up the connection if the link loses a message of this size.
+    /// Stalls the connection if the link drops packets of this size.
     fn hold_up_if_lost(&self, bytes: usize) {
         if bytes > SMALL_BYTES_MAX && self.net.state().narrow.contains(&(self.from, self.to)) {
             let is_held_up = self.connection.is_held_up.clone();

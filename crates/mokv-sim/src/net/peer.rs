@@ -355,7 +355,7 @@ impl Peer for SimPeer {
                         }
                     });
                 }
-                // A heartbeat is one packet, which does not wait for the whole of a large message.
+                // Do not queue a heartbeat behind large messages. On a real link, their packets would be interleaved.
                 if request.entries.is_empty() { 0 } else { request.encoded_len() }
             }
         };

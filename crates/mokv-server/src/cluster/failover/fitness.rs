@@ -1,7 +1,7 @@
 //! Hands the leadership over if nothing commits, or if another voter has a faster disk or better links.
 //!
 //! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
-//! transfer, the old leader declines the leadership for a while, so it cannot move back and forth.
+//! transfer, the old leader refuses to lead for a while. This keeps the leadership from moving back and forth.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::types::majority;
 /// Timeout for a transfer. If it fails, the leader stays silent, and the followers elect another.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause before a leader that found no successor looks again.
+/// Delay before the leader retries a failed transfer.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
 
 /// A reason to hand over.
@@ -91,7 +91,7 @@ impl Comparison {
         }
     }
 
-    /// Returns the leader's most urgent flaw, and the voters that are free of it.
+    /// Returns the leader's most urgent flaw, and the voters that do not have that flaw.
     fn flaw(&self) -> Option<(Flaw, BTreeSet<NodeId>)> {
         let faster =
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
@@ -110,7 +110,7 @@ impl Comparison {
     }
 }
 
-/// Hands over whenever this node leads although another voter would do better.
+/// Transfers the leadership whenever this node leads and another voter would be a better leader.
 pub(super) async fn hand_over_if_unfit(raft: Raft, node_id: NodeId) {
     let mut leadership = raft.leadership();
     while let Ok(term) = leadership.wait_for(|now| now.is_leader()).await.map(|now| now.term) {
@@ -148,7 +148,8 @@ async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) 
 mod tests {
     use super::*;
 
-    /// Compares a leader, given by its disk delay and its down and bad links, with the voters 2 and 3.
+    /// Compares a leader with voters 2 and 3. `own` holds the leader's disk delay and its numbers of down and bad
+    /// links.
     fn flaw(own: (u64, u32, u32), disks: [u64; 2], doubtful: [u32; 2]) -> Option<(Flaw, Vec<NodeId>)> {
         let comparison = Comparison {
             patience: Duration::from_millis(400),

@@ -10,7 +10,7 @@
 //! The follower then grants votes immediately, and starts an election as soon as a majority agrees. A fault on one
 //! follower's side therefore replaces no leader.
 //!
-//! A leader that works, but worse than another voter would, hands over by itself (`fitness`).
+//! A leader that still works transfers the leadership itself if another voter would do better (`fitness`).
 //!
 //! A restarted follower also grants votes immediately until its leader reaches it, and starts an election after one
 //! election timeout. openraft alone would wait twice as long.
@@ -44,8 +44,8 @@ use crate::store::features::NO_LEASES;
 use crate::types::backoff::Backoff;
 use crate::types::{Start, majority};
 
-/// Timeout for probing the leader, and for a pre-vote. A healthy node nearby responds much faster. A distant node gets
-/// `ASK_ROUND_TRIPS` more.
+/// Timeout for a probe of the leader and for a pre-vote request. `ASK_ROUND_TRIPS` round-trip times are added to it, so
+/// that distant nodes can answer.
 const ASK_TIMEOUT: Duration = Duration::from_millis(100);
 const ASK_ROUND_TRIPS: u32 = 3;
 
@@ -73,9 +73,10 @@ pub struct Failover {
     suspect: watch::Receiver<Option<Suspect>>,
     cut_off: watch::Receiver<Option<CutOff>>,
     favourite: Arc<Mutex<Favourite>>,
-    /// Notified when this node refuses a pre-vote because its own log is longer. It should then stand itself.
+    /// Notified when this node refuses a pre-vote because the candidate's log is shorter. This node then starts its own
+    /// pre-vote.
     is_ahead: Arc<Notify>,
-    /// The suspect whose entries are held back, and until when.
+    /// The suspected leader whose append requests are being delayed, and the end of that delay.
     held_back: Arc<Mutex<Option<(Vote, Instant)>>>,
 }
 
@@ -117,7 +118,8 @@ impl Failover {
         self.suspect.borrow().is_some() || self.gone_leader(self.parts.raft.term()).is_some()
     }
 
-    /// Returns a channel that holds the reason while this node is cut off, and `None` otherwise.
+    /// Returns a channel that says why this node is cut off from the cluster. It holds `None` if the node is not cut
+    /// off.
     pub fn cut_off(&self) -> watch::Receiver<Option<CutOff>> {
         self.cut_off.clone()
     }
@@ -153,8 +155,8 @@ impl Failover {
         VoteResponse { vote, granted, last_log_id: last.as_ref().map(log_id_to_proto) }
     }
 
-    /// Returns the time until which append requests from `leader` are delayed, if they are. Voters pause their logs
-    /// during a pre-vote, because a voter refuses a candidate whose log is shorter than its own.
+    /// Returns the time until which this node delays append requests from `leader`, or `None` if it does not. Voters
+    /// stop appending during a pre-vote, because otherwise their logs could outgrow the candidate's.
     pub fn holds_back(&self, leader: Option<Vote>) -> Option<Instant> {
         let (suspect, until) = (*self.held_back.lock().unwrap_or_else(PoisonError::into_inner))?;
         (Some(suspect) == leader && Instant::now() < until && !mutant!(SuspectKeepsAppending)).then_some(until)
@@ -235,8 +237,8 @@ impl Failover {
         }
     }
 
-    /// Asks for pre-votes while this node suspects its leader. It asks less and less often, because the fault may be its
-    /// own.
+    /// Requests pre-votes while this node suspects its leader. The requests back off, because the fault may be on this
+    /// node.
     async fn stand_against_suspects(mut self) {
         if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
             return;

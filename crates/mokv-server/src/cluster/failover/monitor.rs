@@ -13,8 +13,8 @@ use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role};
 use crate::store::features::NO_LEASES;
 
-/// Time after which a node without a majority refuses calls, in maximum election timeouts. It is long enough that calls
-/// survive a short outage of the whole network.
+/// Time after which a node that cannot reach a majority refuses calls, as a multiple of `election-timeout-max`. The
+/// delay lets calls survive a short outage of the whole network.
 const ISOLATED_AFTER: u32 = 2;
 
 /// A leader that this node wants to replace.
@@ -22,7 +22,7 @@ const ISOLATED_AFTER: u32 = 2;
 pub(super) struct Suspect {
     /// The vote that elected the leader.
     pub(super) vote: Vote,
-    /// What this node has observed, for the log.
+    /// Why the leader is suspected. This text is logged.
     pub(super) reason: String,
 }
 
@@ -52,12 +52,11 @@ pub(super) struct Monitor {
     suspicion: Suspicion,
     /// The vote of the leader that this node follows.
     followed: Option<Vote>,
-    /// The most recently suspected leader, and the time of the suspicion. Cleared once the alarm is judged true or
-    /// false.
+    /// The most recently suspected leader, and when the suspicion began. Used to detect a false alarm.
     alarm: Option<(NodeId, Instant)>,
-    /// Since when this node has run without a stall.
+    /// The end of this process's last stall, or its start time.
     running_since: Instant,
-    /// Since when this node has had no working leader.
+    /// When this node lost its working leader. `None` while it has one.
     unserved_since: Option<Instant>,
 }
 
@@ -103,7 +102,8 @@ impl Monitor {
         }
     }
 
-    /// Publishes the current verdicts. Returns when the next complaint is due.
+    /// Publishes whether this node suspects its leader and whether it is cut off. Returns the next deadline to check,
+    /// if any.
     fn look(&mut self, leadership: &Leadership, now: Instant) -> Option<Instant> {
         let (links, patience) = (self.parts.raft.links().all(), self.parts.raft.links().patience());
         if self.is_isolated(&links, Duration::ZERO, now) {
@@ -130,10 +130,11 @@ impl Monitor {
         due.map(|(due, _)| due)
     }
 
-    /// Notes a change of the leader. A suspect that was replaced is barred from returning soon.
+    /// Handles a change of leader. If this node suspected the old leader, it bars that node from leading for a while.
     fn follow(&mut self, leadership: &Leadership, now: Instant) {
         let leader = leadership.leader.as_ref().filter(|_| matches!(leadership.role, Role::Follower | Role::Learner));
-        // Below `NO_LEASES`, the leader assumes that it is not replaced before the election timeout.
+        // Never suspect a leader below the feature level `NO_LEASES`. Such a leader relies on staying in office until
+        // the election timeout.
         let leader = leader.filter(|_| self.parts.store.feature_level() >= NO_LEASES);
         let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
         if followed != self.followed {
@@ -145,7 +146,7 @@ impl Monitor {
         }
     }
 
-    /// Records a false alarm if the suspected leader answered within one more timeout.
+    /// Records a false alarm if the leader answered soon after this node suspected it.
     fn judge_alarm(&mut self, links: &BTreeMap<NodeId, Link>, now: Instant) {
         let Some((link, at)) = self.alarm.and_then(|(leader, at)| Some((links.get(&leader)?, at))) else { return };
         if now - at >= link.patience() {
@@ -180,9 +181,8 @@ impl Monitor {
         Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
     }
 
-    /// Returns whether most voters are silent and this node has no working leader. A voter counts as silent after its
-    /// link's timeout or after `least`, whichever is longer. A voter that refuses connections does not count, because
-    /// it is down and serves no clients.
+    /// Returns whether this node has no working leader and most voters are silent. `least` is the minimum length of
+    /// that silence. A voter that refuses connections is down rather than silent, so it does not count.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
         let is_silent = |link: &Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
@@ -212,9 +212,10 @@ impl Monitor {
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         self.unserved_since = trouble.and(self.unserved_since.or(Some(now)));
-        // Ignore older reports. If the leader has failed, the other voters need one timeout to notice it.
+        // Trust only reports that were made at least one timeout after the trouble began. If the leader has failed, the
+        // other voters need that long to notice.
         let noticed = self.unserved_since?.max(self.running_since) + patience;
-        // A voter that follows this node does not show that the cluster goes on without it.
+        // If this node leads, only a voter in a later term proves that the cluster has moved on.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };
         let is_served = |link: &Link| {
             link.health.is_some_and(|health| health.served_in_term >= least_term)

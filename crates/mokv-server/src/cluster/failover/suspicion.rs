@@ -41,12 +41,12 @@ impl Complaint {
     }
 }
 
-/// What a follower has seen of its leader.
+/// The state of a follower's link to its leader.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Signs {
-    /// Time for which the leader may be silent on this link.
+    /// Timeout for the leader's answers on this link.
     pub(super) patience: Duration,
-    /// Whether most other links are poor, so that the next leader would do no better.
+    /// Whether most links to other voters are poor too. A new leader would then not help.
     pub(super) is_network_poor: bool,
     /// When the oldest unanswered ping was sent.
     pub(super) silent_since: Option<Instant>,
@@ -54,11 +54,12 @@ pub(super) struct Signs {
     pub(super) large_silent_since: Option<Instant>,
     /// When the leader last answered a ping.
     pub(super) answered: Option<Instant>,
-    /// When all connections to the leader should have resumed after a stall. Only its silence counts before that.
+    /// When the connections to the leader should have recovered from their last stall. Until then, only unanswered
+    /// pings make the leader suspect.
     pub(super) resumed: Instant,
     /// When the next heartbeat was due.
     pub(super) heartbeat_due: Instant,
-    /// Since when the leader has awaited an acknowledgement, and for how many bytes.
+    /// When the leader began to wait for this node's acknowledgement, and the size of the request in bytes.
     pub(super) unacknowledged: Option<(Instant, u64)>,
 }
 
@@ -68,10 +69,11 @@ pub(super) struct Signs {
 pub(super) struct Suspicion {
     /// Upper limit for the timeout. openraft starts an election after about the same time.
     patience_max: Duration,
-    /// Silence before this time is ignored. It is reset by a new leader, a stall of this node, or the loss of a
-    /// majority.
+    /// The earliest time from which the timeouts run. It is reset when the leader changes, this process stalls, or the
+    /// majority is lost.
     attentive_since: Instant,
-    /// The last time at which this node's disk was slow or full. Missing heartbeats and entries count only after it.
+    /// When this node's disk was last slow or full. The timeouts for heartbeats and entries run from this time at the
+    /// earliest.
     receptive_since: Instant,
     /// Factor by which false alarms have lengthened the timeout, and the time of the last false alarm.
     raised: Option<(u32, Instant)>,
@@ -82,7 +84,7 @@ impl Suspicion {
         Self { patience_max, attentive_since: now, receptive_since: now, raised: None }
     }
 
-    /// Forgets all silence up to `now`, because the leader is not to blame for it.
+    /// Restarts all timeouts at `now`. Call this after a delay that the leader did not cause.
     pub(super) fn start_over(&mut self, now: Instant) {
         self.attentive_since = now;
     }
@@ -92,7 +94,7 @@ impl Suspicion {
         self.receptive_since = now;
     }
 
-    /// Doubles the patience for a while, because a suspected leader has answered after all.
+    /// Doubles the timeout for a while. Call this when a suspected leader turns out to be working.
     pub(super) fn note_false_alarm(&mut self, now: Instant) {
         self.raised = Some((self.factor(now).saturating_mul(2), now));
     }
@@ -101,7 +103,7 @@ impl Suspicion {
         self.raised.filter(|(_, at)| now - *at < CALM_AFTER).map_or(1, |(factor, _)| factor)
     }
 
-    /// Returns the complaint that is due first if nothing arrives, and when it is due.
+    /// Returns the earliest deadline for a message from the leader, and the complaint to make if that deadline passes.
     pub(super) fn first_due(&self, signs: &Signs, now: Instant) -> Option<(Instant, Complaint)> {
         let factor = if signs.is_network_poor { u32::MAX } else { self.factor(now) };
         let patience = signs.patience.saturating_mul(factor).min(self.patience_max);
@@ -112,12 +114,13 @@ impl Suspicion {
         let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::HeartbeatsMissing));
         let no_large = signs.large_silent_since.filter(|_| !mutant!(LargePacketsIgnored));
         let no_large = no_large.map(|since| (since.max(resumed) + patience, Complaint::LargePacketsLost));
-        // If large packets pass, the link may only be slow, so wait as long as possible.
+        // Use the longest timeout for missing entries, because the link may just be slow.
         let no_entries = signs.unacknowledged.map(|(since, bytes)| {
             (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
         });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
-        // These complaints apply only if the leader has answered a ping after the deadline. Otherwise it may be frozen.
+        // Make these complaints only if the leader answered a ping after their deadline. A leader that is frozen should
+        // be reported as silent instead.
         let while_answering = [no_heartbeat, no_large, no_entries]
             .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // If several complaints are overdue, return the first in the order of `Complaint`.

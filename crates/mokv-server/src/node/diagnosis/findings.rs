@@ -30,7 +30,7 @@ const OFFENDERS_MAX: usize = 10;
 /// The kind of event that records a refused request for a snapshot in etcd's format.
 pub(super) const ETCD_SNAPSHOT: &str = "etcd_snapshot";
 
-/// The kind of event that records why a running leader was replaced. Its term is that leader's.
+/// The kind of event that records why a running leader was replaced. The event carries the old leader's term.
 pub(super) const UNFIT: &str = "unfit_leader";
 
 const HOUR_MS: u64 = 3_600_000;
@@ -75,7 +75,7 @@ impl<'a> View<'a> {
         self.answering().filter(|node| node.state == "leader" && works(node)).max_by_key(|node| node.term)
     }
 
-    /// Returns why the voter `node` would not help to commit a write, or `None` if it would.
+    /// Returns why the voter `node` cannot acknowledge writes, or `None` if it can.
     fn weakness(&self, node: &NodeReport) -> Option<String> {
         let leader = self.leader().filter(|leader| leader.node_id != node.node_id);
         let weakness = match leader {
@@ -96,7 +96,8 @@ impl<'a> View<'a> {
         let is_leader = |node: &NodeReport| self.leader().is_some_and(|leader| leader.node_id == node.node_id);
         let healthy = self.voters().filter(|node| self.weakness(node).is_none());
         let (leader, followers): (Vec<_>, Vec<_>) = healthy.partition(|node| is_leader(node));
-        // The leader may be the one that fails, so count only the followers that its best successor reaches.
+        // If the leader fails, a follower must win an election. So count only the followers that the best-connected one
+        // can reach.
         let reached = |node: &&NodeReport| followers.iter().filter(|other| passes(node, other)).count();
         let connected = leader.len() + followers.iter().map(reached).max().unwrap_or(0);
         connected.saturating_sub(majority(self.voters().count()))

@@ -116,7 +116,7 @@ impl Node {
         answer.is_err_and(|status| status.code() == Code::DeadlineExceeded)
     }
 
-    /// Returns the time that a small message to `member` and back takes, or `None` if the member is out of reach.
+    /// Returns the round-trip time to `member`, or `None` if it is unreachable.
     async fn round_trip_to(&self, member: &Member) -> Option<Duration> {
         let began = Instant::now();
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {

@@ -47,7 +47,7 @@ impl LogMetrics {
         self.syncs.snapshot()
     }
 
-    /// Returns the duration of the last sync, or zero unless it has ended `within` this time.
+    /// Returns the duration of the last sync, or zero if that sync ended more than `within` ago.
     pub fn last_sync(&self, within: Duration) -> Duration {
         let last = *self.last_sync.lock().unwrap_or_else(PoisonError::into_inner);
         last.filter(|(_, ended)| ended.elapsed() < within).map_or(Duration::ZERO, |(took, _)| took)

@@ -115,7 +115,7 @@ pub struct Log {
     awaited: AwaitedBatches,
     /// Learns of each vote and membership entry before it takes effect. Only openraft's handle has it.
     term_state: Option<TermState>,
-    /// Learns how long each vote takes. Only openraft's handle has it.
+    /// Notified when a vote is written. Set only in the handle that openraft uses.
     election_round: Option<ElectionRound>,
 }
 

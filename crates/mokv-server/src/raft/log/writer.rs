@@ -85,7 +85,7 @@ pub(super) enum Request {
         vote: Vote,
         done: FlushDone,
     },
-    /// Persists that the candidate of the saved vote has won. The caller does not wait.
+    /// Marks the saved vote as the winning one. The caller does not wait for this write.
     Winner {
         vote: Vote,
     },

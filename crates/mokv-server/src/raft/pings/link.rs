@@ -10,10 +10,11 @@ use tokio::time::Instant;
 /// Minimum timeout for a ping, in round trips. It leaves time for a retransmission between distant nodes.
 const SILENT_ROUND_TRIPS: u32 = 10;
 
-/// The estimate of the round-trip time rises by at most this fraction with each ping. It falls at once.
+/// Each ping can raise the estimated round-trip time by at most an eighth. A faster ping lowers the estimate
+/// immediately.
 const ROUND_TRIP_RISE: u32 = 8;
 
-/// Time window over which late pings are averaged, as a multiple of the timeout for a silent link.
+/// Length of the window for measuring how often pings are late, as a multiple of the ping timeout.
 const MEMORY: f64 = 25.0;
 
 /// Thresholds for the fraction of time during which pings are late. Above the first, a link is doubtful. Above the
@@ -21,15 +22,15 @@ const MEMORY: f64 = 25.0;
 const DOUBTFUL_SHARE: f64 = 0.03;
 const POOR_SHARE: f64 = 0.1;
 
-/// Maximum contribution of one late ping to that fraction. It is low enough that two stalls do not make a link poor.
+/// Maximum weight of a single late ping. It is low enough that two isolated stalls do not make a link poor.
 const WEIGHT_MAX: f64 = 0.045;
 
-/// Maximum time that a link's other connections get to resume after a stall, in timeouts. Keepalive closes a
+/// Maximum time to wait for stalled connections to recover, as a multiple of the ping timeout. Keepalive closes any
 /// connection that stalls for longer.
 const RESUME_MAX: u32 = 5;
 
-/// The state of a link, from best to worst. `Doubtful` is a buffer, so that random differences do not move the
-/// leadership.
+/// The quality of a link, from best to worst. `Doubtful` separates good links from poor ones, so that small random
+/// differences do not cause a leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quality {
     /// Pings pass promptly in both directions.
@@ -59,20 +60,20 @@ pub struct Link {
     pub silent_since: Option<Instant>,
     /// When the oldest unanswered large ping was sent. Large pings are sent only on demand.
     pub large_silent_since: Option<Instant>,
-    /// Wakes the task that sends them.
+    /// Wakes the task that sends large pings.
     pub(super) large_wanted: Arc<Notify>,
     /// Whether the last ping was refused, which means that the machine is up and the node is not.
     pub is_refused: bool,
     /// When the last answer arrived.
     pub answered: Option<Instant>,
-    /// When all connections should have resumed after the link's last stall. TCP doubles its pause with each
-    /// retransmission, so another connection may stall for twice as long as the pings did.
+    /// When all connections to the voter should have recovered from the last stall. TCP doubles its retransmission
+    /// timeout each time, so another connection may stall for twice as long as the pings did.
     pub resumed: Instant,
     /// When the last ping from the voter arrived.
     called: Instant,
     round_trip: Option<Duration>,
     late_share: f64,
-    /// The voter's last report. `None` before the first, and if its release sends none.
+    /// The voter's latest health report. `None` if it has sent none yet, or runs an older version.
     pub health: Option<Health>,
     /// The entries that the leader is waiting for this node to acknowledge, and when the leader first reported them.
     pub unacknowledged: Option<(Unacknowledged, Instant)>,
@@ -96,7 +97,8 @@ impl Link {
         }
     }
 
-    /// Records the answer to a ping. A ping that was `sent` after it was `due` shows a stall of this node.
+    /// Records the answer to a ping. Lateness is measured from the time at which the ping was `due`, so a stall of this
+    /// node counts too.
     pub(super) fn note_answer(&mut self, answer: &PingResponse, due: Instant, sent: Instant, now: Instant) {
         let round_trip = self.round_trip.map_or(now - sent, |known| (now - sent).min(known + known / ROUND_TRIP_RISE));
         let allowed = 2 * round_trip + self.timing.patience * 3 / 8;
@@ -117,7 +119,7 @@ impl Link {
         };
     }
 
-    /// Records a ping from the voter. Returns whether it ends a silence.
+    /// Records a ping from the voter. Returns `true` if the voter had stopped sending pings before this one.
     pub(super) fn note_call(&mut self, health: Option<Health>, now: Instant) -> bool {
         let was_silent = !self.is_calling(now);
         (self.called, self.health) = (now, health);
@@ -143,7 +145,8 @@ impl Link {
         now - self.called < self.timing.interval + self.patience()
     }
 
-    /// Returns the state of the link. A voter of an older release sends no pings, so only its answers count.
+    /// Returns the quality of the link, judged by the pings in both directions. If the voter runs an older version that
+    /// sends no pings, only this node's pings are used.
     pub fn quality(&self, now: Instant) -> Quality {
         match self.late_share {
             _ if self.is_silent(now) || (self.health.is_some() && !self.is_calling(now)) => Quality::Down,

@@ -1,10 +1,11 @@
-//! Pings to all voters, which find the faults that heartbeats cannot show.
+//! Pings the voters to detect network faults that heartbeats miss.
 //!
 //! Heartbeats test only the connections that the leader opens. Each member therefore pings every other voter, and a
 //! voter pings the leader more often. A ping waits for neither a disk nor openraft. It carries the sender's [`Health`], so that each
 //! voter can compare itself with the others.
 //!
-//! When entries or forwarded requests are overdue, a large ping tells a link that is slow from one that loses large packets.
+//! When entries or forwarded requests are overdue, the node also sends a large ping. This distinguishes a slow link
+//! from one that drops large packets.
 
 mod link;
 
@@ -30,20 +31,20 @@ use crate::types::backoff::Backoff;
 use crate::types::majority;
 use crate::types::units::micros;
 
-/// Number of pings to the leader within the time that the leader may be silent.
+/// Number of pings that a follower sends to its leader within one timeout.
 const PINGS_PER_PATIENCE: u32 = 4;
 
 /// Interval between the pings to a voter that does not lead, in heartbeat intervals.
 const PEER_PING_HEARTBEATS: u32 = 2;
 
-/// Size of a ping that needs the largest packets, also with jumbo frames.
+/// Size of a large ping in bytes. It fills at least one full packet, even with jumbo frames.
 const LARGE_PING_BYTES: usize = 10_000;
 
-/// Time for which an unfit leader is not chosen again. It doubles with each relapse, up to the maximum.
+/// Time for which a leader that was replaced as unfit may not lead again. It doubles each time, up to the maximum.
 const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
-/// Minimum ratio between two disks' delays for one to count as much slower.
+/// A disk counts as much slower than another if its writes take at least this many times as long.
 const SLOWER_TIMES: u32 = 4;
 
 /// Returns how long a write takes on a node's disk right now, counting the write that is still running.
@@ -51,7 +52,7 @@ pub fn disk_delay(health: &Health) -> Duration {
     Duration::from_micros(health.disk_delay_us)
 }
 
-/// Returns whether a disk with `delay` is slow, and much slower than a disk with the delay `other`.
+/// Returns whether the disk latency `delay` is both above `patience` and much higher than `other`.
 pub fn is_much_slower(delay: Duration, other: Duration, patience: Duration) -> bool {
     delay >= patience && delay > SLOWER_TIMES * other
 }
@@ -191,7 +192,8 @@ impl Raft {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().any(|voter| voter == node)
     }
 
-    /// Returns whether the voters whose links are `counted` form a majority. This node counts too if it votes.
+    /// Returns whether the voters whose links satisfy `counted` form a majority. This node is included if it is a
+    /// voter.
     pub(crate) fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
         let (own, links) = (usize::from(self.votes(self.node_id)), self.links.all());
         own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
@@ -222,7 +224,7 @@ impl Raft {
         self.links.lock().links.remove(&voter);
     }
 
-    /// Sends large pings to `voter` whenever they are wanted, until one comes back.
+    /// Sends large pings to `voter` on demand, and repeats them until one is answered.
     async fn ping_large_on_demand(&self, voter: NodeId) {
         while let Some(link) = self.links.to(voter) {
             if link.large_silent_since.is_none() {
@@ -240,7 +242,7 @@ impl Raft {
         }
     }
 
-    /// Sends `member` a ping that needs the largest packets. With `echo`, its answer needs them too.
+    /// Sends a large ping to `member`. If `echo` is set, the answer is large too.
     pub(crate) async fn ping_large(
         &self,
         member: NodeId,
@@ -254,7 +256,7 @@ impl Raft {
 
     /// Answers another node's ping.
     pub fn answer_ping(&self, request: &PingRequest) -> PingResponse {
-        // A ping without a report only tests whether its padding passes.
+        // A ping without a health report is a large ping, which only tests the link.
         let Some(health) = request.health else {
             return PingResponse {
                 padding: if request.echo { request.padding.clone() } else { Default::default() },
@@ -263,7 +265,8 @@ impl Raft {
         };
         let is_back = self.links.update(request.node_id, |link| link.note_call(Some(health), Instant::now()));
         if is_back == Some(true) && self.is_leader() {
-            // Appends have failed for a while, so openraft would wait up to a second before it tries again.
+            // The voter is reachable again. Reset openraft's backoff, which would otherwise delay the next append by up
+            // to a second.
             let (raft, voter) = (self.raft.clone(), request.node_id);
             #[allow(clippy::disallowed_methods, reason = "the answer must not wait for openraft")]
             tokio::spawn(async move { drop(raft.trigger().reset_backoff([voter]).await) });
@@ -310,7 +313,7 @@ impl Raft {
             && self.lag_of(voter).is_some_and(|lag| !lag.is_excessive)
     }
 
-    /// Returns the time within which a majority of the voters ended their last sync. A commit takes about as long.
+    /// Returns the median sync latency of the voters. A commit takes about that long.
     pub(crate) fn majority_sync(&self) -> Duration {
         let own = self.log.metrics().last_sync(Duration::MAX);
         let sync = |link: &Link| link.health.map_or(own, |health| Duration::from_micros(health.sync_us));

@@ -26,7 +26,7 @@ pub(in crate::rpc) struct RequiredLeader {
 }
 
 impl RequiredLeader {
-    /// Starts watching for loss of the leader. Returns `None` if the request does not depend on that.
+    /// Starts watching for loss of the leader. Returns `None` if the request does not require a leader.
     pub(in crate::rpc) fn of_call(path: &str, headers: &HeaderMap, node: &Node) -> Option<Self> {
         let least = match headers.get(HAS_LEADER).is_some_and(|value| value == "true") {
             true => Staleness::NoLeader,
@@ -46,7 +46,8 @@ impl RequiredLeader {
     }
 }
 
-/// etcd's Go client hands "no leader" to the program, but resumes a watch by itself after any other `Unavailable`.
+/// Returns the error that ends a stream. etcd's Go client reports "no leader" to the application, but resumes a watch
+/// automatically after any other `Unavailable` error.
 fn refusal(staleness: Staleness) -> Status {
     match staleness {
         Staleness::NoLeader => error::error(Code::Unavailable, "no leader"),
