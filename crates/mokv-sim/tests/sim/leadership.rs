@@ -161,30 +161,37 @@ fn s03_a_cut_in_one_direction_does_not_stop_the_service() {
     });
 }
 
-/// Three nodes can elect a leader, but one of them still hears from the old one.
+/// Three nodes can elect a leader, but one of them still hears from the old one. The old leader could hand over to that
+/// follower, unless the follower was recently an unfit leader.
 #[test]
 fn a_leader_that_reaches_only_a_minority_is_replaced() {
-    each_seed(
-        SEEDS,
-        |seed| Plan::quiet(seed, 5),
-        |world| async move {
-            let load = world.load();
-            all_ready(&world).await?;
-            let old = leader(&world).await?;
-            let [_held, cut_off @ .., dead] = &others(&world, old)[..] else { return Err("not five hosts".into()) };
-            world.cluster.kill(*dead);
-            for other in cut_off {
-                world.cluster.net().cut(old, *other);
-                world.cluster.net().cut(*other, old);
-            }
-            let is_replaced = serves_by(&world, cut_off[0], 0, Instant::now() + SERVED_WITHIN).await;
-            ensure(is_replaced, "the old leader blocks the election")?;
-            world.cluster.net().heal();
-            world.cluster.start(*dead);
-            load.stop().await;
-            Ok(())
-        },
-    );
+    for is_barred in [false, true] {
+        each_seed(
+            SEEDS,
+            |seed| Plan::quiet(seed, 5),
+            |world| async move {
+                let load = world.load();
+                all_ready(&world).await?;
+                let old = leader(&world).await?;
+                let [held, cut_off @ .., dead] = &others(&world, old)[..] else { return Err("not five hosts".into()) };
+                world.cluster.kill(*dead);
+                for other in cut_off {
+                    world.cluster.net().cut(old, *other);
+                    world.cluster.net().cut(*other, old);
+                }
+                if is_barred {
+                    let leading = world.cluster.running(old).ok_or("the leader is down")?;
+                    leading.node.raft().links().bar(world.cluster.node_id(*held).ok_or("no node ID")?);
+                }
+                let is_replaced = serves_by(&world, cut_off[0], 0, Instant::now() + SERVED_WITHIN).await;
+                ensure(is_replaced, "the old leader blocks the election")?;
+                world.cluster.net().heal();
+                world.cluster.start(*dead);
+                load.stop().await;
+                Ok(())
+            },
+        );
+    }
 }
 
 /// Answers take long enough for a heartbeat to time out, but not for a greeting.
