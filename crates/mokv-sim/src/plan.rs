@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::disk;
 use crate::gray::Gray;
 use crate::net::{Weather, gossip_addr};
+use crate::run::OUTAGE_MAX;
 use crate::seed;
 
 /// The seeds in this range always enable the continuous backup. Of the other seeds, one in five enables it.
@@ -308,6 +309,10 @@ impl Plan {
         // A full store refuses the writes that the second phase expects to succeed.
         if rng.random_bool(0.1) && nodes > 2 && plan.memory_quota.is_none() {
             plan.lasting_fault = Some(one_of(rng, &Gray::ALL));
+        }
+        // With tiny segments, one write on slow disks takes longer than the shorter timeouts, so none could succeed.
+        if plan.lasting_fault == Some(Gray::KilledAmidSlowDisks) {
+            plan.request_timeout = OUTAGE_MAX;
         }
         plan
     }

@@ -31,7 +31,7 @@ use crate::trace::Trace;
 pub const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum outage while a gray fault lasts. It allows for the longest timeouts and the slowest disks of any plan.
-const OUTAGE_MAX: Duration = Duration::from_secs(9);
+pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(9);
 
 /// Timeout for the calls that verify that a node is serving requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
