@@ -45,6 +45,8 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::ReplicaDoesNotPing
+                            | Self::HastyHandOver
                             | Self::StuckLeaderStays
                             | Self::StuckForwardIgnored
                             | Self::RepeatedWithoutProof
@@ -133,6 +135,10 @@ mod active {
         LateVoteDropped,
         /// A node starts a new election before the previous one has had time to finish.
         RoundCutShort,
+        /// A read replica does not ping the voters.
+        ReplicaDoesNotPing,
+        /// A new leader on slow disks hands over before it has had time to commit.
+        HastyHandOver,
         /// A leader that cannot commit does not hand over.
         StuckLeaderStays,
         /// A follower does not test the link when its forwarded requests are stuck.

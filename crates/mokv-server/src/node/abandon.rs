@@ -17,9 +17,6 @@ use crate::raft::types::{NodeId, log_id_to_proto};
 use crate::raft::{Raft, leader_changed};
 use crate::store::Progress;
 
-/// Maximum number of consecutive disk syncs between the start of an election and the new leader's first commit.
-const HAND_OVER_SYNCS: u32 = 8;
-
 /// Decides when to give up on the requests of one forwarding stream, and which writes are safe to retry.
 #[derive(Clone)]
 pub(super) struct Abandon {
@@ -76,7 +73,7 @@ impl Abandon {
         leader_changed(raft.leadership(), self.leader).await;
         let link = raft.links().to(self.leader);
         let patience = link.as_ref().map_or(raft.answer_timeout(), |link| 2 * link.patience());
-        let limit = patience + HAND_OVER_SYNCS * raft.majority_sync();
+        let limit = patience + raft.election_sync_time();
         if link.is_some_and(|link| link.is_silent(Instant::now())) {
             // The new leader's first commit shows which writes may be repeated.
             let mut progress = self.progress.clone();

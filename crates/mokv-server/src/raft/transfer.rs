@@ -17,7 +17,15 @@ const HAND_OVER_LAG_MAX: u64 = 1000;
 /// Maximum time to wait for the new leader's first entry during shutdown.
 const SUCCESSOR_MAX: Duration = Duration::from_secs(1);
 
+/// Maximum number of consecutive disk syncs between the start of an election and the new leader's first commit.
+const ELECTION_SYNCS: u32 = 8;
+
 impl Raft {
+    /// Returns how long a change of leader would wait for the disks at their current speed.
+    pub(crate) fn election_sync_time(&self) -> Duration {
+        ELECTION_SYNCS * self.majority_sync()
+    }
+
     /// Transfers leadership to a voter that satisfies `may_lead`, trying the fit voters first, and among them the most
     /// up-to-date. Waits up to `grace` for a new leader.
     ///

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use mokv_check::{Consistency, Op, Outcome, Read};
+use mokv_proto::api::WatchRequest;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{ForwardItem, ForwardRequest, ForwardResult, LogId, Vote, VoteRequest, forward_result};
 use mokv_server::cluster::discovery::NodeRole;
@@ -18,7 +19,7 @@ use mokv_sim::liveness::{self, Bounds};
 use mokv_sim::net::Weather;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenario::{Expected, all_ready, client_at, each_seed, ensure, from_nothing, leader, planted, three, until};
 
@@ -95,6 +96,23 @@ fn an_election_on_slow_disks_finishes() {
     leader_is_replaced(Gray::KilledAmidSlowDisks, 4000);
 }
 
+/// Tiny segments make each append take several syncs. One follower hangs, so it reports that it has no leader.
+#[test]
+fn a_new_leader_on_slow_disks_gets_time_to_commit() {
+    let five = |seed| Plan { segment_bytes: 4096, request_timeout: Duration::from_secs(9), ..Plan::quiet(seed, 5) };
+    each_seed(0..8, five, |world| async move {
+        let (old, load) = (rested(&world).await?, world.load());
+        world.cluster.disk_control((old + 1) % 5).set(|behaviour| behaviour.is_hung = true);
+        drop(timeout(Duration::from_millis(1), Gray::KilledAmidSlowDisks.last(&world.cluster, old)).await);
+        leader(&world).await?;
+        let first = term(&world);
+        let is_replaced = world.cluster.wait(Instant::now() + 2 * LASTING, || term(&world) > first).await;
+        gray::heal(&world.cluster);
+        load.stop().await;
+        ensure(!is_replaced, "the new leader was replaced")
+    });
+}
+
 #[test]
 fn a_silent_leader_is_replaced_quickly() {
     for fault in [Gray::Paused, Gray::Vanished, Gray::Deaf, Gray::Mute, Gray::Flapping, Gray::Starved] {
@@ -166,26 +184,44 @@ fn a_half_broken_follower_causes_no_election() {
     }
 }
 
-#[test]
-fn a_half_broken_replica_turns_unready_and_ends_its_watches() {
-    let with_replica = |seed| Plan {
+/// Runs `scenario` on three voters and a replica, which is host 3.
+fn with_replica<R: Future<Output = Expected>>(scenario: impl Fn(World) -> R) {
+    let four = |seed| Plan {
         discovery: Discovery::Alone,
         roles: (0..4).map(|host| NodeRole { never_votes: host == 3, ..NodeRole::default() }).collect(),
         heartbeat: Duration::from_millis(150),
         ..Plan::quiet(seed, 4)
     };
-    from_nothing(0..1, with_replica, |world| async move {
+    from_nothing(0..1, four, async |world| {
+        all_ready(&world).await?;
         until(&world, "three nodes vote", || world.cluster.observer().voters().iter().flatten().count() == 3).await?;
-        for fault in [Gray::CannotBeDialled, Gray::CannotDial, Gray::LargePacketsLostInbound] {
-            rested(&world).await?;
-            ensure(endure(&world, fault, 3, 200).await? == 0, format_args!("{fault:?}: there was an election"))?;
-        }
-        world.cluster.net().lose_large_packets(3, rested(&world).await?);
+        rested(&world).await?;
+        scenario(world).await
+    });
+}
+
+#[test]
+fn a_replica_that_the_leader_cannot_dial_ends_its_watches() {
+    with_replica(|world| async move {
+        let running = world.cluster.running(3).ok_or("the replica is down")?;
+        let watch = running.kv().watch(WatchRequest { key: "key".into(), ..WatchRequest::default() }).await;
+        let answers = watch.map_err(|status| status.to_string())?.into_inner();
+        world.cluster.net().block_dialling(leader(&world).await?, 3);
+        let has_ended = timeout(LASTING, answers.any(async |answer| answer.is_err())).await;
+        gray::heal(&world.cluster);
+        ensure(has_ended == Ok(true), "the watch stayed open")
+    });
+}
+
+#[test]
+fn a_replica_whose_large_writes_are_lost_turns_unready() {
+    with_replica(|world| async move {
+        world.cluster.net().lose_large_packets(3, leader(&world).await?);
         let (mut client, is_unready) = (client_at(&world, 3, 900), || !world.cluster.is_ready(3));
         let write = client.write(Op::set("key", ".".repeat(4000)), false);
         let (is_told, _) = tokio::join!(world.cluster.wait(Instant::now() + UNTOLD, is_unready), write);
         gray::heal(&world.cluster);
-        ensure(is_told, "the replica stayed ready while its writes were lost")
+        ensure(is_told, "the replica stayed ready")
     });
 }
 
@@ -504,6 +540,9 @@ fn a_stall_of_all_nodes_causes_no_election() {
     each_seed(SEEDS, plan, |world| async move {
         let leader = rested(&world).await?;
         let before = term(&world);
+        // Stall the leader first, so that each follower has a ping pending.
+        world.cluster.pause(leader);
+        sleep(Duration::from_millis(120)).await;
         (0..3).for_each(|host| world.cluster.pause(host));
         sleep(Duration::from_millis(900)).await;
         for host in [leader + 1, leader + 2, leader] {
@@ -545,6 +584,9 @@ fn reads_do_not_renew_the_election_timer() {
 planted! {
     planted_old_news_renews_timer: OldNewsRenewsTimer by reads_do_not_renew_the_election_timer, "still backs a leader";
     planted_late_vote_dropped: LateVoteDropped by an_election_on_slow_disks_finishes, "served no write";
+    planted_hasty_hand_over: HastyHandOver by a_new_leader_on_slow_disks_gets_time_to_commit, "was replaced";
+    planted_replica_does_not_ping: ReplicaDoesNotPing by a_replica_that_the_leader_cannot_dial_ends_its_watches, "stayed open";
+    planted_replica_stays_ready: ReplicaDoesNotPing by a_replica_whose_large_writes_are_lost_turns_unready, "stayed ready";
     planted_round_cut_short: RoundCutShort by an_election_on_slow_disks_finishes, "KilledAmidSlowDisks";
     planted_unanswered_ping_ignored: UnansweredPingIgnored by a_leader_that_cannot_be_dialled_is_replaced, "served no write";
     planted_missing_heartbeat_ignored: MissingHeartbeatIgnored by an_idle_leader_that_cannot_dial_is_replaced, "was not replaced";

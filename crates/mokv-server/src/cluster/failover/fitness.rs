@@ -138,7 +138,10 @@ async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) 
             continue;
         };
         known.take_if(|(earlier, _)| *earlier != flaw);
-        if known.get_or_insert((flaw, Instant::now())).1.elapsed() >= flaw.must_last(comparison.patience) {
+        // On slow disks, a transfer stops writes for seconds, and a new leader needs as long to catch up. Wait that
+        // long before making a transfer.
+        let cost = if mutant!(HastyHandOver) { Duration::ZERO } else { raft.election_sync_time() };
+        if known.get_or_insert((flaw, Instant::now())).1.elapsed() >= flaw.must_last(comparison.patience) + cost {
             return (flaw, better);
         }
     }

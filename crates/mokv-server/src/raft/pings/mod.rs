@@ -184,7 +184,8 @@ impl Raft {
     fn pinged_voter(&self, node: NodeId) -> Option<MemberInfo> {
         let stored = self.raft.metrics().borrow_watched().membership_config.clone();
         let is_member = stored.membership().get_node(&self.node_id).is_some();
-        let is_pinged = is_member && node != self.node_id && self.votes(node);
+        let pings = if mutant!(ReplicaDoesNotPing) { self.votes(self.node_id) } else { is_member };
+        let is_pinged = pings && node != self.node_id && self.votes(node);
         stored.membership().get_node(&node).filter(|_| is_pinged).cloned()
     }
 
