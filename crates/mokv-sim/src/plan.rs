@@ -310,9 +310,10 @@ impl Plan {
         if rng.random_bool(0.1) && nodes > 2 && plan.memory_quota.is_none() {
             plan.lasting_fault = Some(one_of(rng, &Gray::ALL));
         }
-        // With tiny segments, one write on slow disks takes longer than the shorter timeouts, so none could succeed.
+        // A log with tiny segments writes about one entry per sync. On slow disks, that is too few for the probes, and a
+        // write would also outlast the shorter timeouts.
         if plan.lasting_fault == Some(Gray::KilledAmidSlowDisks) {
-            plan.request_timeout = OUTAGE_MAX;
+            (plan.segment_bytes, plan.request_timeout) = (1 << 20, OUTAGE_MAX);
         }
         plan
     }
