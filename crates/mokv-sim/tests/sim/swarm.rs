@@ -18,7 +18,7 @@ const SEEDS: u64 = 100;
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
 /// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
-const EXPECTED: [&str; 41] = [
+const EXPECTED: [&str; 42] = [
     "rpc.Get",
     "rpc.Set",
     "rpc.Delete",
@@ -43,6 +43,7 @@ const EXPECTED: [&str; 41] = [
     "error.NO_LEADER",
     "error.OUTCOME_UNKNOWN",
     "error.READ_TIMEOUT",
+    "error.REVISION_NOT_REACHED",
     "error.DISK_FULL",
     "error.QUOTA_EXCEEDED",
     "error.PREFIX_FULL",
