@@ -40,7 +40,7 @@ pub fn transfer_time(bytes: u64) -> Duration {
 pub struct Lag {
     /// Age of the oldest entry that the node lacks.
     pub behind: Duration,
-    /// Time since the node last made progress. Zero if it is up to date.
+    /// Time for which the node has been behind without making progress. Zero if it is up to date.
     pub stalled: Duration,
     /// Whether the lag is too high. More lag is tolerated if the voters' disks are slow or the entries are large.
     pub is_excessive: bool,

@@ -69,7 +69,7 @@ fn write_build(page: &mut Page) {
 fn write_raft(page: &mut Page, status: &NodeStatus) {
     let ready = status.readiness == Readiness::Ready;
     page.gauge("mokv_ready", "1 if the node has a leader and has caught up, otherwise 0.", u8::from(ready));
-    let help = "Time since the node last applied a log entry, or 0 if it is up to date.";
+    let help = "Time for which the node has been behind without applying any log entry. 0 if it is up to date.";
     page.gauge("mokv_raft_stalled_seconds", help, status.lag.stalled.as_secs_f64());
     let help =
         "Age of the oldest log entry that the node has yet to apply. On the leader, this includes uncommitted entries.";
