@@ -45,6 +45,7 @@ mod active {
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
                             | Self::RoundCutShort
+                            | Self::BarOutlastsCut
                             | Self::ReplicaDoesNotPing
                             | Self::HastyHandOver
                             | Self::StuckLeaderStays
@@ -135,6 +136,8 @@ mod active {
         LateVoteDropped,
         /// A node starts a new election before the previous one has had time to finish.
         RoundCutShort,
+        /// A leader with a cut link never hands over to a barred voter.
+        BarOutlastsCut,
         /// A read replica does not ping the voters.
         ReplicaDoesNotPing,
         /// A new leader on slow disks hands over before it has had time to commit.

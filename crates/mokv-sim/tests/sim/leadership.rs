@@ -36,6 +36,10 @@ fn term(world: &World, host: usize) -> u64 {
     world.cluster.running(host).map_or(0, |running| running.node.status().term)
 }
 
+fn patience(world: &World) -> Duration {
+    world.cluster.plan().node_options(0, String::new()).raft.patience()
+}
+
 fn is_leading(world: &World, host: usize) -> bool {
     world.cluster.running(host).is_some_and(|running| running.node.status().is_leader())
 }
@@ -183,7 +187,8 @@ fn a_leader_that_reaches_only_a_minority_is_replaced() {
                     let leading = world.cluster.running(old).ok_or("the leader is down")?;
                     leading.node.raft().links().bar(world.cluster.node_id(*held).ok_or("no node ID")?);
                 }
-                let is_replaced = serves_by(&world, cut_off[0], 0, Instant::now() + SERVED_WITHIN).await;
+                // Stop before the cut has lasted long enough to override the bar.
+                let is_replaced = serves_by(&world, cut_off[0], 0, Instant::now() + 20 * patience(&world)).await;
                 ensure(is_replaced, "the old leader blocks the election")?;
                 world.cluster.net().heal();
                 world.cluster.start(*dead);
@@ -214,6 +219,7 @@ fn a_leader_is_replaced_if_its_followers_answer_only_greetings() {
 
 planted! {
     planted_leader_never_quiet: LeaderNeverQuiet by a_leader_that_reaches_only_a_minority_is_replaced, "blocks the election";
+    planted_bar_outlasts_cut: BarOutlastsCut by a_barred_voter_leads_again_if_a_lasting_cut_leaves_a_follower_out, "left out";
 }
 
 #[test]
@@ -293,6 +299,34 @@ fn s04_partial_partition_only_moves_the_leader_to_the_middle() {
             Ok(())
         });
     }
+}
+
+/// The first cut bars the old leader. The second cut leaves it as the only node that reaches both others.
+#[test]
+fn a_barred_voter_leads_again_if_a_lasting_cut_leaves_a_follower_out() {
+    each_seed(0..4, three, |world| async move {
+        all_ready(&world).await?;
+        let first = leader(&world).await?;
+        let [left_out, second] = others(&world, first)[..] else { return Err("not three hosts".into()) };
+        let cut_off_from = |host| {
+            world.cluster.net().cut(host, left_out);
+            world.cluster.net().cut(left_out, host);
+        };
+        cut_off_from(first);
+        until(&world, "the node in the middle leads", || is_leading(&world, second)).await?;
+        world.cluster.net().heal();
+        all_ready(&world).await?;
+
+        cut_off_from(second);
+        let (began, patience) = (Instant::now(), patience(&world));
+        let is_back = world.cluster.wait(began + 32 * patience, || is_leading(&world, first)).await;
+        ensure(is_back, "a follower stays left out")?;
+        ensure(began.elapsed() >= 25 * patience, "a short cut overrides the bar")?;
+        all_ready(&world).await?;
+        serves(&world, left_out).await?;
+        world.cluster.net().heal();
+        Ok(())
+    });
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,8 @@
 //! Hands the leadership over if nothing commits, or if another voter has a faster disk or better links.
 //!
 //! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
-//! transfer, the old leader refuses to lead for a while. This keeps the leadership from moving back and forth.
+//! transfer, the old leader is barred from leading for a while. This keeps the leadership from moving back and forth.
+//! Only a lasting cut overrides the bar, because it would otherwise leave a voter out of service until the bar ends.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,6 +27,8 @@ enum Flaw {
     CutLinks,
     PoorLinks,
     SlowDisk,
+    /// Like `CutLinks`, but only barred voters have better links.
+    LastingCut,
 }
 
 impl Flaw {
@@ -37,6 +40,7 @@ impl Flaw {
             Self::CutLinks => patience * 3 / 2,
             Self::PoorLinks => patience * 3,
             Self::SlowDisk => patience * 5,
+            Self::LastingCut => patience * 25,
         }
     }
 
@@ -45,7 +49,9 @@ impl Flaw {
             Self::NoProgress => {
                 format!("the leader {leader} committed nothing, because too few voters got its entries")
             }
-            Self::CutLinks => format!("the leader {leader} reached fewer voters than another voter did"),
+            Self::CutLinks | Self::LastingCut => {
+                format!("the leader {leader} reached fewer voters than another voter did")
+            }
             Self::PoorLinks => format!("the leader {leader} kept stalling or losing packets, unlike another voter"),
             Self::SlowDisk => format!("the disk of the leader {leader} was much slower than the others"),
         }
@@ -66,6 +72,8 @@ struct Comparison {
     other_disks: Vec<Option<Duration>>,
     /// The voters that are fit to lead, each with its number of doubtful links.
     successors: Vec<(NodeId, u32)>,
+    /// The voters that would be successors if they were not barred.
+    barred: Vec<(NodeId, u32)>,
 }
 
 impl Comparison {
@@ -76,7 +84,9 @@ impl Comparison {
         let complains =
             |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
         // A successor must be able to get the leader's whole log.
-        let fit = links.iter().filter(|(voter, _)| raft.is_fit_to_lead(**voter) && !is_stalled(**voter));
+        let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
+        let able = able.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links)));
+        let (successors, barred) = able.partition(|(voter, _)| raft.is_fit_to_lead(*voter));
         Self {
             patience,
             is_stuck: is_stalled(node_id) && links.values().any(complains) && !mutant!(StuckLeaderStays),
@@ -87,7 +97,8 @@ impl Comparison {
                 .values()
                 .map(|link| link.health.as_ref().filter(|_| !link.is_silent(now)).map(disk_delay))
                 .collect(),
-            successors: fit.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links))).collect(),
+            successors,
+            barred,
         }
     }
 
@@ -101,9 +112,11 @@ impl Comparison {
             (Flaw::CutLinks, self.down_links),
             (Flaw::PoorLinks, self.bad_links),
             (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
+            (Flaw::LastingCut, if mutant!(BarOutlastsCut) { 0 } else { self.down_links }),
         ];
         limits.into_iter().find_map(|(flaw, limit)| {
-            let better = self.successors.iter().filter(|(_, doubtful)| *doubtful < limit);
+            let candidates = if flaw == Flaw::LastingCut { &self.barred } else { &self.successors };
+            let better = candidates.iter().filter(|(_, doubtful)| *doubtful < limit);
             let better: BTreeSet<NodeId> = better.map(|(voter, _)| *voter).collect();
             (!better.is_empty()).then_some((flaw, better))
         })
@@ -162,6 +175,7 @@ mod tests {
             bad_links: own.2,
             other_disks: disks.map(|millis| Some(Duration::from_millis(millis))).into(),
             successors: [2, 3].into_iter().zip(doubtful).collect(),
+            barred: Vec::new(),
         };
         comparison.flaw().map(|(flaw, better)| (flaw, better.into_iter().collect()))
     }

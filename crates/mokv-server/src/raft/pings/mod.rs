@@ -294,13 +294,21 @@ impl Raft {
             doubtful_links: self.links.count_from(Quality::Doubtful),
             applied: self.applied.borrow().applied.map(|Position { term, index }| LogId { term, index }),
             served_in_term,
-            declines_lead: is_stopping || !self.log.has_room() || self.links.is_barred(self.node_id),
+            declines_lead: is_stopping || !self.log.has_room(),
+            is_barred: self.links.is_barred(self.node_id),
         }
     }
 
-    /// Returns whether `voter` is reachable, keeps up, has no recent record as an unfit leader, and would not be a worse
-    /// leader than this one. Only meaningful on the leader.
+    /// Returns whether `voter` [could lead](Self::could_lead) and was not recently an unfit leader.
     pub(crate) fn is_fit_to_lead(&self, voter: NodeId) -> bool {
+        let reports_bar = self.links.to(voter).and_then(|link| link.health).is_some_and(|health| health.is_barred);
+        let is_barred = reports_bar || (self.links.is_barred(voter) && !mutant!(UnfitLeaderReturns));
+        self.could_lead(voter) && !is_barred
+    }
+
+    /// Returns whether `voter` is reachable, keeps up, and would not be a worse leader than this one right now. Only
+    /// meaningful on the leader.
+    pub(crate) fn could_lead(&self, voter: NodeId) -> bool {
         let Some(link) = self.links.to(voter) else { return false };
         let own = self.health();
         let is_as_good = |other: Health| {
@@ -310,7 +318,6 @@ impl Raft {
         link.quality(Instant::now()) < Quality::Down
             && link.large_silent_since.is_none()
             && link.health.is_none_or(is_as_good)
-            && (!self.links.is_barred(voter) || mutant!(UnfitLeaderReturns))
             && self.lag_of(voter).is_some_and(|lag| !lag.is_excessive)
     }
 
