@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::error::Error;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -24,6 +25,7 @@ use mokv_proto::internal::{
     self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
     SnapshotChunk, SnapshotResponse,
 };
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -55,6 +57,9 @@ const KNOWN: &str = "mokv-known";
 
 /// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A connection error that arrives within this time may stem from an earlier call.
+const STALE_ERROR_WITHIN: Duration = Duration::from_millis(100);
 
 /// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
 /// host can hang.
@@ -228,6 +233,16 @@ impl Peer for GrpcPeer {
     }
 
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
+        // If a caller gives up while the channel connects, tonic leaves that attempt to the next call, however much later
+        // it comes. That call then fails although the node is reachable. Repeat the questions whose failure is reported
+        // to users as an unreachable node. They change nothing.
+        if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_)) {
+            let began = Instant::now();
+            match self.call(question.clone()).await {
+                Err(status) if status.source().is_some() && began.elapsed() < STALE_ERROR_WITHIN => {}
+                answer => return answer,
+            }
+        }
         self.call(question).await
     }
 }
@@ -436,7 +451,50 @@ fn do_not_wait_for<T>(request: &Request<T>) {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use hyper_util::rt::TokioIo;
+    use tokio::io::DuplexStream;
+    use tokio::time::{sleep, timeout};
+
     use super::*;
+    use crate::peer::is_refused;
+    use crate::peer::tests::caller;
+
+    /// A connector whose first attempt hangs. All later attempts are refused.
+    #[derive(Default)]
+    struct HangsOnce {
+        has_hung: bool,
+    }
+
+    impl Service<http::Uri> for HangsOnce {
+        type Response = TokioIo<DuplexStream>;
+        type Error = io::Error;
+        type Future = BoxFuture<Self::Response, io::Error>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, _: http::Uri) -> Self::Future {
+            match std::mem::replace(&mut self.has_hung, true) {
+                false => Box::pin(std::future::pending()),
+                true => Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_does_not_get_the_connection_error_of_an_earlier_call() {
+        let target = Target { node_id: Some(2), rpc_addr: "node-2:8400".into() };
+        let network = GrpcNetwork::new(|endpoint| endpoint.connect_with_connector_lazy(HangsOnce::default()));
+        let peer = network.peer(&caller(1, &[1]), &target, ConnectionClass::Forward);
+        let identify = || peer.identify(internal::IdentifyRequest {});
+        assert!(timeout(CONNECT_TIMEOUT / 2, identify()).await.is_err(), "the first call gives up while connecting");
+        sleep(10 * CONNECT_TIMEOUT).await;
+        let status = identify().await.expect_err("no node listens");
+        assert!(is_refused(&status), "{status:?}");
+    }
 
     #[test]
     fn incarnation_history_round_trips() {
