@@ -84,6 +84,11 @@ impl LeaderClient {
         go_elsewhere(&until_cut_off(self.cut_off.clone()).await)
     }
 
+    /// Returns the error with which this node refuses calls, if it is cut off.
+    pub fn refusal(&self) -> Option<RequestError> {
+        self.cut_off.borrow().as_ref().map(go_elsewhere)
+    }
+
     /// Waits until this node has caught up with the commit index for the first time since startup, or until `deadline`.
     pub async fn await_catch_up(&self, deadline: Instant) {
         while !self.has_caught_up() && Instant::now() < deadline {
@@ -117,8 +122,8 @@ impl LeaderClient {
         own: impl FnOnce() -> F,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
-        if let Some(cut_off) = &*self.cut_off.borrow() {
-            return Err(ForwardFailure::Refused(go_elsewhere(cut_off)));
+        if let Some(refusal) = self.refusal() {
+            return Err(ForwardFailure::Refused(refusal));
         }
         let is_write = matches!(call, Call::Command(_));
         match self.raft.leader() {

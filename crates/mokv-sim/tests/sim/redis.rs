@@ -74,9 +74,13 @@ fn a_read_after_an_unknown_outcome_is_final() {
         let mut connection = connect(&world, old)?;
         call(&mut connection, "INCR n").await?;
         (0..3).for_each(|host| world.cluster.isolate(host));
-        for (command, code) in
-            [("INCR n", "-OUTCOME_UNKNOWN"), ("GET n", "-LOADING"), ("INCR n", "-LOADING"), ("PING", "+PONG")]
-        {
+        for (command, code) in [
+            ("INCR n", "-OUTCOME_UNKNOWN"),
+            ("GET n", "-LOADING"),
+            ("INCR n", "-LOADING"),
+            ("ECHO a", "$a"),
+            ("PING", "-LOADING"),
+        ] {
             let reply = call(&mut connection, command).await?;
             ensure(reply.starts_with(code), format_args!("{command} got {reply}"))?;
         }
@@ -85,6 +89,8 @@ fn a_read_after_an_unknown_outcome_is_final() {
         while read.starts_with('-') {
             read = call(&mut connection, "GET n").await?;
         }
+        let pong = call(&mut connection, "PING").await?;
+        ensure(pong == "+PONG", format_args!("PING got {pong} after the cut"))?;
         let next = call(&mut connection, "INCR n").await?;
         ensure(matches!((&*read, &*next), ("$1", ":2") | ("$2", ":3")), format_args!("read {read}, and then {next}"))
     });

@@ -152,6 +152,10 @@ impl Session {
                 }
             })?;
         }
+        // Load balancers and connection pools use `PING` to decide whether a node can serve.
+        if command.name == "ping" && !self.multi.is_open() {
+            self.node().check_connected().map_err(|error| Failure::Command(error.into()))?;
+        }
         let bytes = words.iter().map(|word| ARGUMENT_BYTES + word.len()).sum();
         let reply = |answer: Answer| Ok(Action::reply(answer.unwrap_or_else(Reply::from)));
         let outside_only = || Failure::error(format_args!("'{}' is not allowed inside a transaction", command.name));
