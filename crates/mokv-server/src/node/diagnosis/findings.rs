@@ -33,6 +33,9 @@ pub(super) const ETCD_SNAPSHOT: &str = "etcd_snapshot";
 /// The kind of event that records why a running leader was replaced. The event carries the old leader's term.
 pub(super) const UNFIT: &str = "unfit_leader";
 
+/// Begins a report's `no_space` if the cause is the disk, and not the memory quota.
+pub(super) const DISK_IS_FULL: &str = "the disk of this node is full";
+
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
@@ -80,6 +83,7 @@ impl<'a> View<'a> {
         let leader = self.leader().filter(|leader| leader.node_id != node.node_id);
         let weakness = match leader {
             _ if !node.answers => "does not answer".into(),
+            _ if node.no_space.starts_with(DISK_IS_FULL) => "has a full disk".into(),
             _ if node.behind_ms > 0 => format!("is {} s behind", node.behind_ms / 1000),
             _ if !node.ready => "is not ready".into(),
             Some(leader) if !leader.reaches.contains(&node.node_id) => "is out of the leader's reach".into(),
@@ -186,7 +190,10 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
         return Some(finding("no_leader", Severity::Critical, "No cluster has formed yet".into()).because(reasons));
     }
     let summary = if up < needed {
-        format!("No leader: {up} of {voters} voters answer, and {needed} are needed. Start {}", names(silent.clone()))
+        let silent = names(silent.clone());
+        format!(
+            "No leader: {up} of {voters} voters answer, and {needed} are needed. Start {silent}, or check the network"
+        )
     } else {
         format!(
             "No leader, although {up} of {voters} voters are up: an election is in progress, or they cannot reach each other"
@@ -279,11 +286,14 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
     }
     let weak = || view.voters().filter(|node| view.weakness(node).is_some());
     let mut reasons: Vec<_> = view.voters().filter_map(|node| view.weakness(node)).collect();
+    let summary = match voters - reasons.len() < majority(voters) {
+        true => "Fewer than a majority of the voters are healthy",
+        false => "If one more voter fails, writes stop",
+    };
     if reasons.len() + majority(voters) < voters {
         reasons.push("too few followers reach each other to replace the leader".into());
     }
-    let summary = "If one more voter fails, writes stop".to_owned();
-    Some(finding("no_redundancy", Severity::Warning, summary).because(reasons).on(weak()))
+    Some(finding("no_redundancy", Severity::Warning, summary.into()).because(reasons).on(weak()))
 }
 
 /// Reports a zone whose loss would leave the other voters without a majority.
@@ -342,12 +352,19 @@ fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
             .because([format!("check the network path to {}", node.rpc_addr)])
             .on([node]);
     }
+    let NodeReport { name, rpc_addr, .. } = node;
+    if !node.reaches.is_empty() {
+        let summary = format!(
+            "{name} is running, but no node can connect to it: check the firewall for connections to {rpc_addr}"
+        );
+        return finding("silent_node", Severity::Warning, summary).because(heard).on([node]);
+    }
     let summary =
-        format!("{} does not answer at {}: start the node, or restart it if it is hung", node.name, node.rpc_addr);
+        format!("{name} does not answer at {rpc_addr}: start the node, restart it if it is hung, or check the network");
     let found = finding("silent_node", Severity::Warning, summary).because(heard).on([node]);
     // Suggest removing the member only if there is a leader, because membership changes require one.
     match view.leader() {
-        Some(_) => found.helped_by(&format!("mokv member remove {}    # only if it is lost for good", node.name)),
+        Some(_) => found.helped_by(&format!("mokv member remove {name}    # only if it is lost for good")),
         None => found,
     }
 }
@@ -708,7 +725,10 @@ mod tests {
         let nodes = [lone, silent_node(2), silent_node(3)];
         let found = findings(&view(&nodes, &[]));
         assert_eq!(found[0].kind, "no_leader");
-        assert_eq!(found[0].summary, "No leader: 1 of 3 voters answer, and 2 are needed. Start node-2, node-3");
+        assert_eq!(
+            found[0].summary,
+            "No leader: 1 of 3 voters answer, and 2 are needed. Start node-2, node-3, or check the network"
+        );
     }
 
     #[test]
@@ -728,6 +748,31 @@ mod tests {
         let found = findings(&view(&[node(1), node(2), behind], &[]));
         let redundancy = found.iter().find(|finding| finding.kind == "no_redundancy").expect("a finding");
         assert_eq!(redundancy.evidence, ["node-3 is 48 s behind"]);
+    }
+
+    #[test]
+    fn a_voter_with_a_full_disk_does_not_count_towards_the_margin() {
+        let full = |id| NodeReport { no_space: format!("{DISK_IS_FULL}: free up space"), ..node(id) };
+        let over_quota = NodeReport { no_space: "the store uses 2 bytes and its quota is 1".into(), ..node(3) };
+        assert_eq!(view(&[node(1), node(2), over_quota], &[]).tolerates(), 1);
+        for (nodes, summary) in [
+            ([node(1), node(2), full(3)], "If one more voter fails, writes stop"),
+            ([full(1), full(2), full(3)], "Fewer than a majority of the voters are healthy"),
+        ] {
+            let view = view(&nodes, &[]);
+            assert_eq!(view.tolerates(), 0);
+            assert_eq!(no_redundancy(&view).expect("a finding").summary, summary);
+        }
+    }
+
+    #[test]
+    fn a_node_whose_pings_arrive_is_not_called_dead() {
+        let deaf = NodeReport { reaches: vec![1], ..silent_node(3) };
+        let nodes =
+            [NodeReport { reaches: vec![1, 2], ..node(1) }, NodeReport { reaches: vec![1, 2], ..node(2) }, deaf];
+        let found = silent(&view(&nodes, &[]), &nodes[2]);
+        assert!(found.summary.starts_with("node-3 is running, but no node can connect to it"), "{found:?}");
+        assert!(found.commands.is_empty(), "it must not be removed: {found:?}");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::findings::{NEARLY_FULL, REACH_TIMEOUT, View, findings};
+use super::findings::{DISK_IS_FULL, NEARLY_FULL, REACH_TIMEOUT, View, findings};
 use super::recent::Sample;
 use crate::environment::process::ProcessStats;
 use crate::environment::runtime::WallClock;
@@ -68,7 +68,7 @@ impl Node {
     /// Returns an error message if this node's disk is full or its memory quota is reached.
     pub fn no_space(&self) -> Option<String> {
         if !self.log().has_room() {
-            return Some("the disk of this node is full: free up space, and writes resume automatically".into());
+            return Some(format!("{DISK_IS_FULL}: free up space, and writes resume automatically"));
         }
         let (used, quota) = self.over_quota()?;
         let versions = match self.store().version_bytes() {
@@ -186,7 +186,7 @@ impl Node {
     /// Collects health reports from all members and analyzes them for problems. Leaves out the prefixes and clients
     /// that `asker` may not see.
     pub async fn diagnose(&self, asker: &Asker) -> Diagnosis {
-        let members = self.raft().members();
+        let (members, began) = (self.raft().members(), Instant::now());
         let others = members.iter().filter(|member| member.node_id != self.node_id());
         let answers = join_all(others.map(async |member| (member.node_id, self.report_of(member).await)));
         let (own, answers) = tokio::join!(self.report(), answers);
@@ -205,7 +205,13 @@ impl Node {
         }
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let sees_clients = self.may(asker, &Needs::role(ROOT));
+        // A ping that the member sent just before it died may still arrive after the diagnosis has begun.
+        let has_pinged =
+            |member| self.raft().links().to(member).is_some_and(|link| link.called > began + REACH_TIMEOUT);
         for node in &mut nodes {
+            if !node.answers && has_pinged(node.node_id) {
+                node.reaches.push(self.node_id());
+            }
             node.zone = self.membership().role_of(node.node_id).zone.unwrap_or_default();
             node.full_prefixes.retain(|full| self.may(asker, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
             node.offenders.retain(|_| sees_clients);
@@ -237,13 +243,17 @@ impl Node {
     async fn report_of_older(&self, member: &Member) -> Option<ReportResponse> {
         let identity = self.identity_of(member, Instant::now() + REACH_TIMEOUT).await?;
         let leads = self.status().leader_id == Some(member.node_id);
-        let has_room = !identity.disk_full && identity.memory_quota == 0;
+        let no_space = match (identity.disk_full, identity.memory_quota) {
+            (true, _) => DISK_IS_FULL,
+            (false, 0) => "",
+            (false, _) => "the memory quota is reached",
+        };
         let report = NodeReport {
             answers: true,
             ready: true,
             state: if leads { "leader" } else { "follower" }.into(),
             version: identity.version,
-            no_space: if has_room { "" } else { "the disk is full, or the memory quota is reached" }.into(),
+            no_space: no_space.into(),
             // An older node doesn't report its connectivity. Assume that it reaches all members, to avoid false alarms.
             reaches: self.raft().members().iter().map(|member| member.node_id).collect(),
             ..NodeReport::default()

@@ -70,7 +70,7 @@ pub struct Link {
     /// timeout each time, so another connection may stall for twice as long as the pings did.
     pub resumed: Instant,
     /// When the last ping from the voter arrived.
-    called: Instant,
+    pub called: Instant,
     round_trip: Option<Duration>,
     late_share: f64,
     /// The voter's latest health report. `None` if it has sent none yet, or runs an older version.
