@@ -18,6 +18,9 @@ pub const NEW_CLUSTER: &str = "this new cluster";
 /// A journal event says that the leader's process is gone.
 pub const PROCESS_ENDED: &str = "has ended";
 
+/// Begins the `no_space` of a node's report if the cause is the disk, and not the memory quota.
+pub const DISK_IS_FULL: &str = "the disk of this node is full";
+
 /// A write was refused because a disk is full.
 pub const DISK_FULL: &str = "out of disk space";
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
-use mokv_proto::phrases::{NEW_CLUSTER, PROCESS_ENDED};
+use mokv_proto::phrases::{DISK_IS_FULL, NEW_CLUSTER, PROCESS_ENDED};
 
 use crate::types::majority;
 
@@ -32,9 +32,6 @@ pub(super) const ETCD_SNAPSHOT: &str = "etcd_snapshot";
 
 /// The kind of event that records why a running leader was replaced. The event carries the old leader's term.
 pub(super) const UNFIT: &str = "unfit_leader";
-
-/// Begins a report's `no_space` if the cause is the disk, and not the memory quota.
-pub(super) const DISK_IS_FULL: &str = "the disk of this node is full";
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;

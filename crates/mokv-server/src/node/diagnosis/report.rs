@@ -9,11 +9,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_proto::inspect::{Event, Finding, NodeReport};
 use mokv_proto::internal::{Progress, ReportRequest, ReportResponse};
+use mokv_proto::phrases::DISK_IS_FULL;
 use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::findings::{DISK_IS_FULL, NEARLY_FULL, REACH_TIMEOUT, View, findings};
+use super::findings::{NEARLY_FULL, REACH_TIMEOUT, View, findings};
 use super::recent::Sample;
 use crate::environment::process::ProcessStats;
 use crate::environment::runtime::WallClock;
